@@ -1,4 +1,4 @@
-"""Completes the results of a batch with the amounts moved and the balances, and serves GetTransferBalances."""
+"""Completes the results of a batch with the amounts moved and the balances, and serves the reads that derive from others."""
 
 import asyncio
 import logging
@@ -14,6 +14,7 @@ from google.protobuf.message import Message
 from engine.config import LimitsConfig
 from engine.core.cross_group.step_record import split_into_words
 from engine.core.formats.records import ID, Words, copy_word_pairs
+from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.faults import CallFailed
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import ID_BYTES
@@ -28,12 +29,14 @@ from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
 from router.directory import ClusterDirectory
 from router.merge_responses import to_group_record
-from router.reading.fan_out import CallerContext, GroupFanOut, gather_responses, require_all
+from router.reading.fan_out import CallerContext, GroupFanOut, gather_or_cancel, gather_responses, require_all
 from router.reading.read_batches import BatchRouter
 from router.reading.receipts import ReceiptRouter
 from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
 
 LOG: Final = logging.getLogger(__name__)
+
+SUM_ACCOUNTS: Final = "/engine.peer.v1.PeerService/SumAccounts"
 
 
 async def look_up_moved_amounts(
@@ -89,7 +92,7 @@ class DerivedReads:
         """Create the reads on top of the router's read `handlers`, by RPC name."""
         self._handlers, self._directory, self._limits = handlers, directory, limits
         self._fan_out, self._batches = GroupFanOut(directory.client, directory.replicas), BatchRouter(directory, limits)
-        self._totals = TotalsHandler(self._read)
+        self._totals = TotalsHandler(self._read, self._sum_groups)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
@@ -105,6 +108,21 @@ class DerivedReads:
         """Serve GetTotals."""
         deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         return (await self._totals.get_totals(parse_request(GetTotalsRequest, request), deadline_s)).SerializeToString()
+
+    async def _sum_groups(self, request: SumAccountsRequest, deadline_s: float) -> list[SumAccountsResponse]:
+        """Return the sums of all groups, read under one placement. Implements `SumGroups`."""
+
+        async def call(group: int, caller: CallerContext) -> SumAccountsResponse:
+            request.cluster_id, request.group = self._directory.config.cluster_id, group
+            data = await self._fan_out.call_leader(group, SUM_ACCOUNTS, request.SerializeToString(), caller)
+            return SumAccountsResponse.FromString(data)
+
+        async def call_all() -> list[SumAccountsResponse]:
+            placement = self._directory.placement
+            caller = CallerContext(deadline_s).with_placement_epoch(placement.epoch)
+            return list(await gather_or_cancel(*(call(group, caller) for group in placement.groups)))
+
+        return await self._directory.run_with_placement(call_all, deadline_s)
 
     async def _combine_receipt(self, query: api.GetTransferBalancesRequest, read: Read) -> bytes:
         """Look up the transfers, and then read each balance from its account's group."""

@@ -1,30 +1,58 @@
-"""Serves GetTotals by running the Python client's `TotalsReader` on this server's own read handlers."""
+"""Serves GetTotals by choosing one cutoff time and having each group add up its own accounts as of that time.
+
+The cutoff is the latest time of any group, so it includes every acknowledged transfer. The groups send only sums
+(`engine.service.reading.account_sums`), and `engine.rpc.total_lines` combines them.
+
+If the caller wants each account's part, or if a leader runs an earlier release, the server instead runs the Python
+client's `TotalsReader` on its own read handlers.
+"""
 
 import asyncio
-from typing import Final
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from copy import deepcopy
+from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
 
+from engine.core.account_metadata import normalize_account_name
 from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.internal_reads import ReadRpc, Response, read_when_admitted
+from engine.rpc.page_tokens import PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX
+from engine.rpc.total_lines import build_totals, list_account_sums, list_group_sums
+from postingengine import wire
 from postingengine.faults import Fault as ClientFault
+from postingengine.ids import as_id, new_id
 from postingengine.reading import Reader, item_faults
 from postingengine.statements import Basis
-from postingengine.totals import ACCOUNTS_MAX, Totals, TotalsReader
+from postingengine.totals import ACCOUNTS_MAX, WILDCARD, AccountTotal, TotalsReader
 from postingengine.v1 import totals_pb2, types_pb2
 from postingengine.v1.finding_pb2 import ListAccountsRequest
+from postingengine.v1.posting_service_pb2 import (
+    GetTransfersRequest,
+    GetTransfersResponse,
+    ListLedgersRequest,
+    ListLedgersResponse,
+)
+
+SumGroups: TypeAlias = Callable[[SumAccountsRequest, float], Awaitable[Sequence[SumAccountsResponse]]]
+"""A function that sends SumAccounts to every group under one placement, by a deadline. It raises `CallFailed`."""
 
 CONCURRENT_TOTALS_MAX: Final = 4
-"""The number of totals that are computed at a time, because each keeps its accounts in memory. Other calls wait."""
+"""The number of totals that are computed at a time, because each may keep its accounts in memory. Other calls wait."""
+INLINE_LINES_MAX: Final = 200
+"""More lines than this are added up on another thread, so that payments on the event loop need not wait."""
+NS_PER_MICROSECOND: Final = 1000
 _TIME_MAX: Final = (1 << 63) - 1
 _BASES: Final = {
     types_pb2.BASIS_UNSPECIFIED: Basis.BOOKED,
     types_pb2.BASIS_BOOKED: Basis.BOOKED,
     types_pb2.BASIS_VALUE: Basis.VALUE,
 }
-_LATE: Final = faults.deadline_passed(
+TOTALS_LATE: Final = faults.deadline_passed(
     "the totals could not be read before the deadline; allow a longer deadline, or select fewer accounts"
 )
 
@@ -41,67 +69,117 @@ class _ServerReader(Reader):
         response = await read_when_admitted(self._read, path.rpartition("/")[2], request, kind, deadline_s)
         for status in item_faults(response):
             if status.code != faults.NOT_FOUND:
-                raise CallFailed((faults.fault_from_status(status) or _LATE)._replace(item=None))
+                raise CallFailed((faults.fault_from_status(status) or TOTALS_LATE)._replace(item=None))
         return response
 
 
 class TotalsHandler:
     """Serves GetTotals for a server whose reads cover the whole cluster. Use it only on the event loop."""
 
-    def __init__(self, read: ReadRpc) -> None:
-        self._reader, self._permits = _ServerReader(read), asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
+    def __init__(self, read: ReadRpc, sum_groups: SumGroups) -> None:
+        self._reader, self._sum_groups = _ServerReader(read), sum_groups
+        self._permits = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 
     async def get_totals(self, request: totals_pb2.GetTotalsRequest, deadline_s: float) -> totals_pb2.GetTotalsResponse:
         """Return the totals by a deadline in event loop time. Raises `CallFailed`."""
-        if request.basis not in _BASES:
-            message = f"basis {request.basis} is unknown: use booking time or value date"
-            raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
-        until_ns = min(request.time or _TIME_MAX, _TIME_MAX)
-        if request.from_time > until_ns:
-            message = "the period starts after it ends: choose an earlier start or a later end"
-            raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field="from_time"))
-        limit = BATCH_TRANSFERS_MAX if request.with_accounts else ACCOUNTS_MAX
-        search = ListAccountsRequest(name=request.name, codes=request.codes, ledger=request.ledger, with_kept=True)
-        search.visible_ledgers.extend(request.visible_ledgers)
-        reader = TotalsReader(self._reader, search, min(request.accounts_max or limit, limit), lambda: deadline_s)
+        query = _resolve_defaults(request)
         try:
             async with asyncio.timeout_at(deadline_s), self._permits:
-                totals = await reader.read(request.from_time, until_ns, _BASES[request.basis])
+                if not query.with_accounts:
+                    try:
+                        return await self._add_up_in_groups(query, deadline_s)
+                    except CallFailed as error:
+                        if error.fault.reason != Reason.CALL_UNKNOWN:
+                            raise
+                return await self._read_each_account(query, deadline_s)
         except TimeoutError:
-            raise CallFailed(_LATE) from None
+            raise CallFailed(TOTALS_LATE) from None
         except ClientFault as fault:
             status = fault.told
             raise CallFailed(
                 faults.Fault(faults.status_code_number(status.code), status.reason, status.message, field=status.field)
             ) from None
-        return _build_response(totals, with_accounts=request.with_accounts)
+
+    async def _add_up_in_groups(
+        self, query: totals_pb2.GetTotalsRequest, deadline_s: float
+    ) -> totals_pb2.GetTotalsResponse:
+        lookup = GetTransfersRequest(ids=[as_id(new_id())])  # Every group must respond to a lookup of an unused id.
+        points = (await self._reader.read(wire.GET_TRANSFERS, lookup, GetTransfersResponse, deadline_s)).read_at
+        latest_ns, is_by_value = max(point.as_of for point in points), query.basis == types_pb2.BASIS_VALUE
+        if is_by_value and query.time > latest_ns:  # A value date may have come due while the groups were idle.
+            latest_ns = max(latest_ns, min(query.time, time.time_ns()))
+        latest_ns += -latest_ns % NS_PER_MICROSECOND  # The printed time must give the same totals again.
+        request = SumAccountsRequest(query=query, cutoff=latest_ns if is_by_value else min(query.time, latest_ns))
+        request.query.time = min(query.time, latest_ns)
+        responses = await self._sum_groups(request, deadline_s)
+        ledgers = await self._read_ledgers(deadline_s)
+
+        def build() -> totals_pb2.GetTotalsResponse:
+            return build_totals(query, list_group_sums(responses), ledgers)
+
+        line_count = sum(len(part.lines) + len(part.buckets) for part in responses)
+        response = build() if line_count <= INLINE_LINES_MAX else await asyncio.to_thread(build)
+        response.time = request.query.time
+        _check_selection(query, sum(total.accounts for total in response.ledgers))
+        return response
+
+    async def _read_each_account(
+        self, query: totals_pb2.GetTotalsRequest, deadline_s: float
+    ) -> totals_pb2.GetTotalsResponse:
+        limit = BATCH_TRANSFERS_MAX if query.with_accounts else ACCOUNTS_MAX
+        search = ListAccountsRequest(name=query.name, codes=query.codes, ledger=query.ledger, with_kept=True)
+        search.visible_ledgers.extend(query.visible_ledgers)
+        reader = TotalsReader(self._reader, search, min(query.accounts_max or limit, limit), lambda: deadline_s)
+        totals = await reader.read(query.from_time, query.time, _BASES[query.basis])
+        ledgers = await self._read_ledgers(deadline_s)
+
+        def build() -> totals_pb2.GetTotalsResponse:
+            response = build_totals(query, list_account_sums(totals.accounts, query.name), ledgers)
+            response.time = totals.at
+            response.accounts.extend(map(_encode_account, totals.accounts if query.with_accounts else ()))
+            return response
+
+        return build() if len(totals.accounts) <= INLINE_LINES_MAX else await asyncio.to_thread(build)
+
+    async def _read_ledgers(self, deadline_s: float) -> dict[int, types_pb2.Ledger]:
+        response = await self._reader.read(wire.LIST_LEDGERS, ListLedgersRequest(), ListLedgersResponse, deadline_s)
+        return {ledger.ledger: ledger for ledger in response.ledgers}
 
 
-def _build_response(totals: Totals, *, with_accounts: bool) -> totals_pb2.GetTotalsResponse:
-    ledgers = [
-        totals_pb2.LedgerTotal(
-            ledger=types_pb2.Ledger(ledger=total.ledger.ledger, code=total.ledger.code, scale=total.ledger.scale),
-            accounts=total.accounts,
-            opening=str(total.opening),
-            debits=str(total.debits),
-            credits=str(total.credits),
-            debit_balance=str(total.debit_balance),
-            credit_balance=str(total.credit_balance),
-            balance=str(total.balance),
+def _resolve_defaults(request: totals_pb2.GetTotalsRequest) -> totals_pb2.GetTotalsRequest:
+    """Validate a request, and return a copy with the effective values of its fields. Raises `CallFailed`."""
+    if request.basis not in _BASES:
+        message = f"basis {request.basis} is unknown: use booking time or value date"
+        raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
+    query = deepcopy(request)
+    query.name, query.time = normalize_account_name(query.name), min(query.time or _TIME_MAX, _TIME_MAX)
+    query.levels_max = min(query.levels_max or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
+    if query.from_time > query.time:
+        message = "the period starts after it ends: choose an earlier start or a later end"
+        raise CallFailed(faults.invalid(Reason.REQUEST_INVALID, message, field="from_time"))
+    return query
+
+
+def _check_selection(query: totals_pb2.GetTotalsRequest, account_count: int) -> None:
+    """Raise `CallFailed` if a query selected too many accounts, or if its name was meant as a search for a word."""
+    if 0 < query.accounts_max < account_count:
+        message = f"the search finds more than {query.accounts_max:,} accounts, so no total was computed"
+        raise CallFailed(faults.refused(Reason.TOO_MANY_ACCOUNTS, f"{message}: narrow it by name, code or ledger"))
+    if not account_count and query.name.startswith(WILDCARD) and query.name != WILDCARD:
+        message = (
+            f"totals cannot search for a word, as in {query.name!r}: give an exact name, or a prefix and a final *"
         )
-        for total in totals.ledgers.values()
-    ]
-    accounts = [
-        totals_pb2.AccountTotal(
-            id=bytes(account.id),
-            name=account.name,
-            ledger=account.ledger,
-            code=account.code,
-            opening=str(account.opening),
-            debits=str(account.debits),
-            credits=str(account.credits),
-            balance=str(account.balance),
-        )
-        for account in (totals.accounts if with_accounts else ())
-    ]
-    return totals_pb2.GetTotalsResponse(time=totals.at, ledgers=ledgers, accounts=accounts)
+        raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="name"))
+
+
+def _encode_account(account: AccountTotal) -> totals_pb2.AccountTotal:
+    return totals_pb2.AccountTotal(
+        id=bytes(account.id),
+        name=account.name,
+        ledger=account.ledger,
+        code=account.code,
+        opening=str(account.opening),
+        debits=str(account.debits),
+        credits=str(account.credits),
+        balance=str(account.balance),
+    )

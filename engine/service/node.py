@@ -386,7 +386,7 @@ async def _serve(
     server, *_ = servers = _make_servers(
         replica,
         posting,
-        PeerServicer(replica, exporter),
+        PeerServicer(replica, posting.account_sums, exporter),
         (admin, JournalServicer(replica, feed)),
         subscriptions,
         calls,

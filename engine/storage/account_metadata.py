@@ -22,7 +22,7 @@ this database. Changes that are applied but not yet saved are in memory. Any thr
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby
+from itertools import groupby, islice
 from operator import itemgetter
 from pathlib import Path
 from typing import Final
@@ -48,6 +48,9 @@ NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
 
 It bounds the work of a search that passes over many former names, or over names that do not match.
 """
+NAMES_PER_STEP: Final = 512
+_PREFIX_BYTES_MAX: Final = 495
+"""The longest start of a key of the index of names, before the id, within LMDB's limit of 511 bytes."""
 _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
 _LOG_INDEX_BYTES: Final = 8
@@ -143,6 +146,19 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 if keys_read == NAME_KEYS_PER_PAGE_MAX:
                     return accounts, key
         return accounts, b""
+
+    def scan_names(self, prefix: str, *, is_exact: bool) -> Iterator[list[bytes]]:
+        """Yield, in sorted batches, an entry for each saved name that starts with `prefix`, or that equals it.
+
+        An entry is the name in UTF-8, a zero byte and the account's id. All batches come from one snapshot.
+        """
+        start = _BY_NAME + prefix.encode() + b"\0" * is_exact
+        if self._database is None or "\0" in prefix or len(start) > _PREFIX_BYTES_MAX:
+            return
+        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+            keys = cursor.iternext(values=False) if cursor.set_range(start) else iter(())
+            while batch := [bytes(key)[1:] for key in islice(keys, NAMES_PER_STEP) if key[: len(start)] == start]:
+                yield batch
 
     def matches_exactly(self, expected_metadata: Mapping[bytes, AccountMetadata]) -> bool:
         """Return whether the saved metadata and the index of current names match `expected_metadata` exactly."""

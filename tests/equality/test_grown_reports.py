@@ -5,7 +5,8 @@ from typing import TypeAlias
 import pytest
 
 from engine.core.business_days import NO_CLOSED_DAY, ClosedDay
-from engine.storage.sums.day_totals import ReportWindow, compute_day_totals, copy_account_totals
+from engine.storage.sums.account_copy import AccountTotalsCopy
+from engine.storage.sums.day_totals import ReportWindow, compute_day_totals
 from postingengine import wire
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse
@@ -48,11 +49,9 @@ def test_duplicate_transfer_before_a_cutover_is_counted_by_only_one_group():
             machine.save()
             journal, ledger_state = machine.store.journal, machine.ledger_state
             window, first = ReportWindow(NO_CLOSED_DAY, day, day), ledger_state.first_own_position
-            counted.append(
-                compute_day_totals(
-                    journal, ledger_state, copy_account_totals(ledger_state), window, [1], first
-                ).duplicates.transfers
-            )
+            accounts = AccountTotalsCopy(ledger_state.account_count)
+            accounts.copy_part(ledger_state, 0)
+            counted.append(compute_day_totals(journal, ledger_state, accounts, window, [1], first).duplicates.transfers)
     assert sum(one or 0 for one in counted) == 1
 
 

@@ -48,12 +48,16 @@ type PostingServiceClient interface {
 	// order.
 	GetTransferBalances(ctx context.Context, in *GetTransferBalancesRequest, opts ...grpc.CallOption) (*GetTransferBalancesResponse, error)
 	// Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
-	// on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
+	// on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
+	// allow a long deadline for a large ledger.
 	GetTotals(ctx context.Context, in *GetTotalsRequest, opts ...grpc.CallOption) (*GetTotalsResponse, error)
 	// Finds transfers by account, by reference, by metadata, or by code and time.
 	ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error)
-	// Finds accounts by ledger, code, reference, name or metadata.
+	// Finds accounts by ledger, code, reference, name, metadata, status or balance.
 	ListAccounts(ctx context.Context, in *ListAccountsRequest, opts ...grpc.CallOption) (*ListAccountsResponse, error)
+	// Reads a page of an account's history: its creation and its updates, each with the caller and the time. Fails with
+	// NOT_FOUND if there is no such account. ListTransfers with `only_refusals` lists its declined payments.
+	ListAccountChanges(ctx context.Context, in *ListAccountChangesRequest, opts ...grpc.CallOption) (*ListAccountChangesResponse, error)
 	// Reads the ledgers with their code and scale.
 	ListLedgers(ctx context.Context, in *ListLedgersRequest, opts ...grpc.CallOption) (*ListLedgersResponse, error)
 	// Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
@@ -226,6 +230,15 @@ func (c *postingServiceClient) ListAccounts(ctx context.Context, in *ListAccount
 	return out, nil
 }
 
+func (c *postingServiceClient) ListAccountChanges(ctx context.Context, in *ListAccountChangesRequest, opts ...grpc.CallOption) (*ListAccountChangesResponse, error) {
+	out := new(ListAccountChangesResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/ListAccountChanges", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *postingServiceClient) ListLedgers(ctx context.Context, in *ListLedgersRequest, opts ...grpc.CallOption) (*ListLedgersResponse, error) {
 	out := new(ListLedgersResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/ListLedgers", in, out, opts...)
@@ -320,12 +333,16 @@ type PostingServiceServer interface {
 	// order.
 	GetTransferBalances(context.Context, *GetTransferBalancesRequest) (*GetTransferBalancesResponse, error)
 	// Adds up the posted balances of many accounts per ledger, at one point in time. Each transfer counts on both sides or
-	// on neither. Totals for a past time cost one read per account, so allow a long deadline for a large selection.
+	// on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
+	// allow a long deadline for a large ledger.
 	GetTotals(context.Context, *GetTotalsRequest) (*GetTotalsResponse, error)
 	// Finds transfers by account, by reference, by metadata, or by code and time.
 	ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error)
-	// Finds accounts by ledger, code, reference, name or metadata.
+	// Finds accounts by ledger, code, reference, name, metadata, status or balance.
 	ListAccounts(context.Context, *ListAccountsRequest) (*ListAccountsResponse, error)
+	// Reads a page of an account's history: its creation and its updates, each with the caller and the time. Fails with
+	// NOT_FOUND if there is no such account. ListTransfers with `only_refusals` lists its declined payments.
+	ListAccountChanges(context.Context, *ListAccountChangesRequest) (*ListAccountChangesResponse, error)
 	// Reads the ledgers with their code and scale.
 	ListLedgers(context.Context, *ListLedgersRequest) (*ListLedgersResponse, error)
 	// Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
@@ -388,6 +405,9 @@ func (UnimplementedPostingServiceServer) ListTransfers(context.Context, *ListTra
 }
 func (UnimplementedPostingServiceServer) ListAccounts(context.Context, *ListAccountsRequest) (*ListAccountsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ListAccounts not implemented")
+}
+func (UnimplementedPostingServiceServer) ListAccountChanges(context.Context, *ListAccountChangesRequest) (*ListAccountChangesResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method ListAccountChanges not implemented")
 }
 func (UnimplementedPostingServiceServer) ListLedgers(context.Context, *ListLedgersRequest) (*ListLedgersResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ListLedgers not implemented")
@@ -674,6 +694,24 @@ func _PostingService_ListAccounts_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _PostingService_ListAccountChanges_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListAccountChangesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).ListAccountChanges(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/ListAccountChanges",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).ListAccountChanges(ctx, req.(*ListAccountChangesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _PostingService_ListLedgers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListLedgersRequest)
 	if err := dec(in); err != nil {
@@ -804,6 +842,10 @@ var _PostingService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListAccounts",
 			Handler:    _PostingService_ListAccounts_Handler,
+		},
+		{
+			MethodName: "ListAccountChanges",
+			Handler:    _PostingService_ListAccountChanges_Handler,
 		},
 		{
 			MethodName: "ListLedgers",

@@ -1,4 +1,5 @@
 from postingengine.v1 import admin_service_pb2 as _admin_service_pb2
+from postingengine.v1 import totals_pb2 as _totals_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -473,3 +474,47 @@ class ClaimIdsResponse(_message.Message):
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     conflicts: bytes
     def __init__(self, conflicts: _Optional[bytes] = ...) -> None: ...
+
+class SumAccountsRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "query", "cutoff")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    QUERY_FIELD_NUMBER: _ClassVar[int]
+    CUTOFF_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    query: _totals_pb2.GetTotalsRequest
+    cutoff: int
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., query: _Optional[_Union[_totals_pb2.GetTotalsRequest, _Mapping]] = ..., cutoff: _Optional[int] = ...) -> None: ...
+
+class AccountSums(_message.Message):
+    __slots__ = ("ledger", "code", "accounts", "opening", "debits", "credits", "debit_balance", "level", "level_account", "split_account")
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    OPENING_FIELD_NUMBER: _ClassVar[int]
+    DEBITS_FIELD_NUMBER: _ClassVar[int]
+    CREDITS_FIELD_NUMBER: _ClassVar[int]
+    DEBIT_BALANCE_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    SPLIT_ACCOUNT_FIELD_NUMBER: _ClassVar[int]
+    ledger: int
+    code: int
+    accounts: int
+    opening: str
+    debits: str
+    credits: str
+    debit_balance: str
+    level: str
+    level_account: bytes
+    split_account: bytes
+    def __init__(self, ledger: _Optional[int] = ..., code: _Optional[int] = ..., accounts: _Optional[int] = ..., opening: _Optional[str] = ..., debits: _Optional[str] = ..., credits: _Optional[str] = ..., debit_balance: _Optional[str] = ..., level: _Optional[str] = ..., level_account: _Optional[bytes] = ..., split_account: _Optional[bytes] = ...) -> None: ...
+
+class SumAccountsResponse(_message.Message):
+    __slots__ = ("lines", "buckets")
+    LINES_FIELD_NUMBER: _ClassVar[int]
+    BUCKETS_FIELD_NUMBER: _ClassVar[int]
+    lines: _containers.RepeatedCompositeFieldContainer[AccountSums]
+    buckets: _containers.RepeatedCompositeFieldContainer[AccountSums]
+    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ...) -> None: ...

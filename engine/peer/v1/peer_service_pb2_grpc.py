@@ -96,6 +96,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotResponse.FromString,
                 _registered_method=True)
+        self.SumAccounts = channel.unary_unary(
+                '/engine.peer.v1.PeerService/SumAccounts',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.FromString,
+                _registered_method=True)
 
 
 class PeerServiceServicer:
@@ -193,6 +198,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SumAccounts(self, request, context):
+        """Adds up this group's accounts for PostingService.GetTotals. Linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -255,6 +267,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.ReadSnapshot,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotResponse.SerializeToString,
+            ),
+            'SumAccounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.SumAccounts,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -583,6 +600,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/ReadSnapshot',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadSnapshotResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SumAccounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/SumAccounts',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -24,6 +24,7 @@ class PeerServiceStub:
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
+    SumAccounts: grpc.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
 
 @type_check_only
 class PeerServiceAsyncStub:
@@ -39,6 +40,7 @@ class PeerServiceAsyncStub:
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
+    SumAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
 
 class PeerServiceServicer:
     def Step(
@@ -77,6 +79,9 @@ class PeerServiceServicer:
     def ReadSnapshot(
         self, request: messages.ReadSnapshotRequest, context: grpc.aio.ServicerContext[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     ) -> Awaitable[messages.ReadSnapshotResponse]: ...
+    def SumAccounts(
+        self, request: messages.SumAccountsRequest, context: grpc.aio.ServicerContext[messages.SumAccountsRequest, messages.SumAccountsResponse]
+    ) -> Awaitable[messages.SumAccountsResponse]: ...
 
 def add_PeerServiceServicer_to_server(
     servicer: PeerServiceServicer, server: grpc.Server | grpc.aio.Server

@@ -29,6 +29,8 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadSnapshotRequest,
     ReadSnapshotResponse,
     StepRequest,
+    SumAccountsRequest,
+    SumAccountsResponse,
 )
 from engine.rpc.batch import clamp_attempt
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason
@@ -42,6 +44,7 @@ from engine.service.api.callers import (
 from engine.service.api.id_claims import log_claims
 from engine.service.api.ledgers import change_ledgers
 from engine.service.api.step_requests import StepRequestHandler, parse_step_request
+from engine.service.reading.account_sums import AccountSumReader
 from engine.service.replica import Replica
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.reused_ids.checker import IdChecker
@@ -61,6 +64,7 @@ _Request: TypeAlias = (
     | KeepTextsRequest
     | ClaimIdsRequest
     | ChangeLedgersRequest
+    | SumAccountsRequest
 )
 
 RAW_PEER_METHODS: Final = frozenset({"Step"})
@@ -69,8 +73,8 @@ RAW_PEER_METHODS: Final = frozenset({"Step"})
 class PeerServicer:
     """Serves PeerService, the cluster's internal API, for one group."""
 
-    def __init__(self, replica: Replica, exporter: SnapshotExporter | None = None) -> None:
-        self._replica, self._exporter = replica, exporter
+    def __init__(self, replica: Replica, sums: AccountSumReader, exporter: SnapshotExporter | None = None) -> None:
+        self._replica, self._sums, self._exporter = replica, sums, exporter
         self._directory, self._steps = BucketIndex(), StepRequestHandler(replica)
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
@@ -106,6 +110,11 @@ class PeerServicer:
         """Move the money of a split account's other buckets to this group."""
         self._require_same_cluster(request)
         return await merge_buckets(self._replica, request.account, deadline_s(context, self._default_timeout_s))
+
+    async def SumAccounts(self, request: SumAccountsRequest, context: Context) -> SumAccountsResponse:  # noqa: N802
+        """Add up this group's accounts for a router's GetTotals."""
+        self._require_same_cluster(request)
+        return await self._sums.sum_accounts(request, deadline_s(context, self._default_timeout_s))
 
     async def FindIds(self, request: FindIdsRequest, context: Context) -> FindIdsResponse:  # noqa: N802
         """Look up which ids this group has on record, with linearizable consistency and off the apply thread."""

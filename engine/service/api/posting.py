@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
 from engine.core.velocity_limits import find_limit_commands
+from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.batch import clamp_attempt, require_count
 from engine.rpc.faults import (
     CallFailed,
@@ -60,6 +61,7 @@ from engine.service.api.post_requests import (
 from engine.service.api.reads import build_read_queues
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
+from engine.service.reading.account_sums import AccountSumReader
 from engine.service.reading.atomic_reads import find_undecided
 from engine.service.reading.receipts import serve_receipts
 from engine.service.reading.statements import StatementReader
@@ -217,7 +219,8 @@ class PostingServicer:
         self._replica, self._statements, self._streams = replica, statements, streams
         self._freezes, self._cursors = FreezeWaiter(replica), SubscriptionCursors(replica)
         self.read_queues = build_read_queues(replica, statements)
-        self._totals = TotalsHandler(self._read)
+        self.account_sums = AccountSumReader(replica, statements)
+        self._totals = TotalsHandler(self._read, self._sum_own_group)
         limits = replica.identity.config.limits
         self._post_timeout_s, self._read_timeout_s = (
             limits.post_deadline_ms_default / 1000,
@@ -331,6 +334,12 @@ class PostingServicer:
             response = await getattr(self, rpc)(request, InternalContext(deadline))
         self._require_all_accounts()  # A cutover during the read may have left the response incomplete.
         return response
+
+    async def _sum_own_group(self, request: SumAccountsRequest, deadline: float) -> list[SumAccountsResponse]:
+        """Add up this group's accounts, if they are all accounts of the cluster. Implements `SumGroups`."""
+        response = await self.account_sums.sum_accounts(request, deadline)
+        self._require_all_accounts()
+        return [response]
 
     def _require_all_accounts(self) -> None:
         if not owns_all_slots(self._replica.settings(), self._replica.identity.group):

@@ -14,15 +14,16 @@ from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind, Words
 from engine.core.settings import Ledger, Settings
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
+from engine.service.reading.account_sums import copy_accounts, wait_until_decided
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.settings.days import parse_day
-from engine.storage.cross_group.open_transactions import find_prepared_until
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.store import Store
+from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.day_reservations import (
     AGE_RANGE_DAYS,
     RESERVATIONS_PER_SCAN,
@@ -32,15 +33,11 @@ from engine.storage.sums.day_reservations import (
     scan_settled_reservations,
 )
 from engine.storage.sums.day_totals import (
-    ACCOUNTS_PER_COPY,
     DECIDED_STEPS,
     LISTED_LATE_TRANSFERS_MAX,
     AccountCodeTotals,
-    AccountTotalsCopy,
     ReportWindow,
     compute_day_totals,
-    concatenate_account_totals,
-    copy_account_totals,
 )
 from engine.storage.sums.settings_changes import replay_settings
 from engine.storage.views.views import Views
@@ -118,9 +115,6 @@ async def _read_journal(statements: StatementReader, job: Callable[[Journal], T]
     return result[0]
 
 
-# Shared by all reads of closed business days: looking up the day, and waiting until all of its transfers are decided.
-
-
 def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
     """Look up a closed day by its ISO date. Raises `CallFailed` if the day is not closed."""
     ordinal = parse_day(text, field)
@@ -132,18 +126,6 @@ def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
     )
     message = f"{format_day_ordinal(ordinal)} is not closed ({last_closed_text}): see `posting-engine day list`"
     raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field=field))
-
-
-async def wait_until_decided(replica: Replica, until_ns: int, deadline_s: float) -> None:
-    """Wait until every transaction that this group prepared up to `until_ns` has ended, because its coordinator may
-    have decided it before that time.
-
-    On a timeout, raises `CallFailed` with the group that it was waiting for.
-    """
-    open_transactions = await replica.read(
-        CURRENT_STATE, deadline_s, lambda: find_prepared_until(replica.machine.ledger_state, until_ns)
-    )
-    await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
 
 
 async def report_day(
@@ -183,7 +165,7 @@ async def _copy_accounts_and_reservations(
     copy is made in small jobs, because posts wait while a job runs. Changes between the jobs can be reconstructed from
     the journal, up to the position at which the last accounts were copied.
     """
-    position_chunks, account_chunks, is_last = list[npt.NDArray[np.uint64]](), list[AccountTotalsCopy](), False
+    position_chunks, is_last = list[npt.NDArray[np.uint64]](), False
     while not is_last:
         find_open = partial(
             scan_open_reservations,
@@ -193,10 +175,9 @@ async def _copy_accounts_and_reservations(
         )
         positions, is_last = await replica.read(CURRENT_STATE, deadline_s, find_open)
         position_chunks.append(positions)
-    while not account_chunks or len(account_chunks[-1].posted) == ACCOUNTS_PER_COPY:
-        copy = partial(copy_account_totals, replica.machine.ledger_state, len(account_chunks) * ACCOUNTS_PER_COPY)
-        account_chunks.append(await replica.read(CURRENT_STATE, deadline_s, copy))
-    return concatenate_account_totals(account_chunks), np.concatenate(position_chunks)
+    accounts = AccountTotalsCopy(replica.machine.ledger_state.account_count)
+    await copy_accounts(replica, accounts, range(accounts.part_count), deadline_s)
+    return accounts, np.concatenate(position_chunks)
 
 
 def _build_group_report(

@@ -18,9 +18,7 @@ from engine.core.formats.log_record import RecordKind, read_duplicate_count, rea
 from engine.core.formats.records import (
     COUNTER_MODULUS,
     CREDIT,
-    CREDITS_POSTED,
     DEBIT,
-    DEBITS_POSTED,
     FLAGS_WORD,
     LAST_WORD,
     LEDGER,
@@ -41,6 +39,7 @@ from engine.exit_codes import ExitCode, require
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import decode_block_steps, read_block_sides, read_booking_times, read_row_steps
+from engine.storage.sums.account_copy import AccountTotalsCopy, get_account_rows
 from engine.storage.views.tail import Movements, allocate_movements, collect_movements
 
 # Counts of retried transfers per business day. Leaders report them in their log records, which the journal keeps.
@@ -136,8 +135,6 @@ class MovementBatcher:
         self._on_batch(movements, self._first_position)
 
 
-ACCOUNTS_PER_COPY: Final = 1 << 15
-"""Number of accounts that one call copies on the apply thread, while payments wait."""
 LISTED_LATE_TRANSFERS_MAX: Final = 10_000
 """Maximum number of backdated transfers that a report lists individually. The totals include all of them."""
 _FLAGS_SHIFT: Final = np.uint64(16)
@@ -178,28 +175,6 @@ class ReportWindow(NamedTuple):
     known: ClosedDay
 
 
-class AccountTotalsCopy(NamedTuple):
-    """A copy of every account's posted totals, ledger, code and flags, for a business day's report.
-
-    It is taken in parts of `ACCOUNTS_PER_COPY` accounts while payments continue.
-    """
-
-    posted: Words
-    """The posted debits and credits of each of the `n` accounts, each as low and high 64-bit words. Shape (n, 4)."""
-    labels: Words
-    """For each of the `n` accounts, a 64-bit word with its ledger and another with its code and flags. Shape (n, 2)."""
-    positions: npt.NDArray[np.uint64]
-    """For each separately copied part of the account table, where the journal ended at that time. Shape (parts,).
-
-    The positions are ascending.
-    """
-
-    @property
-    def position(self) -> int:
-        """The position at which the journal ended when the last accounts were copied."""
-        return int(self.positions[-1])
-
-
 class AccountCodeTotals(NamedTuple):
     """One day's totals for one ledger and account code, in minor units. Balances are credits minus debits."""
 
@@ -230,24 +205,6 @@ class GroupDayTotals(NamedTuple):
     later: npt.NDArray[np.uint64]
     """Journal positions of the transfers that were booked after the reported day with a value date in or before it."""
     duplicates: DuplicateCount
-
-
-def copy_account_totals(ledger_state: LedgerState, first: int = 0) -> AccountTotalsCopy:
-    """Copy the posted totals, ledger, code and flags of up to `ACCOUNTS_PER_COPY` accounts from index `first` on.
-
-    Call it on the apply thread, where it delays payments.
-    """
-    rows = ledger_state.account_rows()[first : first + ACCOUNTS_PER_COPY]
-    return AccountTotalsCopy(
-        rows[:, DEBITS_POSTED : CREDITS_POSTED + 2].copy(),
-        rows[:, LEDGER_WORD : FLAGS_WORD + 1].copy(),
-        np.array([ledger_state.next_position], np.uint64),
-    )
-
-
-def concatenate_account_totals(parts: Sequence[AccountTotalsCopy]) -> AccountTotalsCopy:
-    """Concatenate the copied parts of the account table, in order."""
-    return AccountTotalsCopy(*map(np.concatenate, zip(*parts, strict=True)))
 
 
 def compute_day_totals(
@@ -283,20 +240,22 @@ class _DayAccumulator:
     def __init__(
         self, accounts: AccountTotalsCopy, window: ReportWindow, ledgers: Sequence[int], ledger_state: LedgerState
     ) -> None:
-        self._window, self._group, self._copied_at = window, ledger_state.group, accounts.positions
+        self._window, self._group, self._accounts = window, ledger_state.group, accounts
         self._ledgers = np.array(ledgers, np.uint64)
-        flags = accounts.labels[:, 1] >> _FLAGS_SHIFT & LOW_16_MASK
-        code = np.where(flags & _TRANSIT_FLAG != 0, _IN_TRANSIT_CODE, accounts.labels[:, 1] & LOW_16_MASK)
+        table = get_account_rows(ledger_state)  # It also has the accounts that were created during the copy.
+        flags = table[:, FLAGS_WORD] >> _FLAGS_SHIFT & LOW_16_MASK
+        code = np.where(flags & _TRANSIT_FLAG != 0, _IN_TRANSIT_CODE, table[:, FLAGS_WORD] & LOW_16_MASK)
         keys, key_indexes = np.unique(
-            (accounts.labels[:, 0] & LOW_32_MASK) << _LEDGER_SHIFT | code, return_inverse=True
+            (table[:, LEDGER_WORD] & LOW_32_MASK) << _LEDGER_SHIFT | code, return_inverse=True
         )
         self._keys, self._key_indexes, self._is_system_account = (
             keys,
             key_indexes.reshape(-1),
             flags & _SYSTEM_ACCOUNT_FLAGS != 0,
         )
-        self._balances = self._sum_by_key(key_indexes, accounts.posted[:, 2:]) - self._sum_by_key(
-            key_indexes, accounts.posted[:, :2]
+        copied_keys = self._key_indexes[: accounts.count]
+        self._balances = self._sum_by_key(copied_keys, accounts.posted[:, 2:]) - self._sum_by_key(
+            copied_keys, accounts.posted[:, :2]
         )
         self._net_after_day, self._net_within_day, self._net_backdated, self._debits, self._credits = (
             0 * self._balances for _ in range(5)
@@ -384,9 +343,8 @@ class _DayAccumulator:
             is_after_day & (booked_ns <= np.uint64(window.known.cut_ns)) & _is_dated_by(movements, window.day)
         )
         positions = movements.offsets.astype(np.uint64) + np.uint64(first_position)
-        counts_debit, counts_credit = (  # An account's copied balance does not include rows after its part was copied.
-            is_after_day & (positions < self._copied_at[side // ACCOUNTS_PER_COPY])
-            for side in (movements.debited, movements.credited)
+        counts_debit, counts_credit = (
+            is_after_day & self._accounts.includes(side, positions) for side in (movements.debited, movements.credited)
         )
         self._net_after_day += self._net_change(movements, counts_debit, counts_credit)
         self._net_within_day += self._net_change(movements, is_in_day, is_in_day)

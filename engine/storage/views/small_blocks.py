@@ -25,6 +25,7 @@ from engine.storage.journal.row_reader import (
     RECORD_VERSION,
     SIDES,
     Mask,
+    RowBuffers,
     RowReader,
     allocate_row_buffers,
 )
@@ -74,10 +75,15 @@ def _read_joined(blocks: list[tuple[PackedBlock, int]], count: int, ledger_state
         message = f"the journal block at position {position} is malformed: restore or replace this replica"
         raise EngineStopped(ExitCode.DATA_DAMAGED, message)
     header = peek_header(blocks[-1][0].data)._replace(first_position=start, row_count=count)
-    columns = np.empty((count, 2), np.uint16), np.empty(count, np.bool_), np.empty(count, np.uint64)
     group, last_ns = ledger_state.group_at(start), stored.rows.item(-1, TIMESTAMP) if count else 0
-    has_runs = _split_details(stored.rows, stored.details, group, *columns)
-    return BlockRows(header, stored.rows, last_ns, group, has_runs, *columns)
+    return BlockRows(header, stored.rows, last_ns, group, *describe_rows(stored, group))
+
+
+def describe_rows(stored: RowBuffers, group: int) -> tuple[bool, Sides, Mask, Words]:
+    """Return the last four fields of `BlockRows` for rows that `group` logged and that were read with their details."""
+    count = len(stored.rows)
+    columns = np.empty((count, 2), np.uint16), np.empty(count, np.bool_), np.empty(count, np.uint64)
+    return _split_details(stored.rows, stored.details, group, *columns), *columns
 
 
 @entry("b1(u8[:, ::1], u8[:, ::1], u8, u2[:, ::1], b1[::1], u8[::1])")

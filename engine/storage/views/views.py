@@ -281,6 +281,16 @@ class Views:
         """How much of the journal the statement and search indexes cover."""
         return self._covered
 
+    @property
+    def run_count(self) -> int:
+        """The number of stored runs."""
+        return len(self._snapshot.runs)
+
+    def find_runs_dated_after(self, time_ns: int) -> tuple[list[ViewRunInfo], int]:
+        """Return the runs that have an entry with a later value date, and the position at which all runs end."""
+        with self._open_snapshot() as (snapshot, _):
+            return list(snapshot.runs.select(lambda run: run.last_value_ns > time_ns)), snapshot.tail_position
+
     def is_caught_up(self, log_index: int) -> bool:
         """Return whether `catch_up` has nothing to do. This reads only memory, so the views may be closed."""
         snapshot = self._snapshot

@@ -241,15 +241,14 @@ def _handlers(
     """Return the node's real RPC handlers, keyed by full method name."""
     calls = CallLimiter(replica.identity.config.limits.calls_max)
     streams = Streams(calls, replica.identity.config.limits.stream_batches_in_flight_max)
+    posting = PostingServicer(replica, statements, streams)
     services = (
-        Service(
-            _named(posting_service_pb2, "PostingService"), PostingServicer(replica, statements, streams), RAW_METHODS
-        ),
+        Service(_named(posting_service_pb2, "PostingService"), posting, RAW_METHODS),
         Service(
             _named(admin_service_pb2, "AdminService"),
             AdminServicer(replica, statements, worker.blocking_groups, neighbours.client),
         ),
-        Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica), RAW_PEER_METHODS),
+        Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica, posting.account_sums), RAW_PEER_METHODS),
     )
     found: dict[str, Handler] = {}
     for service in services:

@@ -16,9 +16,9 @@ from cli.day.report import build_report, format_report_csv, report_to_json
 from engine.core.business_days import DAY_NS
 from engine.service.reading import day_report
 from engine.service.replica import Replica
-from engine.storage.sums import day_reservations, day_totals
+from engine.storage.sums import account_copy, day_reservations
+from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.day_reservations import count_by_age
-from engine.storage.sums.day_totals import AccountTotalsCopy
 from postingengine.amounts import int128
 from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTransfer, LedgerCount
 from postingengine.v1.outcome_pb2 import Outcome
@@ -127,14 +127,14 @@ async def test_day_report_is_unaffected_by_transfers_posted_while_it_is_computed
         before, read, parts, numbers = (
             await reports(cluster),
             Replica.read,
-            list[AccountTotalsCopy](),
+            list[int](),
             iter(range(900, 999)),
         )
 
         async def read_slowly(self: Replica, *asked: Any, **more: Any) -> Any:
             found = await read(self, *asked, **more)
-            if isinstance(found, AccountTotalsCopy):
-                parts.append(found)
+            if getattr(getattr(asked[-1], "func", None), "__name__", "") == AccountTotalsCopy.copy_part.__name__:
+                parts.append(asked[-1].args[-1])
                 await cluster.node.make_accounts(identity(next(numbers)), code=0)
                 assert set(await cluster.post(*(cluster.pay(*pair, 7) for pair in pairs[1:]))) == {
                     Outcome.OUTCOME_POSTED
@@ -146,8 +146,7 @@ async def test_day_report_is_unaffected_by_transfers_posted_while_it_is_computed
             return found
 
         monkeypatch.setattr(Replica, "read", read_slowly)
-        for module in (day_totals, day_report):
-            monkeypatch.setattr(module, "ACCOUNTS_PER_COPY", 2)
+        monkeypatch.setattr(account_copy, "ACCOUNTS_PER_COPY", 2)
         for module in (day_reservations, day_report):
             monkeypatch.setattr(module, "RESERVATIONS_PER_SCAN", 1)
         assert await reports(cluster) == before

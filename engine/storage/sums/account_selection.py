@@ -1,0 +1,120 @@
+"""Selects the accounts that a total covers, from the account table and the index of names.
+
+An account is selected by its home group. The other groups do not know its name, so each of them also selects all of its
+buckets of split accounts, and the router drops those that the home group did not select.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.formats.records import ACCOUNT_DTYPE, ID, AccountFlag, Words
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.ledger_state import LedgerState
+from engine.storage.account_metadata import ID_BYTES, AccountMetadataStore
+from engine.storage.sums.account_copy import get_account_rows
+
+NOT_SELECTED: Final = 0
+NO_LEVEL: Final = 1
+"""The level number of a selected account if no levels were requested, or if its level is beyond the limit."""
+UNNAMED_LEVEL: Final = 2
+ROWS_PER_STEP: Final = 1 << 12
+"""Number of rows of the account table that are examined between two pauses."""
+_SEPARATOR: Final = b":"
+_NAME_END: Final = -ID_BYTES - 1
+"""The offset at which the name ends in an entry of `AccountMetadataStore.scan_names`."""
+
+Mask = npt.NDArray[np.bool_]
+
+
+class AccountFilter(NamedTuple):
+    """The conditions that every account of a total must meet."""
+
+    ledgers: tuple[int, ...] | None
+    """None selects all ledgers."""
+    codes: tuple[int, ...]
+    """An empty tuple selects all codes."""
+    name: str
+    """An exact name in NFC form, a prefix with a final asterisk, or empty for all accounts."""
+    created_until_ns: int
+    levels_max: int
+    """The number of levels of the names to distinguish, which may be 0."""
+
+
+class Level(NamedTuple):
+    """One level of the names: a branch whose name ends in a colon, a single account, or all unnamed accounts."""
+
+    name: bytes = b""
+    account: bytes = b""
+
+
+class AccountSelection(NamedTuple):
+    """The accounts that one group adds up."""
+
+    level_numbers: npt.NDArray[np.uint16]
+    """For each row of the account table, `NOT_SELECTED`, `NO_LEVEL`, or `UNNAMED_LEVEL` plus an index into `levels`."""
+    levels: list[Level]
+    buckets: npt.NDArray[np.int64]
+    """The rows of the buckets of split accounts. Those whose home is another group are `NOT_SELECTED`."""
+
+
+def select_accounts(
+    ledger_state: LedgerState, names: AccountMetadataStore, wanted: AccountFilter, pause: Callable[[], None]
+) -> AccountSelection:
+    """Select the accounts that pass a filter, calling `pause` between short steps. Any thread may call this."""
+    table = get_account_rows(ledger_state)
+    is_candidate, buckets = np.zeros(len(table), np.bool_), [np.empty(0, np.int64)]
+    level_numbers = np.zeros(len(table), np.uint16)
+    for first in range(0, len(table), ROWS_PER_STEP):
+        step = slice(first, first + ROWS_PER_STEP)
+        is_candidate[step], is_bucket = _match_rows(ledger_state, table[step], wanted)
+        buckets.append(first + np.flatnonzero(is_bucket))
+        if not wanted.name:
+            level_numbers[step] = is_candidate[step] * (UNNAMED_LEVEL if wanted.levels_max else NO_LEVEL)
+        pause()
+    selection = AccountSelection(level_numbers, [Level()], np.concatenate(buckets))
+    if wanted.name or wanted.levels_max:
+        prefix = wanted.name.removesuffix("*")
+        is_exact, level_start = bool(wanted.name) and prefix == wanted.name, len(prefix.encode())
+        for entries in names.scan_names(prefix, is_exact=is_exact):
+            ids = np.frombuffer(b"".join([entry[-ID_BYTES:] for entry in entries]), np.uint64).reshape(-1, 2)
+            rows = ledger_state.locate_accounts(ids)
+            items = np.flatnonzero((rows >= 0) & (rows < len(table)))
+            items = items[is_candidate[rows[items]]]
+            level_numbers[rows[items]] = NO_LEVEL
+            if wanted.levels_max:
+                selected_entries = [entries[item] for item in items.tolist()]
+                numbers = _number_levels(selected_entries, level_start, selection.levels, wanted.levels_max)
+                level_numbers[rows[items[: len(numbers)]]] = numbers
+            pause()
+    return selection
+
+
+def _match_rows(ledger_state: LedgerState, rows: Words, wanted: AccountFilter) -> tuple[Mask, Mask]:
+    """Return which rows are at home here and pass the filter apart from the name, and which are matching buckets."""
+    accounts = rows.reshape(-1).view(ACCOUNT_DTYPE)
+    is_match = rows[:, ID] != ALL_ONES  # Skip system accounts.
+    if wanted.ledgers is not None:
+        is_match &= np.isin(accounts["ledger"], wanted.ledgers)
+    if wanted.codes:
+        is_match &= np.isin(accounts["code"], wanted.codes)
+    is_bucket = is_match & (accounts["flags"] & int(AccountFlag.BUCKET) != 0)
+    if ledger_state.reshard_view is not None or is_bucket.any():
+        is_match &= ledger_state.tables.slot_is_ours[ledger_state.compute_slots(rows[:, ID : ID + 2])]
+    return is_match & (accounts["created_at"] <= wanted.created_until_ns), is_bucket
+
+
+def _number_levels(entries: list[bytes], level_start: int, levels: list[Level], levels_max: int) -> list[int]:
+    """Return the level numbers of sorted name entries, and append new levels. The list ends early at `levels_max`."""
+    numbers = list[int]()
+    for entry in entries:
+        branch, account = levels[-1]
+        if account or not branch or not entry.startswith(branch):
+            if len(levels) > levels_max:
+                break
+            end = entry.find(_SEPARATOR, level_start, _NAME_END)
+            levels.append(Level(entry[: end + 1]) if end >= 0 else Level(entry[:_NAME_END], entry[-ID_BYTES:]))
+        numbers.append(UNNAMED_LEVEL + len(levels) - 1)
+    return numbers
