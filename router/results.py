@@ -1,4 +1,4 @@
-"""Completes the results of a batch with the amounts moved and the balances, and serves the reads that derive from others."""
+"""Completes the results of a batch with the amounts moved and the balances, and serves receipts and totals."""
 
 import asyncio
 import logging

@@ -6,7 +6,7 @@
 3. The apply thread copies their totals in small parts.
 4. The reader thread subtracts the entries that are too late, and adds up the accounts.
 
-Every group books a transfer at the time of its decision, so the sums of all groups count it on both sides or on neither.
+Every group books a transfer at the time of its decision, so the groups count it on both sides or on neither.
 The reader thread pauses after each short step, so that it delays no payment for long.
 """
 
