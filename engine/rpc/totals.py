@@ -105,12 +105,23 @@ class TotalsHandler:
     ) -> totals_pb2.GetTotalsResponse:
         lookup = GetTransfersRequest(ids=[as_id(new_id())])  # Every group must respond to a lookup of an unused id.
         points = (await self._reader.read(wire.GET_TRANSFERS, lookup, GetTransfersResponse, deadline_s)).read_at
-        latest_ns, is_by_value = max(point.as_of for point in points), query.basis == types_pb2.BASIS_VALUE
-        if is_by_value and query.time > latest_ns:  # A value date may have come due while the groups were idle.
-            latest_ns = max(latest_ns, min(query.time, time.time_ns()))
-        latest_ns += -latest_ns % NS_PER_MICROSECOND  # The printed time must give the same totals again.
-        request = SumAccountsRequest(query=query, cutoff=latest_ns if is_by_value else min(query.time, latest_ns))
-        request.query.time = min(query.time, latest_ns)
+        latest_ns = max(point.as_of for point in points)
+        if query.basis == types_pb2.BASIS_VALUE and latest_ns < (due_ns := min(query.time, time.time_ns())):
+            try:  # A value date may have come due while the groups were idle.
+                return await self._add_up_until(query, due_ns, deadline_s)
+            except CallFailed as error:
+                if error.fault.reason != Reason.MOMENT_UNKNOWN:  # This server's clock may be far ahead.
+                    raise
+        return await self._add_up_until(query, latest_ns, deadline_s)
+
+    async def _add_up_until(
+        self, query: totals_pb2.GetTotalsRequest, now_ns: int, deadline_s: float
+    ) -> totals_pb2.GetTotalsResponse:
+        """Return the totals of the transfers booked up to `now_ns`, to which the groups advance their time."""
+        now_ns += -now_ns % NS_PER_MICROSECOND  # The printed time must give the same totals again.
+        request = SumAccountsRequest(query=query)
+        request.query.time = min(query.time, now_ns)
+        request.cutoff = now_ns if query.basis == types_pb2.BASIS_VALUE else request.query.time
         responses = await self._sum_groups(request, deadline_s)
         ledgers = await self._read_ledgers(deadline_s)
 

@@ -1,23 +1,21 @@
 """Tests that the totals which the groups add up equal the totals that are read account by account."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from itertools import count, product
 
-import grpc
 import pytest
 
-from engine.rpc.faults import Reason, fault_from_rpc_error
+from engine.rpc.faults import Reason
 from engine.service.api.peers import PeerServicer
 from engine.service.reading import account_sums
 from engine.storage import account_metadata
 from engine.storage.sums import account_copy, account_selection, account_totals
-from engine.storage.views.views import Views
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 from postingengine.v1.types_pb2 import BASIS_BOOKED, BASIS_VALUE
 from tests.equality.acts import read_lines
-from tests.equality.cluster import Layout, cluster
-from tests.equality.play import CALL_S, Player, day_ns, name_of
+from tests.equality.cluster import Layout
+from tests.equality.play import Player, day_ns, name_of
+from tests.equality.reports import call, read_reason, run, store_runs
 
 ACCOUNTS = """
 account hot label=Fees:Cards
@@ -52,17 +50,6 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(account_totals, "STEP_ROWS_MIN", 5)
 
 
-def run(layout: Layout, test: Callable[[Player], Awaitable[None]]) -> None:
-    async def start_and_test() -> None:
-        await player.play(read_lines(ACCOUNTS))
-        await test(player)
-
-    with cluster(1, layout) as simulated:
-        player = Player(simulated)
-        simulated.loop.run_until_complete(start_and_test())
-        assert not simulated.raised
-
-
 async def pay_round(player: Player, turn: int) -> int:
     """Post one round of transfers, and return the time after it."""
     outcomes = await player.play_on(read_lines(ROUND.replace("#", str(turn))))
@@ -71,8 +58,7 @@ async def pay_round(player: Player, turn: int) -> int:
 
 
 async def read_totals(player: Player, **fields) -> GetTotalsResponse:
-    request = GetTotalsRequest(**{"by_code": True, "by_level": True} | fields)
-    return await player.cluster.call("GetTotals", request, GetTotalsResponse, CALL_S)
+    return await call(player, GetTotalsRequest(**{"by_code": True, "by_level": True} | fields))
 
 
 async def compare_with_each_account(player: Player, **fields) -> GetTotalsResponse:
@@ -92,9 +78,7 @@ def test_past_totals_are_exact_after_splits_and_resharding(method, monkeypatch):
         for turn, change in enumerate(("split hot", "grow 0", "split a\nsplit b\nsplit c\nsplit d"), 1):
             await player.play_on(read_lines(change))
             times.append(await pay_round(player, turn))
-            for node in player.cluster.begun:  # Value dates are then found through the bounds of runs.
-                node.replica.machine.save()
-                node._models.run_on_views(lambda views: views.wait(0, 0.0) and Views._make_run(views))
+            store_runs(player)  # Value dates are then found through the bounds of runs.
         for time_ns in times:
             await compare_with_each_account(player, time=time_ns, from_time=times[0] - 1000)
         for day, name in product((-2, 1), ("", "Customers:*")):
@@ -105,7 +89,7 @@ def test_past_totals_are_exact_after_splits_and_resharding(method, monkeypatch):
         assert (euros.accounts, euros.debits, euros.credits) == (7, "308", "308")
         await compare_with_each_account(player, codes=[2], name="Fees:Cards", time=times[0])
 
-    run(TWO_GROUPS._replace(grows=(0,)), test)
+    run(TWO_GROUPS._replace(grows=(0,)), ACCOUNTS, test)
 
 
 @pytest.mark.quick_cases(2)
@@ -131,7 +115,7 @@ def test_transfers_that_are_booked_during_the_copy_are_left_out(method, basis, m
         assert next(turns) > 4
         assert (totals.ledgers, totals.levels) == (expected.ledgers, expected.levels)
 
-    run(TWO_GROUPS, test)
+    run(TWO_GROUPS, ACCOUNTS, test)
 
 
 def test_totals_wait_for_a_participant_that_has_not_learned_the_decision():
@@ -147,7 +131,7 @@ def test_totals_wait_for_a_participant_that_has_not_learned_the_decision():
             volumes.add(euros.debits)
         payments.cancel()
 
-    run(TWO_GROUPS, test)
+    run(TWO_GROUPS, ACCOUNTS, test)
 
 
 def test_levels_follow_the_prefix_and_stop_at_the_limit():
@@ -173,7 +157,7 @@ def test_levels_follow_the_prefix_and_stop_at_the_limit():
             totals = await read_totals(player, name=name)
             assert sum(total.accounts for total in totals.ledgers) == {"*": 8, "Customers:Dee": 1}.get(name, 0)
 
-    run(TWO_GROUPS, test)
+    run(TWO_GROUPS, ACCOUNTS, test)
 
 
 def test_sums_exceed_128_bits_and_limits_are_enforced(monkeypatch):
@@ -189,11 +173,9 @@ def test_sums_exceed_128_bits_and_limits_are_enforced(monkeypatch):
             ({"name": "Customers:EU:*", "accounts_max": 1}, Reason.TOO_MANY_ACCOUNTS),
             ({"name": "*Ann"}, Reason.VALUE_OUT_OF_RANGE),
         ):
-            with pytest.raises(grpc.aio.AioRpcError) as error:
-                await read_totals(player, **fields)
-            assert fault_from_rpc_error(error.value).reason == reason
+            assert await read_reason(player, GetTotalsRequest(by_level=True, **fields)) == reason
 
-    run(Layout(1), test)
+    run(Layout(1), ACCOUNTS, test)
 
 
 def test_router_reads_each_account_while_leaders_run_an_earlier_release(monkeypatch):
@@ -204,4 +186,4 @@ def test_router_reads_each_account_while_leaders_run_an_earlier_release(monkeypa
         totals = await read_totals(player, ledger=1)
         assert [(line.code, int(line.total.balance)) for line in totals.codes] == [(0, -15), (1, -85), (2, 100)]
 
-    run(TWO_GROUPS, test)
+    run(TWO_GROUPS, ACCOUNTS, test)
