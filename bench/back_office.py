@@ -1,0 +1,201 @@
+"""`python -m bench.back_office`: measures totals and account filters on a large ledger, and prints one JSON line.
+
+A cluster gets named accounts and random transfers between them, and is then restarted. Each report is repeated back to
+back while single payments arrive at a steady rate, timed from their scheduled start. The payments are also timed alone
+before each report. The past time follows the first batch of transfers, so that almost all transfers must be undone.
+A wrong total invalidates the run.
+"""
+
+import argparse
+import asyncio
+import json
+import statistics
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from apps.bench.batches import account_ids, uniform_batch
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
+from apps.bench.machine import MachineConditions
+from bench.bulk import ACCOUNTS_PER_CALL, BATCH_TRANSFERS, CALL_S_MAX, LEDGER, Stub, open_stub, post_batches
+from bench.cluster import print_progress, run_benchmark, running_cluster
+from bench.live import latency_metrics, live_posts, take_completed
+from bench.options import at_least, create_parser, parse_positive_seconds
+from engine.config import REPLICAS_MAX
+from engine.core.formats.records import AMOUNT
+from postingengine import AsyncClient
+from postingengine.amounts import int128
+from postingengine.v1.account_pb2 import Account
+from postingengine.v1.finding_pb2 import ListAccountsRequest
+from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
+from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
+from postingengine.v1.totals_pb2 import GetTotalsRequest
+
+SEED: Final = 1
+CODES: Final = 20
+BATCHES_PER_ROUND: Final = 32
+REPORT_S_MAX: Final = 300.0
+NAME_STRIDE: Final = 7919
+"""A prime by which the names are shuffled, so that their order differs from that of the account table."""
+
+
+class Books(NamedTuple):
+    """The size of the prepared ledger, and the debits that it had at a past time."""
+
+    accounts: int
+    transfers: int
+    past_ns: int
+    past_debits: int
+
+
+def main() -> None:
+    """Run the benchmark and print its JSON line."""
+    options, machine = _parse_options(), MachineConditions()
+    with tempfile.TemporaryDirectory(prefix="bench-back-office-") as name:
+        folder = options.folder or Path(name)
+        folder.mkdir(parents=True, exist_ok=True)
+        start = partial(running_cluster, folder, replicas=options.replicas, groups=options.groups)
+        books_file = folder / "books.json"
+        if not books_file.exists():
+            with start() as cluster:
+                books_file.write_text(json.dumps(asyncio.run(_prepare(cluster, options.accounts, options.transfers))))
+        if options.prepare_only:
+            return
+        (folder / "ready.json").unlink(missing_ok=True)
+        books, started_s = Books(*json.loads(books_file.read_text())), time.monotonic()
+        with start() as cluster:
+            report = {"start_s": round(time.monotonic() - started_s, 1)} | asyncio.run(
+                _measure(cluster, books, options)
+            )
+    shape = {"groups": options.groups, "replicas": options.replicas, "live_posts_per_s": options.live}
+    print(json.dumps(machine.figures() | shape | {"accounts": books.accounts, "transfers": books.transfers} | report))
+
+
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.back_office", __doc__)
+    parser.add_argument("--accounts", type=at_least(2), default=1_000_000, help="accounts, each with a name")
+    parser.add_argument("--transfers", type=at_least(1), default=10_000_000, help="transfers after the past time")
+    parser.add_argument("--groups", type=at_least(1, 16), default=1, help="number of groups")
+    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=1, help="replicas per group")
+    parser.add_argument("--live", type=at_least(1), default=300, help="concurrent live posts per second")
+    parser.add_argument(
+        "--seconds", type=parse_positive_seconds, default=5.0, help="least duration of each measurement"
+    )
+    parser.add_argument("--folder", type=Path, help="keep the ledger here, and reuse it if it is already prepared")
+    parser.add_argument("--prepare-only", action="store_true", help="stop after preparing the ledger in --folder")
+    return parser.parse_args()
+
+
+async def _prepare(cluster: BenchCluster, account_count: int, transfer_count: int) -> Books:
+    ids, rng = account_ids(account_count, SEED), np.random.default_rng(SEED)
+    channel, stub = open_stub(cluster.router)
+    starts = iter(range(0, account_count, ACCOUNTS_PER_CALL))
+
+    async def create_accounts() -> None:
+        for first in starts:
+            request = CreateAccountsRequest()
+            for number, row in enumerate(ids[first : first + ACCOUNTS_PER_CALL], first):
+                name = f"Customers:{number * NAME_STRIDE % account_count} Wallet"
+                request.accounts.append(Account(id=row.tobytes(), ledger=LEDGER, code=number % CODES, name=name))
+            response = await stub.CreateAccounts(request, timeout=CALL_S_MAX)
+            if any(result.outcome != OUTCOME_ACCOUNT_CREATED for result in response.results):
+                raise RuntimeError(f"an account was not created: {response.results[0]}")
+
+    async with channel:
+        print_progress(f"creating {account_count:,} accounts")
+        await asyncio.gather(create_accounts(), create_accounts())
+        first_batch = uniform_batch(ids, BATCH_TRANSFERS, 1, ledger=LEDGER, rng=rng)
+        await post_batches(stub, [first_batch.tobytes()])
+        past_ns = (await stub.GetTotals(GetTotalsRequest(name="nobody"), timeout=REPORT_S_MAX)).time
+        print_progress(f"posting {transfer_count:,} transfers")
+        firsts = range(0, transfer_count, BATCH_TRANSFERS)
+        for index in range(0, len(firsts), BATCHES_PER_ROUND):
+            sizes = {
+                first: min(BATCH_TRANSFERS, transfer_count - first) for first in firsts[index:][:BATCHES_PER_ROUND]
+            }
+            batches = (
+                uniform_batch(ids, size, 1 + BATCH_TRANSFERS + first, ledger=LEDGER, rng=rng)
+                for first, size in sizes.items()
+            )
+            await post_batches(stub, [batch.tobytes() for batch in batches])
+    await wait_until_idle(cluster)
+    return Books(account_count, transfer_count, past_ns, int(first_batch[:, AMOUNT].sum()))
+
+
+async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namespace) -> dict[str, float]:
+    ids, rng = account_ids(books.accounts, SEED), np.random.default_rng()
+    channel, stub = open_stub(cluster.router)
+    reports: dict[str, Callable[[], Awaitable[None]]] = {
+        "by_code": partial(_read_totals, stub, books, GetTotalsRequest(by_code=True)),
+        "by_name": partial(_read_totals, stub, books, GetTotalsRequest(name="Customers:*", by_level=True)),
+        "past": partial(_read_totals, stub, books, GetTotalsRequest(by_code=True, time=books.past_ns)),
+        "filter": partial(_list_richest, stub),
+    }
+    await wait_until_idle(cluster)
+    figures = {"memory_mb_at_start": _read_memory_mb(cluster)}
+    async with channel, AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
+
+        def pay() -> Awaitable[object]:
+            debit, credit = rng.choice(len(ids), 2, replace=False)
+            return client.post(ids[debit].tobytes(), ids[credit].tobytes(), 1, ledger=LEDGER)
+
+        async with live_posts(pay, options.live) as posts:
+            await asyncio.sleep(options.seconds / 2)  # The first payments load code and pages.
+            for name, read in reports.items():
+                print_progress(f"measuring {name}")
+                posts.clear()
+                await asyncio.sleep(options.seconds)
+                figures |= latency_metrics(f"{name}_live_ms_before", take_completed(posts))
+                durations_s, memory_mb = await _repeat(read, options.seconds, cluster)
+                figures |= latency_metrics(f"{name}_live_ms", take_completed(posts))
+                figures |= {f"{name}_s": round(statistics.median(durations_s), 2), f"{name}_memory_mb": memory_mb}
+                figures[f"{name}_s_worst"] = round(max(durations_s), 2)
+    return figures
+
+
+async def _repeat(
+    read: Callable[[], Awaitable[None]], seconds: float, cluster: BenchCluster
+) -> tuple[list[float], float]:
+    """Repeat a report for at least `seconds`, and return its durations and the replicas' highest memory use."""
+    durations_s, memory_mb = list[float](), 0.0
+
+    async def measure() -> None:
+        while sum(durations_s) < seconds:
+            started_s = time.monotonic()
+            await read()
+            durations_s.append(time.monotonic() - started_s)
+
+    task = asyncio.create_task(measure())
+    while not (await asyncio.wait([task], timeout=0.1))[0]:
+        memory_mb = max(memory_mb, _read_memory_mb(cluster))
+    task.result()
+    return durations_s, memory_mb
+
+
+async def _read_totals(stub: Stub, books: Books, request: GetTotalsRequest) -> None:
+    (total,) = (await stub.GetTotals(request, timeout=REPORT_S_MAX)).ledgers
+    debits = str(books.past_debits) if request.time else total.credits
+    if (total.accounts, total.balance, total.debits) != (books.accounts, "0", debits):
+        raise RuntimeError(f"the totals are wrong: {total}")
+
+
+async def _list_richest(stub: Stub) -> None:
+    """Read all pages of a filter that no account passes, so that the whole table is scanned."""
+    request = ListAccountsRequest(balance_min=int128(1 << 60))
+    while token := (await stub.ListAccounts(request, timeout=REPORT_S_MAX)).next_page_token:
+        request.page_token = token
+
+
+def _read_memory_mb(cluster: BenchCluster) -> float:
+    """Return the memory of the largest replica, without the pages of files that the system can reclaim."""
+    statuses = (Path(f"/proc/{pid}/status").read_text() for pid in cluster.node_pids)
+    return max(int(status.split("RssAnon:")[1].split()[0]) for status in statuses) * 1024 // 10**6
+
+
+if __name__ == "__main__":
+    run_benchmark(main)
