@@ -27,6 +27,7 @@ READS_MAGIC: Final = b"PE-READ1"
 READ_PATHS: Final = (
     *(SERVICE + name for name in ("GetAccounts", "GetTransfers", "GetTransferBalances", "GetBalanceAt")),
     *(SERVICE + name for name in ("ListTransfers", "ListEntries", "ListAccounts", "GetTransferHistory", "GetChain")),
+    SERVICE + "ListAccountChanges",
 )
 """The methods that frames can carry. The index is the number on the wire, so only append to this tuple."""
 METHOD_NUMBERS: Final = {path: number for number, path in enumerate(READ_PATHS)}

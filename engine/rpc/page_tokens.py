@@ -12,6 +12,7 @@ import xxhash
 from google.protobuf.message import Message
 
 from engine.rpc.faults import CallFailed, Reason, invalid
+from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 
 TOKEN_CHARACTERS_MAX: Final = 1 << 16
 """Maximum length of a page token. It is large because a token for a split account contains one token per group."""
@@ -65,6 +66,12 @@ def token_arguments(request: Message) -> tuple[object, ...]:
         if field in filters.DESCRIPTOR.fields_by_name:
             filters.ClearField(field)
     return (filters.SerializeToString(deterministic=True),)
+
+
+def statement_token_arguments(request: ListEntriesRequest, basis: int) -> tuple[object, ...]:
+    """Return the arguments that a statement's page tokens are tied to. Earlier releases use only the first four."""
+    arguments = bytes(request.account), int(basis), request.from_time, request.to_time
+    return (*arguments, "newest first") if request.newest_first else arguments
 
 
 def resolve_page_size(requested_size: int) -> int:

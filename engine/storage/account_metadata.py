@@ -6,11 +6,12 @@ key                  value
 `i` id               msgpack of `AccountMetadata`
 `n` name 0 id        `since`: the account has this name now
 `f` name 0 id until  `since`: the account had this name formerly
+`v` id version       msgpack of an `AccountMetadata` that was replaced, for the account's history
 ===================  ==================================================================================================
 
 `since` and `until` are the log indexes of the renames that gave and took the name, as 8 bytes in big-endian order.
 `since` is empty for an account's first name, and for every name that an earlier release stored. Earlier releases
-ignore `since` and the former names.
+ignore `since`, the former names and the replaced values.
 
 Former names exist for paged searches. A search is sorted by name, so a rename between two pages would move an account
 across the cursor, and the search would repeat or skip the account. Every page therefore sorts by the names as of one
@@ -53,6 +54,7 @@ _PREFIX_BYTES_MAX: Final = 495
 """The longest start of a key of the index of names, before the id, within LMDB's limit of 511 bytes."""
 _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
+_BY_VERSION: Final = b"v"
 _LOG_INDEX_BYTES: Final = 8
 _decoder: Final = msgspec.msgpack.Decoder(AccountMetadata)
 
@@ -147,6 +149,18 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                     return accounts, key
         return accounts, b""
 
+    def read_versions(self, account: bytes, first_version: int, last_version: int) -> dict[int, AccountMetadata]:
+        """Return the metadata that an account got with the versions of a range, by version.
+
+        A replaced value is missing if the change that replaced it is not saved yet, or an earlier release saved it.
+        """
+        values = list(self.read([account]).values())
+        if self._database is not None and values and values[0].version > first_version:
+            keys = [_version_key(account, version) for version in range(first_version, last_version + 1)]
+            with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+                values += (self._decode(value) for _, value in cursor.getmulti(keys))
+        return {value.version: value for value in values if first_version <= value.version <= last_version}
+
     def scan_names(self, prefix: str, *, is_exact: bool) -> Iterator[list[bytes]]:
         """Yield, in sorted batches, an entry for each saved name that starts with `prefix`, or that equals it.
 
@@ -179,6 +193,8 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
             if not is_newer_metadata(previous_metadata, value):
                 continue
             transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
+            if previous_metadata is not None and encoded_metadata is not None:
+                transaction.put(_version_key(account, previous_metadata.version), encoded_metadata, db=database)
             if previous_metadata is not None and previous_metadata.name == value.name:
                 continue
             if previous_metadata is not None and previous_metadata.name:
@@ -212,6 +228,10 @@ def apply_metadata_change(values: MetadataByAccount, block: Block) -> None:
 
 def _name_key(account: bytes, metadata: AccountMetadata) -> bytes:
     return _BY_NAME + metadata.name.encode() + b"\0" + account
+
+
+def _version_key(account: bytes, version: int) -> bytes:
+    return _BY_VERSION + account + version.to_bytes(8, "big")
 
 
 def _current_names(

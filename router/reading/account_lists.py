@@ -141,7 +141,7 @@ def _build_home_request(query: ListTransfersRequest, request: bytes) -> bytes | 
     """Return the request for the account's home group, or None if the router must merge or filter the page."""
     if not query.account or query.reference or query.reference_text or query.metadata or query.in_place_of:
         return None
-    if query.return_partial_success or (query.open_holds and (query.from_time or query.to_time)):
+    if query.return_partial_success or query.only_refusals or (query.open_holds and (query.from_time or query.to_time)):
         return None
     if not query.page_token:
         return request

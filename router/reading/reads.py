@@ -47,7 +47,13 @@ from router.request_context import (
     build_handlers,
 )
 from router.split.buckets import BucketManager
-from router.split.reads import BucketReading, SplitAccountReader, is_bucket, items_needing_snapshot
+from router.split.reads import (
+    BucketReading,
+    SplitAccountReader,
+    is_bucket,
+    items_needing_snapshot,
+    require_statement_order,
+)
 from router.split.splitting import SplitAccountUpdater
 
 REQUEST_ITEMS_MAX: Final = 8190
@@ -320,6 +326,7 @@ class ReadHandlers:
         if isinstance(result, Fault):
             is_complete = result.reason not in MOVED_REASONS and result.reason != Reason.PAGE_TOKEN_INVALID
         else:
+            _check_order(query, result)
             response_type = api.ListEntriesResponse if rpc == "ListEntries" else api.GetBalanceAtResponse
             is_complete = self._directory.placement.single_group is not None or denies_split(
                 response_type.FromString(result)
@@ -346,6 +353,7 @@ class ReadHandlers:
                 ):
                     raise
             else:
+                _check_order(query, response)
                 if not await self.is_split(query.account, call_group):
                     return response
         if isinstance(query, ListEntriesRequest):
@@ -438,6 +446,11 @@ class ReadHandlers:
             if result.HasField("fault"):
                 faults.mark_status_unknown(result.fault)
         return group_response.results
+
+
+def _check_order(query: HistoryRequest, response: bytes) -> None:
+    if isinstance(query, ListEntriesRequest) and query.newest_first:
+        require_statement_order(query, api.ListEntriesResponse.FromString(response))
 
 
 def _item_status(fault: Fault, item: int) -> Status:

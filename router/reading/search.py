@@ -1,4 +1,4 @@
-"""Serves ListTransfers, ListAccounts and GetTransferHistory by combining the groups' results.
+"""Serves the searches for transfers and accounts, and their histories, by combining the groups' results.
 
 An account's transfers are listed by its home group, usually in a batch (`router.reading.account_lists`). Any other
 search, or one for a split account, goes to all groups, and their pages are merged by time. A transfer that another
@@ -21,6 +21,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
 from engine.rpc.reads.queue import PAGES
+from engine.rpc.state_filter import parse_state_filter
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from postingengine.amounts import uint128, unsigned
 from postingengine.metadata import contains_pairs
@@ -39,6 +40,7 @@ from router.reading.account_lists import AccountListRouter, rewind_reservation
 from router.reading.chains import get_chain, order_refused_legs
 from router.reading.fan_out import (
     MOVED_REASONS,
+    POSTING_METHOD_PREFIX,
     UNAVAILABLE_CODES,
     WAIT_WHILE_LED,
     CallerContext,
@@ -144,6 +146,7 @@ class SearchHandlers:
         """Return the request handlers by RPC name."""
         by_name: dict[str, MessageHandler] = {
             "ListAccounts": self.list_accounts,
+            "ListAccountChanges": self.list_account_changes,
             "GetTransferHistory": self.get_history,
             "GetChain": partial(get_chain, self._reading),
         }
@@ -163,6 +166,7 @@ class SearchHandlers:
         `is_split` treats the account as split although this router's split map does not list it yet.
         """
         query = deepcopy(request)
+        query.with_refusals |= query.only_refusals  # A group of an earlier release knows only this field.
         resolve_search_reference(query)
         require_search_filter(query)  # The groups cannot check this, because their requests end at the snapshot time.
         parse_metadata_filter(query.metadata)
@@ -211,6 +215,7 @@ class SearchHandlers:
             read_at=[point for page in pages for point in page.read_at],
             missing=[*missed_groups, *(group for page in pages for group in page.missing)],
             undecided=[group for page in pages for group in page.undecided],
+            has_only_refusals=query.only_refusals,
         )
         pending_by_group = {
             group: _PendingTransfers(cursor, page) for (group, cursor), page in zip(open_cursors, pages, strict=True)
@@ -344,6 +349,31 @@ class SearchHandlers:
     # ---- Accounts ----
 
     async def list_accounts(
+        self, query: finding_pb2.ListAccountsRequest, caller: CallerContext
+    ) -> finding_pb2.ListAccountsResponse:
+        """Serve ListAccounts.
+
+        The router applies the filters by status and balance again, because only it knows the balance of a split
+        account, and because a group of an earlier release ignores those filters.
+        """
+        state_filter = parse_state_filter(query)
+        page = await self._list_account_page(query, caller)
+        if state_filter is None:
+            return page
+        return finding_pb2.ListAccountsResponse(
+            accounts=state_filter.select(page.accounts),
+            next_page_token=page.next_page_token,
+            missing=page.missing,
+            is_filtered_by_state=True,
+        )
+
+    async def list_account_changes(self, query: history_pb2.ListAccountChangesRequest, caller: CallerContext) -> bytes:
+        """Forward ListAccountChanges to the account's home group, which logs all changes even of a split account."""
+        placement, method = self._directory.placement, POSTING_METHOD_PREFIX + "ListAccountChanges"
+        group, caller = placement.home_group(query.account), caller.with_placement_epoch(placement.epoch)
+        return await self._reading.fan_out.call_leader(group, method, query.SerializeToString(), caller)
+
+    async def _list_account_page(
         self, query: finding_pb2.ListAccountsRequest, caller: CallerContext
     ) -> finding_pb2.ListAccountsResponse:
         """List accounts group by group.
@@ -523,8 +553,13 @@ class _PageFetcher(NamedTuple):
             page = await self.call_group("ListTransfers", group, request, response_type, self.snapshot_ns)
         except CallFailed as error:
             if error.fault.reason == Reason.PLACED_ELSEWHERE:
-                return response_type()
+                return response_type(has_only_refusals=query.only_refusals)
             raise
+        if query.only_refusals and not page.has_only_refusals:  # The group runs an earlier release.
+            page.has_only_refusals = True
+            for index in reversed(range(len(page.transfers))):
+                if took_effect(page.transfers[index].outcome):
+                    del page.transfers[index]
         if wanted_pairs := dict(query.metadata):  # A group of an earlier release ignores this filter.
             for index in reversed(range(len(page.transfers))):
                 if not contains_pairs(page.transfers[index].transfer.metadata, wanted_pairs):
@@ -541,7 +576,7 @@ class _PageFetcher(NamedTuple):
         """
         page, is_stale = await _read_with_stale_fallback(query, partial(self._fetch, group, cursor))
         if page is None:
-            return finding_pb2.ListTransfersResponse(missing=[group])
+            return finding_pb2.ListTransfersResponse(missing=[group], has_only_refusals=query.only_refusals)
         if is_stale:
             (page.undecided if await self.has_leader(group) else page.missing).append(group)
         return page

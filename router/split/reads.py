@@ -27,9 +27,16 @@ from google.protobuf.message import Message
 
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS
 from engine.core.split.pools import AccountCounters
-from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
+from engine.rpc.faults import CallFailed, Reason, refused, stale_placement, unavailable
 from engine.rpc.message_codec import encode_available
-from engine.rpc.page_tokens import PAGE_SIZE_MAX, invalid_token_error, make_token, read_token, resolve_page_size
+from engine.rpc.page_tokens import (
+    PAGE_SIZE_MAX,
+    invalid_token_error,
+    make_token,
+    read_token,
+    resolve_page_size,
+    statement_token_arguments,
+)
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
@@ -66,6 +73,7 @@ SNAPSHOT_ATTEMPTS_MAX: Final = 10
 """The maximum number of attempts to read a consistent snapshot from all groups."""
 CLOCK_WAIT_THRESHOLD_S: Final = 0.1
 """If a snapshot read takes longer than this, a group may be waiting for its clock to reach the snapshot time."""
+_END_OF_TIME_NS: Final = 1 << 63
 _LINEARIZABLE_READ: Final = GetAccountsRequest()
 
 K = TypeVar("K")
@@ -304,7 +312,7 @@ class SplitAccountReader:
         All pages use the first page's snapshot time, because a group may book more entries between pages.
         """
         size = resolve_page_size(request.page_size)
-        arguments = (bytes(request.account), int(request.basis), request.from_time, request.to_time)
+        arguments = statement_token_arguments(request, request.basis)
         cursors = _decode_cursors(request, arguments)
         if cursors is None:
             snapshot_ns = await self._choose_snapshot_time(request, request.to_time - 1, call_group)
@@ -325,34 +333,39 @@ class SplitAccountReader:
             for group, cursor in open_cursors
         }
         pages = await _gather_from_buckets(requests, home)
-        for group, page in pages.items():
+        for group, page in sorted(pages.items(), reverse=request.newest_first):
+            require_statement_order(request, page)
             pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
             _set_staleness_to_oldest(read_at, pages.values())
-        entries = list(_merge_entries(pending_by_group, cursors, request.basis, size))
+        entries = list(_merge_entries(pending_by_group, cursors, request, size))
         for group, _ in open_cursors:
             next_cursor = pending_by_group[group].cursor() if group in pending_by_group else _END_CURSOR
             cursors[group] = next_cursor._replace(balance=cursors[group].balance)
         is_last_page = all(cursor.is_at_end for cursor in cursors.values())
         token = "" if is_last_page else make_token(arguments, tuple(_pack_cursors(cursors)))
-        return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
+        return ListEntriesResponse(
+            entries=entries, next_page_token=token, read_at=read_at, is_newest_first=request.newest_first
+        )
 
     async def _resume_unsplit_statement(
         self, request: ListEntriesRequest, until_ns: int, call_group: CallGroup
     ) -> "dict[int, _StatementCursor]":
         """Return the cursors that continue a statement whose first page was read before the account was split.
 
-        The other groups' entries were all booked later. A statement by value date omits them, as it omits every entry
-        booked after its first page.
+        The other groups' entries were all booked later. A statement by value date or with the newest entry first omits
+        them, as it omits every entry booked after its first page.
         """
         state = read_token(request.page_token, _group_token_arguments(request))
         group_request = _build_group_request(request, _StatementCursor(request.page_token, 0, 0, False), 1)
         home = self._buckets.home_group(request.account)
         page = await call_group("ListEntries", home, group_request, ListEntriesResponse)
-        balance = sum(signed(entry.running_balance) - _signed_amount(entry) for entry in page.entries)
+        balance = sum(signed(entry.running_balance) for entry in page.entries)
+        balance -= 0 if request.newest_first else sum(map(_signed_amount, page.entries))
         token = make_token(_group_token_arguments(_limit_to_snapshot(request, until_ns)), tuple(state))
-        other_cursors = dict.fromkeys(self._groups(), _END_CURSOR) if request.basis == Basis.BASIS_VALUE else {}
+        omits_later = request.basis == Basis.BASIS_VALUE or request.newest_first
+        other_cursors = dict.fromkeys(self._groups(), _END_CURSOR) if omits_later else {}
         return other_cursors | {home: _StatementCursor(token, 0, balance, False)}
 
     async def _choose_snapshot_time(
@@ -375,15 +388,17 @@ class SplitAccountReader:
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, call_group: CallGroup
     ) -> "dict[int, _StatementCursor]":
         """Return the starting cursor in each group's statement of a split account, with opening balances from one
-        snapshot.
+        snapshot. If the newest entry comes first, those are the closing balances.
         """
         is_by_value = request.basis == Basis.BASIS_VALUE
-        if is_by_value and until_ns and request.page_token:  # A new group has only later entries.
+        if (
+            (is_by_value or request.newest_first) and until_ns and request.page_token
+        ):  # A new group has only later entries.
             return dict.fromkeys(groups, _END_CURSOR)
         # In the other cases, reading the opening balances also advances each group's time to the snapshot time.
-        if not request.from_time and not is_by_value:
+        if not (request.from_time or is_by_value or request.newest_first):
             return dict.fromkeys(groups, _StatementCursor("", 0, 0, False))
-        before_ns = max(0, request.from_time - 1)
+        before_ns = (request.to_time or _END_OF_TIME_NS) - 1 if request.newest_first else max(0, request.from_time - 1)
         balance_request = GetBalanceAtRequest(
             account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
@@ -406,7 +421,7 @@ class _StatementCursor(NamedTuple):
     Under `SNAPSHOT_KEY`, it is the statement's snapshot time.
     """
     balance: int
-    """The bucket's balance after the last returned entry."""
+    """The bucket's balance after the last returned entry, or before it if the newest entry comes first."""
     is_at_end: bool
 
 
@@ -432,7 +447,7 @@ def _limit_to_snapshot(request: ListEntriesRequest, until_ns: int) -> ListEntrie
 
 def _group_token_arguments(request: ListEntriesRequest) -> tuple[object, ...]:
     """Return the request arguments to which a group binds its own page tokens."""
-    return bytes(request.account), int(request.basis or Basis.BASIS_BOOKED), request.from_time, request.to_time
+    return statement_token_arguments(request, request.basis or Basis.BASIS_BOOKED)
 
 
 def _build_group_request(request: ListEntriesRequest, cursor: _StatementCursor, size: int) -> ListEntriesRequest:
@@ -461,21 +476,30 @@ class _PendingEntries(PendingPage[Entry]):
 
 
 def _merge_entries(
-    pending: dict[int, _PendingEntries], cursors: dict[int, _StatementCursor], basis: int, size: int
+    pending: dict[int, _PendingEntries], cursors: dict[int, _StatementCursor], request: ListEntriesRequest, size: int
 ) -> Iterable[Entry]:
     """Yield up to `size` statement entries of all buckets in time order, with the running balance of the whole account.
 
-    `basis` selects booking time or value date, and ties are ordered by group. Each group's balance in `cursors` is
-    updated.
+    Entries with the same time keep the order of `pending`. Each group's balance in `cursors` is updated.
     """
     total_balance = sum(cursor.balance for cursor in cursors.values())
-    get_time = attrgetter("effective_at" if basis == Basis.BASIS_VALUE else "timestamp")
-    for group, entry in merge_pages(pending, size, get_time):
-        amount = _signed_amount(entry)
-        total_balance += amount
-        cursors[group] = cursors[group]._replace(balance=cursors[group].balance + amount)
-        entry.running_balance.CopyFrom(int128(total_balance))
+    get_time = attrgetter("effective_at" if request.basis == Basis.BASIS_VALUE else "timestamp")
+    for group, entry in merge_pages(pending, size, get_time, newest_first=request.newest_first):
+        change = -_signed_amount(entry) if request.newest_first else _signed_amount(entry)
+        entry.running_balance.CopyFrom(int128(total_balance if request.newest_first else total_balance + change))
+        total_balance += change
+        cursors[group] = cursors[group]._replace(balance=cursors[group].balance + change)
         yield entry
+
+
+def require_statement_order(request: ListEntriesRequest, page: ListEntriesResponse) -> None:
+    """Raise `CallFailed` if a group has ignored `newest_first`, because it runs an earlier release."""
+    if request.newest_first and not page.is_newest_first:
+        message = (
+            f"group {page.read_at.group} runs a release that cannot list the newest entry first: finish "
+            "`posting-engine upgrade`, or omit newest_first"
+        )
+        raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
 
 def _signed_amount(entry: Entry) -> int:

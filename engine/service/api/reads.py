@@ -10,6 +10,7 @@ from engine.rpc.reads.queue import LOOKUPS, PAGES, SCANS, BatchHandler, QueueLim
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.api.callers import parse_request_metadata
 from engine.service.reading.account_batches import AccountBatchReader
+from engine.service.reading.account_changes import list_account_changes
 from engine.service.reading.account_search import AccountSearchReader
 from engine.service.reading.chains import build_chain_handler
 from engine.service.reading.history import get_history
@@ -18,7 +19,7 @@ from engine.service.reading.statement_batches import BalanceBatchReader, Stateme
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfer_batches import build_transfers_handler
 from engine.service.replica import Replica
-from postingengine.v1.history_pb2 import GetTransferHistoryRequest
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, ListAccountChangesRequest
 
 
 def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str, ReadQueue]:
@@ -31,12 +32,16 @@ def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str
     def read_history(request: GetTransferHistoryRequest, context: Context) -> Awaitable[Message]:
         return get_history(replica, statements, request, deadline_s(context, timeout_s))
 
+    def read_changes(request: ListAccountChangesRequest, context: Context) -> Awaitable[Message]:
+        return list_account_changes(replica, statements, request, deadline_s(context, timeout_s))
+
     return {
         "GetTransfers": queue(build_transfers_handler(replica), LOOKUPS),
         "GetAccounts": queue(AccountBatchReader(replica).handler, LOOKUPS),
         "GetChain": queue(build_chain_handler(replica), SCANS),
         "GetTransferHistory": queue(serve_each(with_message_parsing(read_history, GetTransferHistoryRequest)), SCANS),
         "ListAccounts": queue(AccountSearchReader(replica, statements).handler, SCANS),
+        "ListAccountChanges": queue(serve_each(with_message_parsing(read_changes, ListAccountChangesRequest)), SCANS),
         "ListEntries": queue(StatementBatchReader(replica, statements).handler, PAGES),
         "GetBalanceAt": queue(BalanceBatchReader(replica, statements).handler, PAGES),
         "ListTransfers": queue(ListBatchReader(replica, statements).handler, PAGES),

@@ -3,6 +3,9 @@
 A search by reference uses the read models, and a search by name or by metadata uses its own index. Any other search
 scans the account table, which only grows. Accounts outside `visible_ledgers` are dropped before a page is cut, because
 the page's length and its token would otherwise reveal them.
+
+A filter by status or balance is applied to the accounts that were read. A scan also applies it in advance
+(`engine.service.reading.state_scan`), so that a few matches among a million accounts fit on one page.
 """
 
 import contextlib
@@ -36,7 +39,10 @@ from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import select_accounts_with_pairs
 from engine.rpc.reads.queue import Read
+from engine.rpc.state_filter import StateFilter, is_split, parse_state_filter
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
+from engine.service.api.callers import owns_all_slots
+from engine.service.reading import state_scan
 from engine.service.reading.account_batches import BATCH_IDS_MAX
 from engine.service.reading.accounts import get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -107,6 +113,9 @@ class _AccountSearch(NamedTuple):
     cursor: int | _NameCursor
     snapshot_ns: int
     """If set, the page covers all accounts that existed at that time, with their balances at that time."""
+    state_filter: StateFilter | None
+    candidates: _AccountMatches | None = None
+    """The result of the scan, if it has already run on the apply thread."""
 
 
 class AccountSearchReader:
@@ -133,7 +142,36 @@ class AccountSearchReader:
             await serve_together(batch, self._read_together, self._read_alone)
 
     async def _read_alone(self, search: _AccountSearch, deadline_s: float) -> bytes:
+        request = search.request
+        if search.state_filter is not None and isinstance(search.cursor, int) and not request.reference:
+            candidates = await self._scan_by_state(request, search.state_filter, search.cursor, deadline_s)
+            search = search._replace(candidates=candidates)
         return (await self._read_together([search], deadline_s))[0]
+
+    async def _scan_by_state(
+        self, request: ListAccountsRequest, wanted: StateFilter, after: int, deadline_s: float
+    ) -> _AccountMatches:
+        """Scan the account table from the row that follows `after`, in short jobs. Raises `CallFailed`."""
+        replica, consistency, limit = self._replica, request.consistency, request.page_size
+
+        def scan(first: int) -> tuple[Words, bool]:
+            """Return the row and the creation position of each candidate, and whether the table ends in this part."""
+            ledger_state = replica.machine.ledger_state
+            part = slice(first, min(first + state_scan.ROWS_PER_JOB, max(first, ledger_state.account_count)))
+            (items,) = state_scan.match_states(ledger_state, part, wanted).nonzero()
+            rows = ledger_state.account_rows()[first + items]
+            is_match = (rows[:, ID] != ALL_ONES) & _match_table_rows(rows, request)
+            columns = (first + items[is_match]).astype(np.uint64), rows[is_match, CREATION_POSITION]
+            return np.column_stack(columns), part.stop >= ledger_state.account_count
+
+        matches, first, is_last = np.empty((0, 2), np.uint64), after + 1, False
+        while len(matches) <= limit and not is_last and first <= after + SCAN_ROWS_MAX:
+            part_matches, is_last = await replica.read(consistency, deadline_s, partial(scan, first))
+            matches, first = np.concatenate((matches, part_matches)), first + state_scan.ROWS_PER_JOB
+            consistency = consistency if consistency.HasField("stale") else CURRENT_STATE
+        if len(matches) > limit:
+            return _AccountMatches(matches[:limit, 1].copy(), int(matches[limit - 1, 0]))
+        return _AccountMatches(matches[:, 1].copy(), None if is_last else first - 1)
 
     async def _read_together(self, searches: list[_AccountSearch], deadline_s: float) -> dict[int, bytes]:
         """Return the responses of the first searches by index, and always the first one. Raises `CallFailed`."""
@@ -159,7 +197,12 @@ class AccountSearchReader:
         for item, (page_ids, cursor) in enumerate(pages):
             # An update may have changed an account's metadata since the index was read.
             listed = select_accounts_with_pairs(map(accounts.__getitem__, page_ids), searches[item].request.metadata)
-            response = ListAccountsResponse(accounts=listed)
+            is_filtered = False
+            if (state_filter := searches[item].state_filter) is not None:
+                has_all_buckets = owns_all_slots(replica.settings(), replica.identity.group)
+                listed = state_filter.select(listed, keeps_buckets=not has_all_buckets)
+                is_filtered = has_all_buckets or not any(map(is_split, listed))
+            response = ListAccountsResponse(accounts=listed, is_filtered_by_state=is_filtered)
             if cursor is not None:
                 state = (cursor,) if isinstance(cursor, int) else (*cursor,)
                 response.next_page_token = make_token(searches[item].token_arguments, state)
@@ -179,9 +222,7 @@ class AccountSearchReader:
                 page: _IdPage = (
                     _find_in_index(self._replica, search.request, search.cursor, until_s)
                     if isinstance(search.cursor, _NameCursor)
-                    else _find_accounts(
-                        self._replica, search.request, search.reference_forms, search.cursor, until_s, views
-                    )
+                    else _find_accounts(self._replica, search, search.cursor, until_s, views)
                 )
                 id_count += len(page[0])
                 if pages and id_count > BATCH_IDS_MAX:
@@ -200,27 +241,25 @@ def _parse_search(request: ListAccountsRequest, snapshot_ns: int) -> _AccountSea
     request.name = normalize_account_name(request.name)
     state = read_token(request.page_token, arguments) if request.page_token else []
     parse_metadata_filter(request.metadata)
-    request.page_size = resolve_page_size(request.page_size)
+    request.page_size, state_filter = resolve_page_size(request.page_size), parse_state_filter(request)
     if (request.name or request.metadata) and not request.reference:
-        return _AccountSearch(request, arguments, (), _name_cursor(state), snapshot_ns)
+        return _AccountSearch(request, arguments, (), _name_cursor(state), snapshot_ns, state_filter)
     (cursor,) = parse_integer_cursor(state, 1) if state else (-1,)
-    return _AccountSearch(request, arguments, reference_forms, cursor, snapshot_ns)
+    return _AccountSearch(request, arguments, reference_forms, cursor, snapshot_ns, state_filter)
 
 
 def _find_accounts(
-    replica: Replica,
-    request: ListAccountsRequest,
-    forms: tuple[bytes, ...],
-    after: int,
-    until_s: float,
-    views: Views,
+    replica: Replica, search: _AccountSearch, after: int, until_s: float, views: Views
 ) -> tuple[list[bytes], int | None]:
     """Return one page of account ids from a search by reference or a scan of the account table, and the cursor to
     resume after.
 
     Runs on a reader thread.
     """
-    if request.reference:
+    request, forms = search.request, search.reference_forms
+    if search.candidates is not None:
+        matches = search.candidates
+    elif request.reference:
         try:
             matches = _find_by_reference(replica, views, request, forms, after, until_s)
         except SearchIndexNotReady as error:

@@ -301,7 +301,7 @@ def _parse_query(request: SumEntriesRequest, settings: Settings) -> _SumQuery:
         )
         raise _out_of_range("weights", message)
     if request.weights and max(request.weights) > WEIGHT_MAX:
-        raise _out_of_range("weights", f"a weight must be at most {WEIGHT_MAX}")
+        raise _out_of_range("weights", f"a weight must be at most {WEIGHT_MAX}; got {max(request.weights)}")
     if len(request.paid_by) not in (0, 16):
         message = f"paid_by must be an id of 16 bytes; got {len(request.paid_by)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="paid_by"))

@@ -66,7 +66,7 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
         self._searches = SearchBatchReader(replica, statements)
 
     async def _serve(self, reads: list[Read], requests: list[ListTransfersRequest]) -> None:
-        is_list = [not is_term_search(request) for request in requests]
+        is_list = [request.only_refusals or not is_term_search(request) for request in requests]
         if all(is_list):
             await super()._serve(reads, requests)
             return
@@ -182,7 +182,7 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
 def _parse_filter(fields: bytes, *visible_ledgers: int) -> TransferSearchQuery | None:
     """Validate a request's serialized filters, apart from its account. Returns None if they need the search index."""
     request = ListTransfersRequest.FromString(_ANY_ACCOUNT + fields)
-    if request.reference or request.reference_text or request.metadata or request.in_place_of:
+    if request.reference or request.reference_text or request.metadata or request.in_place_of or request.only_refusals:
         return None
     criteria = parse_transfer_criteria(request)
     return criteria._replace(account=None, from_ns=0, to_ns=TIME_MAX, visible_ledgers=frozenset(visible_ledgers))

@@ -104,6 +104,7 @@ async def list_transfers(
         next_page_token="" if matches.next_cursor is None else make_token(arguments, matches.next_cursor),
         read_at=[point],
         is_split=None if account is None else read_account_labels(replica.machine.ledger_state, account)[1],
+        has_only_refusals=request.only_refusals,
     )
     await _add_transfers(replica, response, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s)
     return response
@@ -135,11 +136,12 @@ def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuer
         min(request.to_time or TIME_MAX, TIME_MAX),
         unsigned(request.amount_min),
         unsigned(request.amount_max) if request.HasField("amount_max") else AMOUNT_MAX,
-        request.with_refusals,
+        request.with_refusals or request.only_refusals,
         request.open_holds,
         frozenset(request.in_place_of),
         metadata=parse_metadata_filter(request.metadata),
         visible_ledgers=frozenset(request.visible_ledgers),
+        only_refusals=request.only_refusals,
     )
 
 
@@ -180,7 +182,10 @@ def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
     if request.side not in _SIDES:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"side {request.side} is unknown: use debit or credit", field="side")
     if not TRANSFER_KINDS.issuperset(request.kinds):
-        return invalid(Reason.VALUE_OUT_OF_RANGE, "kinds contains a value that is not a transfer kind", field="kinds")
+        message = (
+            f"kinds contains a value that is not a transfer kind: remove {min(set(request.kinds) - TRANSFER_KINDS)}"
+        )
+        return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="kinds")
     return (
         optional_id_fault(request.account, "account")
         or optional_id_fault(request.reference, "reference")

@@ -10,7 +10,7 @@ from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import TIMESTAMP, Words
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
-from engine.rpc.page_tokens import make_token, resolve_page_size
+from engine.rpc.page_tokens import make_token, resolve_page_size, statement_token_arguments
 from engine.service.reading.entry_encoding import encode_entries
 from engine.service.reading.final_accounts import FinalAccounts, read_account_labels
 from engine.service.reading.packed_entries import list_packed
@@ -130,9 +130,9 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
 
     def _parse(self, request: ListEntriesRequest, snapshot_ns: int) -> _StatementQuery | None:
         account, basis = require_account_id(request.account), parse_basis(request.basis)
-        arguments = (account, int(basis), request.from_time, request.to_time)
+        arguments = statement_token_arguments(request, basis)
         cursor, limit = parse_statement_cursor(request.page_token, arguments), resolve_page_size(request.page_size)
-        if request.packed or basis is StatementBasis.VALUE or (cursor and limit >= DEPTH_MAX):
+        if request.packed or request.newest_first or basis is StatementBasis.VALUE or (cursor and limit >= DEPTH_MAX):
             return None
         start = (cursor.time_ns, min(cursor.position + 1, TIME_MAX)) if cursor else (request.from_time, 0)
         return _StatementQuery(account, (request.to_time or TIME_MAX) - 1, start, limit, cursor, arguments)
@@ -208,7 +208,7 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
     async def _read_alone(
         self, request: ListEntriesRequest, deadline_s: float, snapshot_ns: int
     ) -> ListEntriesResponse:
-        if request.packed and parse_basis(request.basis) is StatementBasis.BOOKED:
+        if request.packed and not request.newest_first and parse_basis(request.basis) is StatementBasis.BOOKED:
             response = await list_packed(self._replica, self._statements, request, deadline_s)
         else:
             response = await self._statements.list_entries(request, deadline_s)

@@ -38,7 +38,13 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
-from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
+from engine.rpc.page_tokens import (
+    invalid_token_error,
+    make_token,
+    read_token,
+    resolve_page_size,
+    statement_token_arguments,
+)
 from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
 from engine.service.reading.entry_encoding import encode_entries
@@ -221,19 +227,22 @@ class StatementReader:
     async def list_entries(self, request: ListEntriesRequest, deadline_s: float) -> ListEntriesResponse:
         """Read one page of an account's statement. Raises `CallFailed`."""
         account, basis = require_account_id(request.account), parse_basis(request.basis)
-        arguments = (account, int(basis), request.from_time, request.to_time)
+        arguments = statement_token_arguments(request, basis)
         resume = parse_statement_cursor(request.page_token, arguments)
         size = resolve_page_size(request.page_size)
 
         scope = _ReadScope(account, basis, (request.to_time or TIME_MAX) - 1)
 
         def read(views: Views, final_ns: int) -> tuple[StatementPage, ListEntriesResponse] | None:
-            page = views.list_entries(account, basis, request.from_time, final_ns + 1, size, resume)
+            page = views.list_entries(
+                account, basis, request.from_time, final_ns + 1, size, resume, newest_first=request.newest_first
+            )
             return None if page is None else (page, encode_entries(page, self._replica.machine.ledger_state.group_at))
 
         page, response = await self._read_when_final(scope, request.consistency, deadline_s, read)
         response.read_at.CopyFrom(self.build_read_point(page.covered, request.consistency))
         response.next_page_token = "" if page.next_cursor is None else make_token(arguments, (page.next_cursor.pack(),))
+        response.is_newest_first = request.newest_first
         await self.fill_in_references(response, page, deadline_s)
         return response
 
@@ -492,7 +501,7 @@ class StatementReader:
         row_indexes = await replica.read(stale, deadline_s, lambda: replica.machine.ledger_state.locate_accounts(ids))
         if row_indexes[0] < -1:
             return placed_elsewhere_fault(replica.identity.group, "account")
-        return Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, f"there is no account {UUID(bytes=account)}", field="account")
+        return account_not_found_fault(account)
 
     def _build_balance(
         self, posted: SideTotals, views_progress: ViewsProgress, reserved: SideTotals | None
@@ -510,6 +519,12 @@ class StatementReader:
         return ReadPoint(
             group=self._replica.identity.group, log_index=views_progress.log_index, as_of=views_progress.timestamp_ns
         )
+
+
+def account_not_found_fault(account: bytes) -> Fault:
+    """Return the fault for a read of an account that does not exist."""
+    message = f"there is no account {UUID(bytes=account)}: check the id, or create the account"
+    return Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, message, field="account")
 
 
 def require_account_id(account: bytes) -> bytes:

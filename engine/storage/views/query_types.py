@@ -46,7 +46,8 @@ class SideTotals(NamedTuple):
 class StatementCursor(NamedTuple):
     """The cursor for a statement's next page: the last line returned and the running totals after it.
 
-    Pages have no gaps or repeats, whatever is booked between two requests.
+    Pages have no gaps or repeats, whatever is booked between two requests. If the newest lines come first, the totals
+    are those before that line.
     """
 
     time_ns: int
@@ -110,6 +111,8 @@ class ViewsSnapshot(NamedTuple):
     """A lower bound on the booking times of the newest transfers, which are indexed only in memory."""
     covered: ViewsProgress
     links: tuple[EntryLinks, EntryLinks]
+    account_updates: Words
+    """The account's row and the journal position of each account update in the tail. Shape (n, 2)."""
 
     @property
     def by_account(self) -> LinkedEntries:

@@ -39,6 +39,8 @@ STATE_DATABASE: Final = b"state"
 MANIFEST_KEY: Final = b"manifest"
 _COLD_RUN_SECTION: Final = 0
 """The number that takes the place of a `RunSection` in the key of a `ColdRun`."""
+_UPDATES_SECTION: Final = 255
+"""The number that takes the place of a `RunSection` in the key of a run's account updates, which never become cold."""
 OWN_TRANSACTION_BYTES_MIN: Final = 1 << 20
 """An array of the statement index that is larger than this is written in its own LMDB transaction.
 
@@ -187,6 +189,11 @@ class ViewStore:
             transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
         return manifest
 
+    def write_account_updates(self, run: ViewRunInfo, words: Words) -> None:
+        """Store a run's array of account updates (`account_updates`). Raises `EngineStopped`."""
+        with self._record_damage(), write_transaction(self._environment, self._folder) as transaction:
+            transaction.put(_section_key(run.first_position, _UPDATES_SECTION), words.tobytes(), db=self._runs)
+
     def write_totals(self, position: int, totals: Words, replaced_position: int) -> None:
         """Store the carried totals at `position`, and delete those at `replaced_position`. Raises `EngineStopped`."""
         with write_transaction(self._environment, self._folder) as transaction:
@@ -274,6 +281,10 @@ class ViewRunReader:
         (frame,) = self._cold_storage.fetch([cold_run.chunks[bisect_right(cold_run.first_accounts, account) - 1]])
         sections.update(unpack_slice(frame))
         return sections
+
+    def read_account_updates(self, run: ViewRunInfo) -> Words:
+        """Return a run's array of account updates, or an empty array if an earlier release wrote the run."""
+        return np.frombuffer(self._transaction.get(_section_key(run.first_position, _UPDATES_SECTION), b""), np.uint64)
 
     def is_cold(self, run: ViewRunInfo) -> bool:
         """Return whether a run's entries have moved to cold storage. Runs move in journal order."""

@@ -77,6 +77,10 @@ class StatementLines(NamedTuple):
         """Return at most the first `count` lines."""
         return StatementLines._make(values[:count] for values in self)
 
+    def last(self, count: int) -> "StatementLines":
+        """Return at most the last `count` lines. `count` must be positive."""
+        return StatementLines._make(values[-count:] for values in self)
+
     def sorted_by_time(self) -> "StatementLines":
         """Return the lines sorted by time and then by position."""
         order = np.lexsort((self.positions, self.times))
@@ -87,6 +91,12 @@ class StatementLines(NamedTuple):
         time_ns, position = np.uint64(after[0]), after[1]
         is_after = (self.times > time_ns) | ((self.times == time_ns) & (self.positions.astype(np.int64) > position))
         return StatementLines._make(values[is_after] for values in self)
+
+    def before(self, before: tuple[int, int]) -> "StatementLines":
+        """Return the lines that sort before a (time, position) pair."""
+        time_ns, position = np.uint64(before[0]), np.uint64(before[1])
+        is_before = (self.times < time_ns) | ((self.times == time_ns) & (self.positions < position))
+        return StatementLines._make(values[is_before] for values in self)
 
 
 @entry("void(u8[::1], u8[:, ::1], b1[::1], u8[:, ::1])")
@@ -290,6 +300,28 @@ class StatementReader:
             )
         return StatementPage(lines.rows, lines.positions, lines.debited, sums, next_cursor, self._snapshot.covered)
 
+    def read_page_backwards(self, query: StatementQuery) -> StatementPage:
+        """Return one page of an account's statement with the newest line first, and with running totals.
+
+        The first page starts from the closing totals, so later pages must omit the rows that it did not cover.
+        """
+        cursor, end_position = query.cursor, self._snapshot.covered.position
+        closing = cursor.posted if cursor else self.balance_before(query.account, query.basis, query.to_ns)
+        end_position = min(end_position, cursor.end_position) if cursor else end_position
+        end_key = (cursor.time_ns, cursor.position) if cursor else (query.to_ns, 0)
+        lines = self._collect_earlier_lines(query, _TIME_BASES[query.basis], end_key, end_position)
+        has_more, lines = len(lines.positions) > query.limit, lines.last(query.limit)
+        sums, page_totals = np.empty((len(lines.positions), 4), np.uint64), np.zeros(4, np.uint64)
+        fill_running_totals(page_totals, lines.rows, lines.debited, sums)
+        sides = zip(closing, decode_side_totals(page_totals), strict=True)
+        opening = SideTotals(*((total - on_page) % (1 << 128) for total, on_page in sides))
+        fill_running_totals(encode_side_totals(opening), lines.rows, lines.debited, sums)
+        next_cursor = None
+        if has_more:
+            next_cursor = StatementCursor(int(lines.times[0]), int(lines.positions[0]), end_position, opening)
+        rows, positions, debited, _ = StatementLines._make(values[::-1].copy() for values in lines)
+        return StatementPage(rows, positions, debited, sums[::-1].copy(), next_cursor, self._snapshot.covered)
+
     def _position_at(self, time_ns: int) -> int:
         """Return the journal position after all indexed rows whose timestamp is before `time_ns`."""
         if time_ns > self._snapshot.covered.timestamp_ns:
@@ -417,6 +449,62 @@ class StatementReader:
         is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - tail_position)
         is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(query.to_ns))
         indexes = indexes[is_selected][np.argsort(times[is_selected], kind="stable")][: query.limit + 1]
+        debit_bits = (tail.debited[indexes] == query.account).astype(np.uint32)
+        return read_lines(self._journal, tail_position, tail.offsets[indexes] << np.uint32(1) | debit_bits, query.basis)
+
+    # Statement lines, from the newest backwards.
+
+    def _collect_earlier_lines(
+        self, query: StatementQuery, time_basis: _TimeBasis, before: tuple[int, int], end_position: int
+    ) -> StatementLines:
+        """Return, in ascending order, the last `limit` + 1 lines before the (time, position) pair `before`."""
+        lines = self._earlier_tail_lines(query, time_basis, before, end_position)
+
+        def may_have_lines(run: ViewRunInfo) -> bool:
+            first_ns, last_ns = time_basis.bounds(run)
+            return last_ns >= max(1, query.from_ns) and first_ns <= before[0] and run.first_position < end_position
+
+        for run in self._snapshot.runs.select_sorted(may_have_lines, lambda run: -time_basis.bounds(run)[1]):
+            if int((lines.times > np.uint64(time_basis.bounds(run)[1])).sum()) > query.limit:
+                break
+            lines = lines.concatenate(self._earlier_run_lines(query, time_basis, run, before, end_position))
+        return lines.sorted_by_time().last(query.limit + 1)
+
+    def _earlier_run_lines(
+        self,
+        query: StatementQuery,
+        time_basis: _TimeBasis,
+        run: ViewRunInfo,
+        before: tuple[int, int],
+        end_position: int,
+    ) -> StatementLines:
+        sections = self._reader.read_account_sections(run, query.account, query.from_ns)
+        timed_entries = self._find_timed_entries(sections, query.account, time_basis) or find_booked_entries(
+            sections, query.account
+        )
+        if len(timed_entries.entries):
+            entries, times = timed_entries.entries, timed_entries.times
+            start, equal_start = times.searchsorted(np.array([query.from_ns, before[0]], np.uint64)).tolist()
+            equal_entries = entries[equal_start : times.searchsorted(np.uint64(before[0]), "right")]
+            entries = entries[start : equal_start + _count_entries_before(equal_entries, run, before[1])]
+            if run.end_position > end_position:
+                entries = entries[entries >> np.uint32(1) < end_position - run.first_position]
+        else:
+            entries = find_account_entries(sections, query.account, JOURNAL_ORDER).entries
+            start, end = self._position_at(query.from_ns), min(self._position_at(before[0] + 1), end_position)
+            entries = entries[_count_entries_before(entries, run, start) : _count_entries_before(entries, run, end)]
+        # A row at exactly the cursor's time may follow the cursor, so read one extra row and then filter.
+        return read_lines(self._journal, run.first_position, entries[-query.limit - 2 :], query.basis).before(before)
+
+    def _earlier_tail_lines(
+        self, query: StatementQuery, time_basis: _TimeBasis, before: tuple[int, int], end_position: int
+    ) -> StatementLines:
+        tail, tail_position = self._snapshot.tail, self._snapshot.tail_position
+        indexes = self._snapshot.find_movements(query.account, 0 if time_basis is _BY_VALUE else query.from_ns)
+        times, positions = time_basis.times(tail)[indexes], tail.offsets[indexes] + np.uint64(tail_position)
+        is_selected = (times < np.uint64(before[0])) | ((times == np.uint64(before[0])) & (positions < before[1]))
+        is_selected &= (times >= np.uint64(query.from_ns)) & (positions < end_position)
+        indexes = indexes[is_selected][np.argsort(times[is_selected], kind="stable")][-query.limit - 1 :]
         debit_bits = (tail.debited[indexes] == query.account).astype(np.uint32)
         return read_lines(self._journal, tail_position, tail.offsets[indexes] << np.uint32(1) | debit_bits, query.basis)
 

@@ -42,6 +42,7 @@ from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, entry, helper
+from engine.storage.views.account_updates import NO_UPDATES, collect_updates
 from engine.storage.views.block_rows import BlockRows
 from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchIndexTail
 from engine.storage.views.tail_links import EntryLinks
@@ -284,6 +285,8 @@ class ViewsTail:
         """
         self._movements, self._capacity_min = allocate_movements(0), rows + rows // _SPARE_ROWS_DIVISOR
         self._search_entries = SearchIndexTail()
+        self.account_updates = NO_UPDATES
+        """The entries of `engine.storage.views.account_updates`. The array is replaced and never changed."""
         self._count = self._run_block_count = 0
         self.links = EntryLinks(rows), EntryLinks(rows)
         """The links of the movements and of the search entries."""
@@ -302,8 +305,10 @@ class ViewsTail:
             self.first_ns = min(self.first_ns, int(rows[0, TIMESTAMP] if times is None else times.min()))
         offset = self.end_position - self.first_position
         count = collect_movements(rows, times, sides, offset, ledger_state, self._movements, self._count, block.group)
-        if count < 0:
+        if count < 0 or (updates := collect_updates(rows, self.end_position, ledger_state)) is None:
             return False
+        if len(updates):
+            self.account_updates = np.concatenate((self.account_updates, updates))
         self._search_entries.append(block, offset, ledger_state)
         self._count = count
         self.end_position += block.header.row_count
@@ -321,6 +326,7 @@ class ViewsTail:
         movements = Movements._make(column[prefix._count : self._count].copy() for column in self._movements)
         self._movements = movements._replace(offsets=movements.offsets - np.uint32(row_count))
         self._count -= prefix._count
+        self.account_updates = self.account_updates[len(prefix.account_updates) :].copy()
         self._search_entries.drop_first(len(prefix.snapshot_search_entries().words), row_count)
         self.first_ns = int(movements.booked_ns.min(initial=self.snapshot_search_entries().first_ns()))
         self._run_block_count -= prefix._run_block_count

@@ -139,6 +139,8 @@ class TransferSearchQuery(NamedTuple):
     """
     visible_ledgers: frozenset[int] = frozenset()
     """The ledgers that the caller may read, or empty for all."""
+    only_refusals: bool = False
+    """If true, match only refused transfers. It requires `with_refusals`."""
 
     @property
     def references(self) -> tuple[bytes, ...]:
@@ -397,6 +399,8 @@ class TransferSearcher:
     ) -> list[_CandidateList]:
         if query.is_by_reference or query.account is None:
             return [self._list_indexed(segment.run, term_hash, only_reported_here=not query.substituted_groups)]
+        if query.only_refusals:  # A refusal moves no money.
+            return [self._list_indexed(segment.run, term_hash)]
         return [self._list_movements(segment, account_row), self._list_indexed(segment.run, term_hash)]
 
     def _list_movements(self, segment: _Segment, account_row: int) -> _CandidateList:
@@ -628,6 +632,8 @@ def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None =
     matches: npt.NDArray[np.bool_] = _build_kind_table(query.kinds or TRANSFER_KINDS)[kinds]
     if not query.with_refusals:
         matches &= extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME
+    if query.only_refusals:
+        matches &= extract_outcomes(last_words) > LAST_EFFECTIVE_OUTCOME
     if query.ledger:
         matches &= rows[:, LEDGER] & LOW_32_MASK == query.ledger
     if query.visible_ledgers:

@@ -40,6 +40,7 @@ from engine.storage.views.account_pages import (
     RowSource,
     have_plain_history,
 )
+from engine.storage.views.account_updates import UpdatesNotIndexed, find_stored_updates, pack_updates, read_updates
 from engine.storage.views.block_rows import BlockRows, describe_block
 from engine.storage.views.carried_totals import TotalsCarrier
 from engine.storage.views.cold_runs import ColdRun, pack_run
@@ -216,6 +217,8 @@ class Views:
         self._changed = threading.Condition()
         self._tail_lock = threading.Lock()
         """Held while the tail or the list of runs changes. It is taken before `_changed`."""
+        self._updates_lock = threading.Lock()
+        """Held while a query indexes the account updates of a run that an earlier release wrote."""
         self._waiting_queries = self._readers = 0
         self._saved = threading.Event()
         self._urgent = threading.Event()
@@ -418,6 +421,8 @@ class Views:
         to_ns: int,
         limit: int,
         cursor: StatementCursor | None = None,
+        *,
+        newest_first: bool = False,
     ) -> StatementPage | None:
         """Return up to `limit` statement lines from `from_ns` up to but excluding `to_ns`, or None if the account does
         not exist.
@@ -428,9 +433,8 @@ class Views:
         if account is None:
             return None
         with self._open_statement_reader(account_id) as (statements, _):
-            return statements.read_page(
-                StatementQuery(account, basis, from_ns, to_ns, min(limit, STATEMENT_LINES_MAX), cursor)
-            )
+            query = StatementQuery(account, basis, from_ns, to_ns, min(limit, STATEMENT_LINES_MAX), cursor)
+            return statements.read_page_backwards(query) if newest_first else statements.read_page(query)
 
     def find_transfers(self, query: TransferSearchQuery, page_request: SearchPageRequest) -> TransferSearchPage | None:
         """Return one page of the transfers that match `query`, or None if the query's account does not exist.
@@ -471,6 +475,39 @@ class Views:
         """
         with self._open_searcher() as searcher:
             return searcher.find_dependents(transfer_id, limit)
+
+    def find_account_updates(self, account: int, end_position: int, count: int, until_s: float) -> U64Array:
+        """Return the ascending positions of an account's last `count` updates before `end_position`.
+
+        `account` is its row in the account table. Raises `UpdatesNotIndexed` if runs of an earlier release must be
+        indexed first and `until_s`, a `time.monotonic` value, passes. The runs indexed by then stay indexed.
+        """
+        with self._open_snapshot() as (snapshot, reader):
+            positions: U64Array = snapshot.account_updates[snapshot.account_updates[:, 0] == account, 1]
+            positions = positions[positions < end_position]
+            for index in reversed(range(len(snapshot.runs))):
+                if len(positions) >= count:
+                    break
+                run = snapshot.runs[index]
+                earlier = find_stored_updates(run, reader.read_account_updates(run), account)
+                if earlier is None:
+                    earlier = find_stored_updates(run, self._index_account_updates(run, until_s), account)
+                if earlier is not None and len(earlier):
+                    positions = np.concatenate((earlier[earlier < end_position], positions))
+        message = f"{self._folder} is missing updates of an account: stop this replica, delete that folder and restart"
+        require(len(positions) >= count, ExitCode.DATA_DAMAGED, message)
+        return positions[len(positions) - count :]
+
+    def _index_account_updates(self, run: ViewRunInfo, until_s: float) -> Words:
+        """Build, store and return a run's array of account updates. Raises `UpdatesNotIndexed`."""
+        if time.monotonic() >= until_s or not self._updates_lock.acquire(blocking=False):
+            raise UpdatesNotIndexed
+        try:
+            words = pack_updates(run, read_updates(run, self._journal, self._ledger_state))
+            self._store.write_account_updates(run, words)
+        finally:
+            self._updates_lock.release()
+        return words
 
     @contextlib.contextmanager
     def open_copy(self) -> Iterator[CopyEnvironment | None]:
@@ -728,7 +765,7 @@ class Views:
         entries = tail.snapshot_movements(), tail.snapshot_search_entries()
         with self._changed:
             self._snapshot = ViewsSnapshot(
-                self._runs, *entries, tail.first_position, tail.first_ns, progress, tail.links
+                self._runs, *entries, tail.first_position, tail.first_ns, progress, tail.links, tail.account_updates
             )
             self._covered = progress
             self._retries = 0
@@ -764,6 +801,7 @@ class Views:
         manifest = ViewsManifest(
             (*self._manifest.runs, info), progress.log_index, last_hash, pages=self._manifest.pages
         )
+        self._store.write_account_updates(info, pack_updates(info, prefix.account_updates))
         manifest = self._store.write_run(manifest, sections, pause=self._pause_between_steps)
         self._retry_delay_s = RETRY_S_MIN
         with self._tail_lock:

@@ -21,6 +21,7 @@ from tests.equality.lifecycle.deployment import Deployment, deploy
 from tests.equality.lifecycle.events import check_events, check_mirror, read_events
 from tests.equality.lifecycle.histories import History
 from tests.equality.lifecycle.reads import CHECKS, ReadChecker
+from tests.equality.lifecycle.reports import ReportChecker
 from tests.equality.lifecycle.subscriptions import Consumer
 from tests.equality.lifecycle.violations import Violation
 from tests.equality.lifecycle.writes import WriteChecker
@@ -81,6 +82,7 @@ class _Run:
         for consumer in self._consumers.values():
             await consumer.consume(self._choose_router())
             consumer.compare(batches)
+        await ReportChecker(self._cluster, ROUTER, self._writes.model).check()
 
     def _choose_router(self) -> str:
         return self._cluster.rng.choice((ROUTER, OTHER_ROUTER))

@@ -36,8 +36,8 @@ OPERATIONS_BY_METHOD = {
     "KeepPlace": operations.Consume,
     "Subscribe": operations.Consume,
 }
-METHODS_WITHOUT_OPERATION = {"ListLedgers"}
-"""The methods that do not depend on accounts or transfers."""
+METHODS_WITHOUT_OPERATION = {"ListLedgers", "ListAccountChanges"}
+"""The method that does not depend on accounts, and the one that `tests.equality.lifecycle.reports` always checks."""
 ENGINE_ACCOUNT_FLAGS = {
     account_pb2.ACCOUNT_FLAG_TRANSIT,
     account_pb2.ACCOUNT_FLAG_BUCKET,

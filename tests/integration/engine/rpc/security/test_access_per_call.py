@@ -65,6 +65,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "PostingService/ListEntries": (posting.ListEntriesRequest(account=ALICE, basis=1), {Role.READ}),
     "PostingService/GetBalanceAt": (posting.GetBalanceAtRequest(account=ALICE, basis=1, time=1), {Role.READ}),
     "PostingService/GetTransferBalances": (posting.GetTransferBalancesRequest(ids=[identity(99)]), {Role.READ}),
+    "PostingService/ListAccountChanges": (history_pb2.ListAccountChangesRequest(account=ALICE), {Role.READ}),
     "PostingService/GetTotals": (totals_pb2.GetTotalsRequest(ledger=HERE), {Role.READ}),
     "PostingService/ListTransfers": (finding_pb2.ListTransfersRequest(account=ALICE, ledger=HERE), {Role.READ}),
     "PostingService/ListAccounts": (finding_pb2.ListAccountsRequest(ledger=HERE), {Role.READ}),

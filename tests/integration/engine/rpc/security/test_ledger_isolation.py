@@ -29,7 +29,7 @@ from postingengine.v1.day_report_pb2 import ReportDayRequest
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
-from postingengine.v1.history_pb2 import GetTransferHistoryRequest
+from postingengine.v1.history_pb2 import GetTransferHistoryRequest, ListAccountChangesRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Uint128
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups
@@ -112,6 +112,8 @@ def generate_reads_by_id(ledger, numbers):
         account, transfer_id = make_id("a", ledger, number), make_id("t", ledger, number)
         yield posting.GetAccountsRequest(ids=[account], with_buckets=True)
         yield posting.ListEntriesRequest(account=account, page_size=2)
+        yield posting.ListEntriesRequest(account=account, newest_first=True)
+        yield ListAccountChangesRequest(account=account, page_size=1)
         yield posting.GetBalanceAtRequest(account=account, time=1 << 62)
         yield posting.GetTransfersRequest(ids=[transfer_id])
         yield posting.GetTransferBalancesRequest(ids=[transfer_id])
@@ -135,6 +137,12 @@ def generate_reads(rng, visible_ledgers):
         yield ListTransfersRequest(ledger=HIDDEN, **fields)
     for fields, ledger in product(names, (0, HIDDEN)):
         yield GetTotalsRequest(ledger=ledger, with_accounts=True, accounts_max=2 * ACCOUNTS, **fields)
+        yield GetTotalsRequest(ledger=ledger, by_code=True, by_level=True, levels_max=2, **fields)
+    yield GetTotalsRequest(accounts_max=2 * ACCOUNTS)
+    for fields in ({"statuses": ["ACCOUNT_STATUS_ACTIVE"]}, {"balance_min": {"low": 1}}):
+        yield ListAccountsRequest(page_size=1, **fields)
+    for fields in accounts:
+        yield ListTransfersRequest(page_size=1, only_refusals=True, **fields)
     for ledgers in (visible_ledgers, [], [EUR, HIDDEN]):
         yield SubscribeRequest(ledgers=ledgers, from_time=0, with_refusals=True)
         yield KeepPlaceRequest(subscription="books", instance=bytes(16), action=1, ledgers=ledgers)

@@ -34,6 +34,10 @@ MIXED_AND_FILTERED = [
         GetTotalsResponse(ledgers=[{"ledger": EUR}, {"ledger": USD}], accounts=[EUR, USD]),
         GetTotalsResponse(ledgers=[{"ledger": EUR}], accounts=[EUR]),
     ),
+    (
+        GetTotalsResponse(codes=[{"total": {"ledger": EUR}}], levels=[{"total": {"ledger": USD}}]),
+        GetTotalsResponse(codes=[{"total": {"ledger": EUR}}]),
+    ),
 ]
 
 

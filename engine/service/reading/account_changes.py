@@ -1,0 +1,206 @@
+"""ListAccountChanges: lists an account's creation and updates from the journal of its home group.
+
+The home group has every change, because it logs all updates of a split account, and because resharding copies the
+journal. Each update raises the version by one, so a page is a range of versions and its token is the next version.
+"""
+
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+import numpy as np
+
+from engine.core import velocity_limits
+from engine.core.account_metadata import FIRST_VERSION, AccountMetadata
+from engine.core.formats.record_objects import Event, unpack
+from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Kind
+from engine.core.formats.texts import ResolvedReference
+from engine.core.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
+from engine.host.threads import TimeSlicer
+from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.message_codec import id_or_empty, ids_to_words
+from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.service.reading.account_encoding import placed_elsewhere_fault
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.search import parse_integer_cursor, to_monotonic
+from engine.service.reading.statements import StatementReader, account_not_found_fault, require_account_id
+from engine.service.replica import Replica
+from engine.storage.events import read_row_callers
+from engine.storage.journal.journal import Journal
+from engine.storage.views.account_updates import UpdatesNotIndexed
+from engine.storage.views.views import Views
+from postingengine.amounts import uint128
+from postingengine.v1.account_pb2 import Account, AccountUpdate, Limits
+from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
+from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest, ListAccountChangesResponse
+from postingengine.v1.types_pb2 import ReadPoint
+
+CHANGES_PER_PAGE_MAX: Final = 1000
+_STILL_INDEXING: Final = unavailable(
+    Reason.NOT_READY, "the account updates that an earlier release stored are still being indexed: retry shortly"
+)
+_UNLISTED_FIELDS: Final = frozenset(
+    ("id", "account", "ledger", "expected_version", "reference", "code", "overdraft_limit", "frozen", "closed")
+)
+"""The fields of AccountUpdate that change nothing, or that every update has."""
+
+
+class _CurrentAccount(NamedTuple):
+    """The state of an account at the time of the read."""
+
+    row: int
+    version: int
+    creation_position: int
+    end_position: int
+    """The end of the journal, before which lie exactly `version` - 1 updates of the account."""
+    has_unsaved_names: bool
+    read_at: ReadPoint
+
+
+async def list_account_changes(
+    replica: Replica, statements: StatementReader, request: ListAccountChangesRequest, deadline_s: float
+) -> ListAccountChangesResponse:
+    """Serve one page of ListAccountChanges. Raises `CallFailed`."""
+    account, arguments = require_account_id(request.account), token_arguments(request)
+    size = min(resolve_page_size(request.page_size), CHANGES_PER_PAGE_MAX)
+    (start,) = parse_integer_cursor(read_token(request.page_token, arguments), 1) if request.page_token else (None,)
+    if start is not None and start < FIRST_VERSION:
+        raise invalid_token_error()
+    current = await replica.read(request.consistency, deadline_s, partial(_read_account, replica, account))
+    if not isinstance(current, _CurrentAccount):
+        raise current
+    if request.newest_first:
+        remaining = range(min(start or current.version, current.version), 0, -1)
+    else:
+        remaining = range(start or FIRST_VERSION, current.version + 1)
+    response = ListAccountChangesResponse(read_at=current.read_at)
+    if versions := remaining[:size]:
+        read = partial(_read_changes, replica, account, current, sorted(versions), to_monotonic(deadline_s))
+        needs_save = current.has_unsaved_names
+        changes = await statements.read_views(None, 0, CURRENT_STATE, deadline_s, read, needs_save=needs_save)
+        response.changes.extend(reversed(changes) if request.newest_first else changes)
+    if len(remaining) > size:
+        response.next_page_token = make_token(arguments, (remaining[size],))
+    return response
+
+
+def _read_account(replica: Replica, account: bytes) -> _CurrentAccount | CallFailed:
+    """Return an account's state, or the error if this group is not its home. Runs on the apply thread."""
+    ledger_state, ids = replica.machine.ledger_state, ids_to_words([account])
+    if not ledger_state.tables.slot_is_ours[ledger_state.compute_slots(ids)[0]]:
+        return CallFailed(placed_elsewhere_fault(replica.identity.group, "account"))
+    if (row := int(ledger_state.locate_accounts(ids)[0])) < 0:
+        return CallFailed(account_not_found_fault(account))
+    (state,) = ledger_state.account_rows()[row].view(ACCOUNT_DTYPE)
+    has_unsaved_names = replica.machine.store.account_metadata.has_unsaved
+    positions = int(state["position"]), ledger_state.next_position
+    return _CurrentAccount(row, int(state["version"]), *positions, has_unsaved_names, replica.read_point())
+
+
+def _read_changes(
+    replica: Replica,
+    account: bytes,
+    current: _CurrentAccount,
+    versions: list[int],
+    until_s: float,
+    views: Views,
+    _: int,
+) -> list[AccountChange]:
+    """Return the changes that gave an account some consecutive, ascending versions. Runs on a reader thread."""
+    store, ledger_state = replica.machine.store, replica.machine.ledger_state
+    first_version = max(FIRST_VERSION, versions[0] - 1)  # An update is compared with the version before it.
+    positions = [current.creation_position] if first_version == FIRST_VERSION else []
+    if versions[-1] > FIRST_VERSION:
+        update_count = current.version - first_version + 1 - len(positions)
+        try:
+            positions += views.find_account_updates(current.row, current.end_position, update_count, until_s).tolist()
+        except UpdatesNotIndexed:
+            raise CallFailed(_STILL_INDEXING) from None
+    del positions[versions[-1] - first_version + 1 :]
+    rows = store.journal.rows_at(np.array(positions, np.uint64))
+    commands, texts = list(unpack(rows.tobytes())), store.texts.read_row_texts(rows)
+    names = store.account_metadata.read_versions(account, versions[0], versions[-1])
+    zones = [zone.name for zone in ledger_state.zones]
+    changes, callers = list[AccountChange](), _read_callers(store.journal, positions)
+    for version in versions:
+        index = version - first_version
+        command, position = commands[index], positions[index]
+        change = AccountChange(
+            version=version,
+            timestamp=command.timestamp,
+            asked_by=callers[index],
+            group=ledger_state.group_at(position),
+            position=position,
+        )
+        command_texts = texts.get(command.reference) or ResolvedReference(command.reference, "", "")
+        if command.kind == Kind.CREATE_ACCOUNT:
+            _describe_creation(change.created, command, command_texts, names.get(version))
+            _describe_limits(change.created, command, zones)
+        else:
+            _describe_update(change.update, command, command_texts, names.get(version))
+            _describe_limits(change.update, command, zones)
+            change.changed_fields.extend(_list_changed_fields(change.update, command, commands[index - 1]))
+        changes.append(change)
+    return changes
+
+
+def _read_callers(journal: Journal, positions: list[int]) -> list[str]:
+    """Return the name of the caller who requested each of the rows at the ascending `positions`, or "" if unknown."""
+    callers, slicer = list[str](), TimeSlicer()
+    while len(callers) < len(positions) and (block := journal.block_at(positions[len(callers)])) is not None:
+        names, numbers = read_row_callers(block)
+        rows = [at - block.header.first_position for at in positions[len(callers) :] if at < block.header.end_position]
+        callers += (names[number - 1] if number else "" for number in numbers[rows].tolist())
+        slicer.pause_if_due()
+    return callers
+
+
+def _describe_creation(
+    account: Account, command: Event, texts: ResolvedReference, names: AccountMetadata | None
+) -> None:
+    account.id, account.ledger, account.code = command.id, command.ledger, command.code
+    account.flags.extend(cast("AccountFlagMessage", int(flag)) for flag in AccountFlag if command.flags & flag)
+    account.overdraft_limit.CopyFrom(uint128(command.amount))
+    account.reference, account.reference_text = id_or_empty(texts.reference), texts.reference_text
+    account.description = texts.description
+    account.metadata.update(dict(texts.metadata))
+    if names is not None:
+        account.name, account.kept_by = names.name, names.kept_by
+
+
+def _describe_update(
+    update: AccountUpdate, command: Event, texts: ResolvedReference, names: AccountMetadata | None
+) -> None:
+    update.id, update.account, update.ledger, update.code = command.id, command.debit, command.ledger, command.code
+    update.expected_version, update.reference = command.timeout_or_version, id_or_empty(texts.reference)
+    update.overdraft_limit.CopyFrom(uint128(command.amount))
+    update.frozen, update.closed = bool(command.flags & AccountFlag.FROZEN), bool(command.flags & AccountFlag.CLOSED)
+    update.metadata.update(dict(texts.metadata))
+    update.clear_metadata = texts.replaces_metadata and not texts.metadata
+    if texts.new_description is not None:
+        update.description = texts.new_description
+    if names is not None:
+        update.name = names.name
+
+
+def _describe_limits(request: Account | AccountUpdate, command: Event, zones: list[str]) -> None:
+    """Add the velocity limits that a command sets. `zones` holds the names of the time zones, from number 1 on."""
+    if not command.flags & velocity_limits.SETS_LIMITS_FLAG:
+        return
+    limits = [None if limit is None else uint128(limit) for limit in velocity_limits.decode_limits(command)]
+    for side, (payment, day, month) in ((request.debit_limits, limits[:3]), (request.credit_limits, limits[3:])):
+        if not payment is day is month is None:
+            side.CopyFrom(Limits(payment_max=payment, day_max=day, month_max=month))
+    if zone := velocity_limits.decode_zone_number(command):
+        request.limits_time_zone = BUSINESS_DAYS if zone == SELECT_BUSINESS_DAYS else zones[zone - 1]
+
+
+def _list_changed_fields(update: AccountUpdate, command: Event, previous: Event) -> list[str]:
+    """Return the names of the fields that an update changed, given the account's previous command."""
+    changed_flags = command.flags ^ previous.flags
+    replaced_fields = (
+        ("overdraft_limit", command.amount != previous.amount),
+        ("frozen", changed_flags & AccountFlag.FROZEN),
+        ("closed", changed_flags & AccountFlag.CLOSED),
+    )
+    set_fields = (field.name for field, _ in update.ListFields() if field.name not in _UNLISTED_FIELDS)
+    return [*(name for name, is_changed in replaced_fields if is_changed), *set_fields]
