@@ -474,7 +474,8 @@ type ListAccountsRequest struct {
 	// Search as if only these ledgers existed; empty means all. Leave it empty: the server sets it for a caller whose role
 	// covers only some ledgers.
 	VisibleLedgers []uint32 `protobuf:"varint,12,rep,packed,name=visible_ledgers,json=visibleLedgers,proto3" json:"visible_ledgers,omitempty"`
-	// Only accounts that have at least one of these statuses.
+	// Only accounts that have at least one of these statuses. With this or the next three filters, a page may omit an
+	// account that starts or stops matching during the call.
 	Statuses []AccountStatus `protobuf:"varint,13,rep,packed,name=statuses,proto3,enum=postingengine.v1.AccountStatus" json:"statuses,omitempty"`
 	// Only accounts whose posted balance is past zero on the side that their balance rule limits, through an overdraft or
 	// a FORCE transfer. An account without a balance rule is never overdrawn: use `balance_max` for such accounts.

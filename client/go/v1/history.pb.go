@@ -536,8 +536,8 @@ func (x *ListAccountChangesRequest) GetConsistency() *Consistency {
 	return nil
 }
 
-// The creation of an account, or an update that took effect. If a closed account no longer has a name, a description or
-// metadata, none of its changes shows that text.
+// The creation of an account, or an update that took effect. The changes of a redacted account show no name,
+// description, metadata or reason for a block.
 type AccountChange struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
