@@ -223,7 +223,7 @@ class AccountSummer:
     # The sums per line.
 
     def _pack_keys(self, rows: npt.NDArray[np.int64], *, by_code: bool) -> Words:
-        keys = self._table[rows, LEDGER_WORD] << SHIFT_32 | self._selection.level_numbers[rows]
+        keys: Words = self._table[rows, LEDGER_WORD] << SHIFT_32 | self._selection.level_numbers[rows]
         if by_code:
             keys |= (self._table[rows, FLAGS_WORD] & LOW_16_MASK) << _LEVEL_BITS
         return keys

@@ -17,7 +17,7 @@ from tests.equality.lifecycle.calls import call, read_pages
 from tests.equality.lifecycle.deployment import Deployment
 from tests.equality.lifecycle.reads import get_value_ns
 from tests.equality.lifecycle.violations import require_equal
-from tests.equality.play import BASES, day_ns, id_of, name_of
+from tests.equality.play import BASES, code_of, day_ns, id_of, name_of
 
 ACCOUNTS_CHECKED_MAX = 2
 """The number of accounts whose history and reversed lists are read, those with the most updates first."""
@@ -50,7 +50,7 @@ class ReportChecker:
             if not time_ns or (get_value_ns(transfer) if basis == "value" else transfer.booked_ns) <= time_ns:
                 for name in {transfer.leg.debit, transfer.leg.credit} & self._accounts.keys():
                     account, sign = self._accounts[name], transfer.get_sign(name)
-                    expected[account.ledger, account.code, sign] += transfer.moved * abs(sign)
+                    expected[account.ledger, code_of(name), sign] += transfer.moved * abs(sign)
         request = GetTotalsRequest(by_code=True, basis=BASES[basis], time=time_ns)
         for line in (await call(self._cluster, self._router, request)).codes:
             for sign, amount in ((-1, line.total.debits), (1, line.total.credits)):
