@@ -29,6 +29,7 @@ from apps.matching.ordering import StatementNumber
 from apps.matching.repair_checks import OpenAmount
 from apps.matching.suggestions import ExhaustiveSumSearch, SumSearch, SumTerm
 from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
+from postingengine.days import STATEMENT_LEDGER_SUFFIX
 from postingengine.ids import NO_ID, IdBytes, as_id, custom
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.texts import fitted
@@ -48,7 +49,7 @@ SPANS_PER_NOTE_MAX: Final = 5
 
 These ranges record which statement lines an imported file contains.
 """
-LEDGER_SUFFIX: Final = "-STATEMENTS"
+LEDGER_SUFFIX: Final = STATEMENT_LEDGER_SUFFIX
 _BANK_ACCOUNT_NOTE_PREFIX: Final = "account "
 """Description prefix of the metadata transfer that stores the account's number at the bank."""
 _ZERO_BALANCE_NOTE_PREFIX: Final = "nothing before "

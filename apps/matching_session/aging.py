@@ -18,8 +18,7 @@ from apps.matching.statement_ledger import LEDGER_SUFFIX, StatementLedger
 from apps.matching_session.reconciliation import Reconciliation
 from apps.matching_session.session import translate_errors
 from engine.exit_codes import EngineStopped
-from postingengine import Client, Side
-from postingengine.v1.types_pb2 import Ledger
+from postingengine import Client, Ledger, Side
 
 AGE_COLUMN_DAYS_MAX: Final = {"0-1": 1, "2-7": 7, "8-30": 30}
 """The maximum age in days for each column of the aging table of unmatched bank statement items."""

@@ -2,6 +2,7 @@
 
 import re
 import time
+from collections.abc import Sequence
 from typing import Any, Final
 
 import click
@@ -21,12 +22,14 @@ from apps.common.target import ClusterTarget
 from apps.common.values import NS_PER_S, format_timestamp
 from apps.matching.dates import parse_day
 from apps.matching.statement_ledger import is_statement_ledger
-from apps.matching_session.aging import find_unmatched_at_cutoff
-from cli.day.report import build_report, format_report_csv, print_report, render_report_html, report_to_json
+from apps.matching_session.aging import UnmatchedSummary, find_unmatched_at_cutoff
+from cli.day.report import format_report_csv, print_report, render_report_html, report_to_json
 from cli.options import DateType, server_options, with_cluster
 from engine.core.business_days import MIDNIGHT_MINUTES, WEEKDAYS
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason
+from postingengine import Ledger
+from postingengine.days import build_day_report
 from postingengine.v1.admin_service_pb2 import (
     BusinessCalendar,
     BusinessDay,
@@ -122,7 +125,7 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json
     closed_day = next(candidate for candidate in days.closed if candidate.date == date)
     _print_closed_day(closed_day, days, as_json=as_json)
     if days.unreachable:
-        raise build_incomplete_error(f"some groups may still book into {date}", days.unreachable)
+        raise build_incomplete_error(f"some groups may not have closed {date} yet", days.unreachable)
 
 
 @day.command()
@@ -149,24 +152,26 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         cluster.require_all_groups()
         response = cluster.call("ReportDay", ReportDayRequest(date=date, known_at=known_at or ""))
-        ledgers = {ledger.ledger: ledger for ledger in cluster.description.ledgers}
-    day_report = build_report(date, known_at or date, response.groups, ledgers)
+        ledgers = {
+            ledger.ledger: Ledger(ledger.ledger, ledger.code, ledger.scale) for ledger in cluster.description.ledgers
+        }
+    day_report = build_day_report(date, known_at or date, response.groups, ledgers)
+    unmatched: Sequence[UnmatchedSummary] = ()
     if statement_ledgers := [ledger for ledger in day_report.ledgers.values() if is_statement_ledger(ledger.code)]:
         with target.connect() as server, build_event_client(server) as client:
-            unmatched_summaries = find_unmatched_at_cutoff(
-                server, client, statement_ledgers, parse_day(date), day_report.groups[0].cut
+            unmatched = find_unmatched_at_cutoff(
+                server, client, statement_ledgers, parse_day(date), day_report.until - 1
             )
-        day_report = day_report._replace(unmatched=unmatched_summaries)
     if as_json:
-        print_json(report_to_json(day_report))
+        print_json(report_to_json(day_report, unmatched))
     elif form == "csv":
         click.echo(format_report_csv(day_report), nl=False)
     else:
         with target.connect():  # The connection resolves the account names of late transfers.
             if form == "html":
-                click.echo(render_report_html(day_report), nl=False)
+                click.echo(render_report_html(day_report, unmatched), nl=False)
             else:
-                print_report(day_report)
+                print_report(day_report, unmatched)
     if not day_report.is_balanced:
         raise EngineStopped(
             ExitCode.CHECK_FAILED, "debits and credits of the day differ: run `posting-engine reconcile`"

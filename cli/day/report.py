@@ -1,8 +1,7 @@
-"""Combines the groups' data for a closed business day into one report, and formats it as text, JSON, CSV or HTML."""
+"""Formats the report of a closed business day as text, JSON, CSV or HTML."""
 
 import csv
 import io
-from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
@@ -11,17 +10,12 @@ from typing import Final, NamedTuple
 from apps.common.account_names import with_names
 from apps.common.output import print_line, print_table
 from apps.common.values import format_amount, format_timestamp, id_text
-from apps.matching.statement_ledger import is_statement_ledger
 from apps.matching_session.aging import UnmatchedSummary
 from apps.statements.spreadsheet import escape_cell
 from cli.day.matching import COLUMNS as UNMATCHED_COLUMNS
 from cli.day.matching import format_unmatched_row, unmatched_to_json
 from engine.formatting import escape_for_terminal
-from postingengine.amounts import signed, unsigned
-from postingengine.v1.day_report_pb2 import DayLine, GroupDay, LateTransfer, ReservationAge
-from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.transfer_pb2 import TransferKind
-from postingengine.v1.types_pb2 import Ledger
+from postingengine import DayReport, GroupCutoff, Kind, LateTransfer, Ledger, TrialBalanceLine
 
 COLUMNS: Final = ("ledger", "code", "opening", "debits", "credits", "closing")
 LATE_TRANSFERS_SHOWN_MAX: Final = 20
@@ -29,157 +23,10 @@ LATE_TRANSFERS_SHOWN_MAX: Final = 20
 
 The other formats list all that the groups returned.
 """
-AGE_RANGE_LABELS: Final = {0: "0-1", 2: "2-7", 8: "8-30"}
-"""Maps the minimum age in days of each reservation age range to its label. The oldest range has no upper bound."""
-_PER_MILLE: Final = 1000
 
 
-class TrialBalanceLine(NamedTuple):
-    """The trial balance of one account code in one ledger, in minor units. Balances are credits minus debits."""
-
-    ledger: Ledger
-    code: int
-    opening: int
-    debits: int
-    credits: int
-    closing: int
-    restatement: int
-
-
-class DayReport(NamedTuple):
-    """The report of one closed business day, combined from all groups."""
-
-    date: str
-    known_at: str
-    """The last day whose backdated bookings are included. It equals `date` unless the report is restated."""
-    groups: Sequence[GroupDay]
-    """The report data from each shard group that existed on that business day."""
-    lines: Sequence[TrialBalanceLine]
-    """The trial balance, sorted by ledger and account code."""
-    kinds: Mapping[str, int]
-    """Number of posted transfers of each kind, and of expired reservations."""
-    refused: Mapping[str, int]
-    """Number of refused transfers per reason, most frequent first."""
-    late: Sequence[LateTransfer]
-    later: Sequence[LateTransfer]
-    late_count: int
-    later_count: int
-    reserved: Mapping[str, int]
-    """Number of reservations open at the cutoff, per age range."""
-    ledgers: Mapping[int, Ledger]
-    duplicates: int | None
-    """Number of duplicate requests that moved no money, or None if no group counted them."""
-    duplicates_partial: bool
-    """Whether the count of duplicate requests is only a lower bound, because a leader changed or ran an older
-    version.
-    """
-    is_balanced: bool
-    """Whether each ledger sums to zero and the transit balances between groups cancel out."""
-    unmatched: Sequence[UnmatchedSummary] = ()
-    """The items that were not matched with bank statements at the cutoff."""
-
-    @property
-    def posted(self) -> int:
-        """Number of transfers that were posted, excluding expired reservations."""
-        return sum(count for kind, count in self.kinds.items() if kind != _EXPIRED)
-
-    @property
-    def approval_percent(self) -> str:
-        """Percentage of transfers that were posted, rounded down to one decimal. Empty if there were no transfers."""
-        total = self.posted + sum(self.refused.values())
-        return format_amount(self.posted * _PER_MILLE // total, 1) if total else ""
-
-
-_EXPIRED: Final = "EXPIRED"
-
-
-def build_report(
-    date: str, known_at: str, groups: Sequence[GroupDay], current_ledgers: Mapping[int, Ledger]
-) -> DayReport:
-    """Combine the groups' data for a business day into one report.
-
-    `current_ledgers` supplies the ledger definitions if the groups do not report them as of that day. Groups may report
-    different definitions if a ledger changed while they were closing the day. The first group's definition is then
-    used.
-
-    The internal ledgers in which the `match` command stores bank statements are left out of the counts and the trial
-    balance, because they are not business activity. They must still balance.
-    """
-    ledgers = {**current_ledgers, **{ledger.ledger: ledger for group in reversed(groups) for ledger in group.ledgers}}
-    statement_ledgers = {ledger_number for ledger_number, ledger in ledgers.items() if is_statement_ledger(ledger.code)}
-    kinds, refusal_counts = Counter[str](), Counter[str]()
-    for tally in (entry for group in groups for entry in group.counts):
-        count = tally.count - sum(
-            ledger_count.count for ledger_count in tally.ledgers if ledger_count.ledger in statement_ledgers
-        )
-        if not count:
-            continue
-        kind = TransferKind.Name(tally.kind).removeprefix("TRANSFER_KIND_") if tally.kind else _EXPIRED
-        if tally.outcome == Outcome.OUTCOME_POSTED:
-            kinds[kind] += count
-        else:
-            refusal_counts[Outcome.Name(tally.outcome).removeprefix("OUTCOME_")] += count
-    duplicate_counts = [group.duplicates for group in groups if group.HasField("duplicates")]
-    sums = defaultdict[tuple[int, bool], int](int)
-    lines = [line for group in groups for line in group.lines]
-    for line in lines:
-        sums[line.ledger, line.in_transit] += signed(line.closing)
-    return DayReport(
-        date,
-        known_at,
-        [group for group in groups if group.state_hash],
-        _sum_trial_balance(
-            (day_line for day_line in lines if not day_line.in_transit and day_line.ledger not in statement_ledgers),
-            ledgers,
-        ),
-        dict(sorted(kinds.items())),
-        dict(sorted(refusal_counts.items(), key=lambda entry: (-entry[1], entry[0]))),
-        _sort_by_booking_time(transfer for group in groups for transfer in group.late),
-        _sort_by_booking_time(transfer for group in groups for transfer in group.later),
-        sum(group.late_count for group in groups),
-        sum(group.later_count for group in groups),
-        _count_by_age(age for group in groups for age in group.open_reservations),
-        ledgers,
-        sum(duplicate_counts) if duplicate_counts else None,
-        any(group.duplicates_partial for group in groups) or 0 < len(duplicate_counts) < len(groups),
-        not any(sums.values()),
-    )
-
-
-def _sum_trial_balance(lines: Iterable[DayLine], ledgers: Mapping[int, Ledger]) -> list[TrialBalanceLine]:
-    sums = defaultdict[tuple[int, int], list[int]](lambda: [0] * 5)
-    for line in lines:
-        line_amounts = (
-            *map(unsigned, (line.debits, line.credits)),
-            *map(signed, (line.opening, line.closing, line.later)),
-        )
-        sums[line.ledger, line.code] = [
-            total + amount for total, amount in zip(sums[line.ledger, line.code], line_amounts, strict=True)
-        ]
-    return [
-        TrialBalanceLine(ledgers[ledger], code, opening_balance, debits, credits_, closing_balance, backdated_net)
-        for (ledger, code), (debits, credits_, opening_balance, closing_balance, backdated_net) in sorted(sums.items())
-        if debits
-        or credits_
-        or opening_balance
-        or closing_balance
-        or backdated_net  # An all-zero line is only an effect of resharding.
-    ]
-
-
-def _count_by_age(ages: Iterable[ReservationAge]) -> dict[str, int]:
-    counts = Counter[int]()
-    for age in ages:
-        counts[age.days] += age.count
-    return {AGE_RANGE_LABELS.get(days, f"{days} or more"): count for days, count in sorted(counts.items())}
-
-
-def _sort_by_booking_time(transfers: Iterable[LateTransfer]) -> list[LateTransfer]:
-    return sorted(transfers, key=lambda transfer: (transfer.timestamp, transfer.id))
-
-
-def print_report(report: DayReport) -> None:
-    """Print the report as text."""
+def print_report(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> None:
+    """Print the report as text. `unmatched` has the items that were not matched with bank statements at the cutoff."""
     print_line(f"{report.date}, {format_period(report)}")
     print_line("")
     print_table(COLUMNS, map(format_balance_row, report.lines), numbers=COLUMNS[1:])
@@ -196,23 +43,23 @@ def print_report(report: DayReport) -> None:
         if transfers:
             print_table(
                 LATE_COLUMNS,
-                [format_late_row(transfer, report.ledgers) for transfer in transfers[:LATE_TRANSFERS_SHOWN_MAX]],
+                [format_late_row(transfer) for transfer in transfers[:LATE_TRANSFERS_SHOWN_MAX]],
                 numbers=["amount"],
             )
         if count > LATE_TRANSFERS_SHOWN_MAX:
             print_line(f"... and {count - LATE_TRANSFERS_SHOWN_MAX} more: --json has them")
-    if report.unmatched:
+    if unmatched:
         print_line("")
         print_line(UNMATCHED_TITLE)
-        print_table(UNMATCHED_COLUMNS, map(format_unmatched_row, report.unmatched), numbers=UNMATCHED_COLUMNS[2:])
+        print_table(UNMATCHED_COLUMNS, map(format_unmatched_row, unmatched), numbers=UNMATCHED_COLUMNS[2:])
     print_line("")
     print_table(CUTOFF_COLUMNS, map(format_cutoff_row, report.groups))
 
 
 def format_period(report: DayReport) -> str:
     """Describe the start and end times of the reported day."""
-    begin, end = report.groups[0].begin, format_timestamp(report.groups[0].cut + 1)
-    return f"from {format_timestamp(begin + 1)} to {end}" if begin else f"from the beginning to {end}"
+    start = format_timestamp(report.from_time) if report.from_time else "the beginning"
+    return f"from {start} to {format_timestamp(report.until)}"
 
 
 def format_balance_row(line: TrialBalanceLine) -> tuple[str, ...]:
@@ -290,44 +137,44 @@ LATE_COLUMNS: Final = ("dated", "booked", "debit", "credit", "amount", "ledger",
 CUTOFF_COLUMNS: Final = ("group", "closed by log record", "state hash")
 
 
-def format_late_row(transfer: LateTransfer, ledgers: Mapping[int, Ledger]) -> tuple[str, ...]:
+def format_late_row(transfer: LateTransfer) -> tuple[str, ...]:
     """Format a backdated transfer as a table row.
 
     A reversal's accounts are swapped to show the direction of the money.
     """
-    ledger, sides = ledgers[transfer.ledger], (transfer.debit_account, transfer.credit_account)
-    debit, credit = reversed(sides) if transfer.kind == TransferKind.TRANSFER_KIND_REVERSE else sides
+    ledger, sides = transfer.ledger, (transfer.debit, transfer.credit)
+    debit, credit = reversed(sides) if transfer.kind is Kind.REVERSE else sides
     return (
         format_timestamp(transfer.effective_at),
         format_timestamp(transfer.timestamp),
         id_text(debit),
         id_text(credit),
-        format_amount(unsigned(transfer.amount), ledger.scale),
+        format_amount(transfer.amount, ledger.scale),
         ledger.code,
         id_text(transfer.id),
     )
 
 
-def format_cutoff_row(group: GroupDay) -> tuple[str, ...]:
+def format_cutoff_row(group: GroupCutoff) -> tuple[str, ...]:
     """Format the log index and state hash that identify a group's state at the cutoff."""
     return str(group.group), str(group.log_index), group.state_hash.hex()
 
 
-def report_to_json(report: DayReport) -> dict[str, object]:
+def report_to_json(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> dict[str, object]:
     """Convert the report to JSON output."""
     restatement = {
         "known_at": report.known_at,
         "differences": [dict(zip(RESTATED_COLUMNS, row, strict=True)) for row in format_restated_rows(report)],
-        "transfers": [_late_transfer_to_json(transfer, report.ledgers) for transfer in report.later],
+        "transfers": [_late_transfer_to_json(transfer) for transfer in report.later],
         "count": report.later_count,
     }
     unmatched_fields: dict[str, object] = (
-        {"unmatched": [unmatched_to_json(summary) for summary in report.unmatched]} if report.unmatched else {}
+        {"unmatched": [unmatched_to_json(summary) for summary in unmatched]} if unmatched else {}
     )
     fields: dict[str, object] = {
         "day": report.date,
-        "from": format_timestamp(report.groups[0].begin + 1) if report.groups[0].begin else None,
-        "until": format_timestamp(report.groups[0].cut + 1),
+        "from": format_timestamp(report.from_time) if report.from_time else None,
+        "until": format_timestamp(report.until),
         "trial_balance": [_line_to_json(line) for line in report.lines],
         "balanced": report.is_balanced,
         "took_effect": report.kinds,
@@ -337,7 +184,7 @@ def report_to_json(report: DayReport) -> dict[str, object]:
         "duplicates_partial": report.duplicates_partial,
         "open_reservations": report.reserved,
         "late": {
-            "transfers": [_late_transfer_to_json(transfer, report.ledgers) for transfer in report.late],
+            "transfers": [_late_transfer_to_json(transfer) for transfer in report.late],
             "count": report.late_count,
         },
         "restated": restatement if report.known_at != report.date else None,
@@ -353,8 +200,8 @@ def _line_to_json(line: TrialBalanceLine) -> dict[str, object]:
     return dict(zip(COLUMNS, format_balance_row(line), strict=True))
 
 
-def _late_transfer_to_json(transfer: LateTransfer, ledgers: Mapping[int, Ledger]) -> dict[str, object]:
-    return dict(zip(LATE_COLUMNS, format_late_row(transfer, ledgers), strict=True))
+def _late_transfer_to_json(transfer: LateTransfer) -> dict[str, object]:
+    return dict(zip(LATE_COLUMNS, format_late_row(transfer), strict=True))
 
 
 def format_report_csv(report: DayReport) -> str:
@@ -394,7 +241,7 @@ _BAR_TEMPLATE: Final = (
 )
 
 
-def render_report_html(report: DayReport) -> str:
+def render_report_html(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> str:
     """Render the report as a self-contained HTML page."""
     title = f"Business day {report.date}"
     blocks = [
@@ -419,13 +266,11 @@ def render_report_html(report: DayReport) -> str:
             )
         )
     for heading, transfers, count in list_late_sections(report):
-        rows = [format_late_row(transfer, report.ledgers) for transfer in transfers]
+        rows = [format_late_row(transfer) for transfer in transfers]
         blocks.append(_render_section(f"{heading}: {count}", _render_table(LATE_COLUMNS, rows) if rows else ""))
-    if report.unmatched:
+    if unmatched:
         blocks.append(
-            _render_section(
-                UNMATCHED_TITLE, _render_table(UNMATCHED_COLUMNS, map(format_unmatched_row, report.unmatched))
-            )
+            _render_section(UNMATCHED_TITLE, _render_table(UNMATCHED_COLUMNS, map(format_unmatched_row, unmatched)))
         )
     blocks.append(_render_section("The cut", _render_table(CUTOFF_COLUMNS, map(format_cutoff_row, report.groups))))
     style = STYLE_SHEET_PATH.read_text() + PRINT_CSS

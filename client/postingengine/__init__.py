@@ -11,14 +11,17 @@ never posts a transfer twice.
 `Client` offers the same calls without asyncio. `postingengine.testing` starts an engine for your tests.
 """
 
+from postingengine.account_history import AccountRevision
 from postingengine.accounts import (
     NO_LIMIT,
     Account,
     AccountFlag,
     AccountState,
+    AccountStatus,
     AccountUpdate,
     Allowance,
     Balance,
+    ControlChanges,
     Ledger,
     Left,
     Limits,
@@ -28,6 +31,7 @@ from postingengine.aio import AsyncClient, original_of
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
 from postingengine.balances import TransferBalances
 from postingengine.certificates import read_key, read_pem, token_credentials
+from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
 from postingengine.events import Event, EventBatch, EventKind
 from postingengine.faults import (
     DeadlineExceeded,
@@ -59,7 +63,7 @@ from postingengine.statements import (
     StoredTransfer,
 )
 from postingengine.sync import Client
-from postingengine.totals import AccountTotal, Total, Totals
+from postingengine.totals import AccountTotal, Total, TotalLine, Totals
 from postingengine.transfers import Flag, Kind, Time, Transfer
 from postingengine.v1.outcomes import Outcome
 
@@ -68,8 +72,10 @@ __all__ = [
     "NO_LIMIT",
     "Account",
     "AccountFlag",
+    "AccountRevision",
     "AccountSearch",
     "AccountState",
+    "AccountStatus",
     "AccountTotal",
     "AccountUpdate",
     "Allowance",
@@ -78,9 +84,13 @@ __all__ = [
     "Balance",
     "Basis",
     "BatchResults",
+    "BusinessDay",
+    "BusinessDays",
     "ChainState",
     "Client",
     "Consistency",
+    "ControlChanges",
+    "DayReport",
     "DeadlineExceeded",
     "Entry",
     "Event",
@@ -88,11 +98,13 @@ __all__ = [
     "EventKind",
     "Fault",
     "Flag",
+    "GroupCutoff",
     "Id",
     "IdBytes",
     "InvalidItem",
     "InvalidRequest",
     "Kind",
+    "LateTransfer",
     "Ledger",
     "Left",
     "Limits",
@@ -113,12 +125,14 @@ __all__ = [
     "StoredTransfer",
     "Time",
     "Total",
+    "TotalLine",
     "Totals",
     "Transfer",
     "TransferBalances",
     "TransferEvent",
     "TransferHistory",
     "TransferPage",
+    "TrialBalanceLine",
     "Unavailable",
     "as_id",
     "commit_legs",

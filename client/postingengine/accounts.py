@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from decimal import Decimal
-from enum import IntFlag
+from enum import IntEnum, IntFlag
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
@@ -37,8 +37,23 @@ class AccountFlag(IntFlag):
     """An internal account through which money moves between the buckets of a split account."""
 
 
+class AccountStatus(IntEnum):
+    """A status by which `find_accounts` selects accounts. An account can have several statuses at once."""
+
+    ACTIVE = 1
+    """The account is not frozen, closed or blocked."""
+    FROZEN = 2
+    """The account is frozen."""
+    CLOSED = 3
+    """The account is closed."""
+    DEBITS_BLOCKED = 4
+    """The account's debits are blocked."""
+    CREDITS_BLOCKED = 5
+    """The account's credits are blocked."""
+
+
 NO_LIMIT: Final = AMOUNT_MAX
-"""Use this value in the `Limits` of an `AccountUpdate` to remove a limit."""
+"""Use this value in an `AccountUpdate` to remove a velocity limit or the maximum balance."""
 
 
 class Limits(NamedTuple):
@@ -116,6 +131,18 @@ class Account:
     days. The default is the zone of the cluster's calendar, or "business" if no calendar was ever set."""
     metadata: Mapping[str, str] = field(default=NO_METADATA, hash=False)
     """Your own searchable pairs of strings, with the limits of `Transfer.metadata`."""
+    debit_block: str = ""
+    """The reason why debits are blocked, or "" if they are not: one line of up to 256 bytes.
+
+    A block refuses new debits with DEBITS_BLOCKED. Commits of earlier reservations and transfers with FORCE pass.
+    """
+    credit_block: str = ""
+    """The reason why credits are blocked, as in `debit_block`. The refusal is CREDITS_BLOCKED."""
+    balance_max: Amount | None = None
+    """The maximum balance including incoming reservations, or None for no maximum.
+
+    A transfer without FORCE that would exceed it is refused with CREDIT_LIMIT_EXCEEDED.
+    """
 
 
 @accept_older_pickles
@@ -160,6 +187,34 @@ class AccountUpdate:
     """The new description, or None to keep the current description."""
     metadata: Mapping[str, str] | None = field(default=None, hash=False)
     """The new metadata, which replaces all current pairs, or None to keep them. An empty mapping removes them."""
+    debit_block: str | None = None
+    """A reason to block debits as in `Account`, "" to lift the block, or None to keep it as it is."""
+    credit_block: str | None = None
+    """A reason to block credits as in `Account`, "" to lift the block, or None to keep it as it is."""
+    balance_max: Amount | None = None
+    """The new maximum balance, `NO_LIMIT` to remove it, or None to keep it. It may be below the current balance."""
+    add_balance_limit: AccountFlag = AccountFlag.NONE
+    """A balance rule to give the account permanently. The update is refused if the account already breaks the rule."""
+    redact: bool = False
+    """Remove the name, description, metadata and blocks from all reads and searches of accounts. It requires `closed`.
+
+    The journal, its backups and past events keep those texts. This is the only update that a closed account accepts.
+    """
+
+
+class ControlChanges(NamedTuple):
+    """The controls that the event of an account's creation or update sets. None means that a control is unchanged."""
+
+    debit_block: str | None = None
+    """The reason for the block on debits, or "" if the block was lifted."""
+    credit_block: str | None = None
+    """The reason for the block on credits, or "" if the block was lifted."""
+    balance_max: int | None = None
+    """The new maximum balance in minor units, or `NO_LIMIT` if the maximum was removed."""
+    added_balance_limit: AccountFlag = AccountFlag.NONE
+    """The balance rule that an update added."""
+    redacted: bool = False
+    """Whether the update removed the account's name, description, metadata and blocks. Delete your copies of them."""
 
 
 class ReadPoint(NamedTuple):
@@ -255,11 +310,21 @@ class AccountState(Extended, _AccountState):
     """
     metadata: Metadata = NO_METADATA
     """The account's current metadata."""
+    debit_block: str = ""
+    """The reason why debits are blocked, or "" if they are not."""
+    credit_block: str = ""
+    """The reason why credits are blocked, or "" if they are not."""
+    balance_max: int | None = None
+    """The maximum balance in minor units, or None if there is no maximum."""
+    redacted: bool = False
+    """Whether the account's name, description and metadata were removed by `AccountUpdate.redact`."""
 
     def changed(self, **changes: Any) -> AccountUpdate:
         """Build an `AccountUpdate` that changes only the given fields, such as `state.changed(frozen=True)`."""
         frozen = AccountFlag.FROZEN in self.flags
-        return replace(AccountUpdate(self.id, self.ledger, self.version, self.overdraft_limit, frozen), **changes)
+        closed = AccountFlag.CLOSED in self.flags and bool(changes.get("redact"))
+        update = AccountUpdate(self.id, self.ledger, self.version, self.overdraft_limit, frozen, closed)
+        return replace(update, **changes)
 
 
 LIMITED_SIDES: Final[Mapping[int, str]] = {

@@ -36,10 +36,11 @@ def minor_units(amount: Amount, scale: int) -> int:
         )
     if amount < 0:
         raise _invalid_amount(
-            f"{original_amount} is out of range, below zero: to move money back, swap debit and credit account"
+            f"the amount {original_amount} is out of range, because it is negative: to move money back, swap the debit "
+            "and credit accounts"
         )
     if amount > AMOUNT_MAX:
-        raise _invalid_amount(f"{original_amount} is out of range: 0 to 2^128-1 minor units")
+        raise _invalid_amount(f"the amount {original_amount} is out of range: it must be from 0 to 2^128-1 minor units")
     return amount
 
 
@@ -86,11 +87,12 @@ def _scale_exactly(amount: Decimal, scale: int) -> int:
         return 0
     shift = exponent + scale
     if len(digits) + shift > _DIGITS_MAX:
-        raise _invalid_amount(f"{amount} is out of range: 0 to 2^128-1 minor units")
+        raise _invalid_amount(f"the amount {amount} is out of range: it must be from 0 to 2^128-1 minor units")
     integer_digits, fraction_digits = digits, digits[:0]
     if shift < 0:
         integer_digits, fraction_digits = digits[:shift], digits[shift:]
     if any(fraction_digits) or (shift < 0 and len(digits) < -shift):
-        raise _invalid_amount(f"{amount} is not exact: its ledger has {scale} decimal places", "AMOUNT_INEXACT")
+        message = f"the amount {amount} is not exact: its ledger has {scale} decimal places, so round the amount first"
+        raise _invalid_amount(message, "AMOUNT_INEXACT")
     minor_units = int("".join(map(str, integer_digits)) or "0") * int(10 ** max(shift, 0))
     return -minor_units if sign else minor_units

@@ -233,7 +233,9 @@ def context_of(purpose: ssl.Purpose, ca: Path, cert: Path, key: Path) -> ssl.SSL
     try:
         context.load_cert_chain(cert, key, _NO_PASSWORD)
     except (OSError, ssl.SSLError) as error:
-        raise ValueError(f"{cert} and {key} are not a certificate in PEM and its key, without a password") from error
+        raise ValueError(
+            f"cannot load {cert} with {key}: pass a PEM certificate and its unencrypted private key"
+        ) from error
     context.verify_mode = ssl.CERT_REQUIRED
     return context
 

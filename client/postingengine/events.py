@@ -10,11 +10,11 @@ from itertools import repeat
 from sys import byteorder
 from typing import Any, Final, NamedTuple
 
-from postingengine.accounts import Limits
+from postingengine.accounts import ControlChanges, Limits
 from postingengine.amounts import signed, unsigned
 from postingengine.faults import invalid
 from postingengine.ids import IdBytes
-from postingengine.messages import limits_of
+from postingengine.messages import decode_control_changes, limits_of
 from postingengine.metadata import NO_METADATA, Metadata, decode_metadata
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
@@ -165,6 +165,8 @@ class Event(Extended, _Event):
     """For UPDATE_ACCOUNT, the account's new description, or None if the update keeps the description."""
     adjusted_by: int = 0
     """For an ADJUST that took effect, the new total minus the old total, in minor units."""
+    controls: ControlChanges | None = None
+    """For an account event, the blocks and other controls that it sets, or None if it sets none."""
 
     _journal_time: int = 0
 
@@ -255,7 +257,7 @@ class EventBatch:
             yield self
             return
         extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
-        for name in ("requested", "texts", "limits", "adjusted", "booked"):
+        for name in ("requested", "texts", "limits", "controls", "adjusted", "booked"):
             for extra_item in getattr(self._answer, name):
                 extras_by_part[extra_item.event // size].append((name, extra_item))
         places_before = self.before
@@ -288,6 +290,7 @@ class EventBatch:
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self.positions, asked_by, strict=False)
         texts = {item.event: item for item in self._answer.texts}
         limits = {item.event: item for item in self._answer.limits}
+        controls = {item.event: decode_control_changes(item.changes) for item in self._answer.controls}
         changes = {item.event: signed(item.change) for item in self._answer.adjusted}
         booking_times = {item.event: item.time for item in self._answer.booked}
         group, places_before = self.group, self.before
@@ -339,6 +342,8 @@ class EventBatch:
                 event.credit_limits = (
                     limits_of(event_limits.credit_limits) if event_limits.HasField("credit_limits") else None
                 )
+            if controls and index in controls:
+                event.controls = controls[index]
             if changes and index in changes:
                 event.adjusted_by = changes[index]
             if self.balances:

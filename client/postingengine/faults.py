@@ -231,6 +231,12 @@ def wrong_type(words: str, field: str = "") -> WrongType:
     return WrongType(status, outcome_unknown=False, attempts=0)
 
 
+def option_ignored(option: str) -> Fault:
+    """Build the fault for a read whose `option` an older server has ignored, so that its result would mislead."""
+    message = f"the server runs an older version that ignores {option}: upgrade it, or connect to an upgraded router"
+    return Fault(ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, message, "OPTION_IGNORED", "no"), outcome_unknown=False)
+
+
 def each(make: Callable[[A, B], C], items: Iterable[A], minors: Iterable[B]) -> list[C]:
     """Encode each item of a batch by calling `make` with the item and its amount in minor units.
 

@@ -3,8 +3,9 @@
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal, TypedDict, cast
 
-from postingengine.amounts import AMOUNT_MAX, LedgerName, uint128
-from postingengine.faults import invalid
+from postingengine.accounts import AccountStatus
+from postingengine.amounts import AMOUNT_MAX, LedgerName, int128, uint128
+from postingengine.faults import invalid, wrong_type
 from postingengine.ids import NO_ID, Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.metadata import NO_METADATA, check_metadata
@@ -12,10 +13,14 @@ from postingengine.reading import Freshness
 from postingengine.statements import Listed, Page, Side, StoredTransfer
 from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of
 from postingengine.transfers import Kind, Time, time_ns
+from postingengine.v1 import finding_pb2, types_pb2
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.transfer_pb2 import TransferKind
 
 PAGE_ITEMS: Final = 1000
+BALANCE_MAX: Final = (1 << 127) - 1
+STATE_FILTERS: Final = "the filters by status and balance"
+"""Names those filters in the error for a server that ignores them."""
 
 
 class Search(TypedDict, total=False):
@@ -56,6 +61,8 @@ class Search(TypedDict, total=False):
     """Most transfers per page."""
     consistency: Freshness
     """How up to date the results must be."""
+    only_refusals: bool
+    """Whether to return only refused transfers, such as the declined payments of `account`."""
 
 
 class AccountSearch(TypedDict, total=False):
@@ -77,6 +84,14 @@ class AccountSearch(TypedDict, total=False):
     """Most accounts per page."""
     consistency: Freshness
     """How up to date the results must be."""
+    statuses: Iterable[AccountStatus]
+    """Only accounts that have at least one of these statuses."""
+    overdrawn: bool
+    """Whether to return only accounts whose balance is past zero on the side that their balance rule limits."""
+    balance_min: int
+    """Lowest posted balance (credits minus debits), in minor units, inclusive. It may be negative."""
+    balance_max: int
+    """Highest posted balance, in minor units, inclusive. It may be negative."""
 
 
 class TransferPage(Listed[StoredTransfer], Page[StoredTransfer]):
@@ -98,7 +113,16 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
         metadata=check_metadata(search.get("metadata", NO_METADATA)),
         with_kept=search.get("with_kept", False),
         page_size=search.get("page_accounts", PAGE_ITEMS),
+        statuses=_check_statuses(search.get("statuses", ())),
+        overdrawn=search.get("overdrawn"),
+        balance_min=_encode_balance(search.get("balance_min"), "balance_min"),
+        balance_max=_encode_balance(search.get("balance_max"), "balance_max"),
     )
+
+
+def filters_by_state(request: ListAccountsRequest) -> bool:
+    """Return whether a search has a filter by status or balance, which an older server would ignore."""
+    return bool(request.statuses) or request.overdrawn or any(map(request.HasField, ("balance_min", "balance_max")))
 
 
 def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
@@ -108,6 +132,7 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         account=_id_filter(search.get("account"), "account"),
         ledger=whole(ledger, "ledger", LEDGER_MAX),
         with_refusals=search.get("refusals"),
+        only_refusals=search.get("only_refusals"),
         open_holds=search.get("open_holds"),
         newest_first=search.get("newest_first"),
         page_size=search.get("page_transfers", PAGE_ITEMS),
@@ -131,7 +156,7 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
     if (amount_max := search.get("amount_max")) is not None:
         request.amount_max.CopyFrom(uint128(whole(amount_max, "amount_max", AMOUNT_MAX)))
     if search.get("reference") == "" and not request.account:  # Otherwise it would list other orders' transfers.
-        raise invalid("reference is empty: name an account or a reference, or leave it out", "reference")
+        raise invalid("reference is empty: pass a reference, or add an account to the search", "reference")
     if "side" in search:
         request.side = Side(search["side"])  # type: ignore[assignment]
     return request
@@ -142,6 +167,24 @@ def _check_codes(codes: Iterable[int]) -> list[int]:
     if not isinstance(codes, Iterable):
         raise invalid(f"codes must be a list, such as [7]; got {codes!r}", "codes")
     return [whole(code, "codes", CODE_MAX) for code in codes]
+
+
+def _check_statuses(statuses: Iterable[AccountStatus]) -> list[finding_pb2.AccountStatus]:
+    members = list(statuses) if isinstance(statuses, Iterable) else [None]
+    # An `AccountFlag` is also an integer, but its numbers mean other statuses.
+    if not all(isinstance(status, AccountStatus) for status in members):
+        raise wrong_type(f"statuses must be a list, such as [AccountStatus.FROZEN]; got {statuses!r}", "statuses")
+    return cast(list[finding_pb2.AccountStatus], members)
+
+
+def _encode_balance(minor_units: int | None, field: str) -> types_pb2.Int128 | None:
+    if minor_units is None:
+        return None
+    if type(minor_units) is not int:
+        raise wrong_type(f"{field} must be an int of minor units; got {minor_units!r}", field)
+    if abs(minor_units) > BALANCE_MAX:
+        raise invalid(f"{field} must be between -2^127 and 2^127 minor units; got {minor_units}", field)
+    return int128(minor_units)
 
 
 def _reference_filter(reference: Reference | None) -> bytes:

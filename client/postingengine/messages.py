@@ -17,11 +17,12 @@ from postingengine.accounts import (
     AccountUpdate,
     Allowance,
     Balance,
+    ControlChanges,
     Limits,
     ReadPoint,
 )
 from postingengine.amounts import minor_units, signed, uint128, unsigned
-from postingengine.faults import ErrorStatus, decode_status, wrong_type
+from postingengine.faults import ErrorStatus, decode_status, invalid, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.metadata import NO_METADATA, check_metadata, decode_metadata
 from postingengine.results import NO_POSITION, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
@@ -44,7 +45,9 @@ LEDGER_MAX: Final = (1 << 32) - 1
 CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
 ZONE_BYTES_MAX: Final = 64
+BLOCK_REASON_BYTES_MAX: Final = 256
 
+_CONTROL_FIELDS: Final = frozenset({"debit_block", "credit_block", "balance_max", "add_balance_limit", "redact"})
 _ABSENT_ID: Final = IdBytes(NO_ID)
 _new_tuple: Final = tuple.__new__
 # A cache finds an enum's member several times faster than a call of the enum does.
@@ -76,6 +79,9 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         credit_limits=_limits_message(account.credit_limits),
         limits_time_zone=checked(account.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
         metadata=check_metadata(account.metadata),
+        debit_block=_check_block(account.debit_block, "debit_block"),
+        credit_block=_check_block(account.credit_block, "credit_block"),
+        balance_max=None if account.balance_max is None else uint128(int(account.balance_max)),
     )
 
 
@@ -122,6 +128,36 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         description=None if description is None else checked(description, "description", DESCRIPTION_BYTES_MAX),
         metadata=None if update.metadata is None else check_metadata(update.metadata),
         clear_metadata=update.metadata is not None and not update.metadata,
+        debit_block=_check_block(update.debit_block, "debit_block"),
+        credit_block=_check_block(update.credit_block, "credit_block"),
+        balance_max=None if update.balance_max is None else uint128(int(update.balance_max)),
+        add_balance_limit=_check_balance_rule(update.add_balance_limit),
+        redact=update.redact,
+    )
+
+
+def _check_block(reason: str | None, field: str) -> str | None:
+    if not isinstance(reason, str | None):  # False must not pass for "", which lifts a block.
+        raise wrong_type(f'{field} must be the reason as a text, or "" for no block; got {reason!r}', field)
+    return None if reason is None else checked(reason, field, BLOCK_REASON_BYTES_MAX)
+
+
+def _check_balance_rule(rule: AccountFlag) -> account_pb2.AccountFlag:
+    rules = (AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+    if rule not in (AccountFlag.NONE, *rules):
+        message = f"add_balance_limit must be {rules[0].name} or {rules[1].name}; got {rule!r}"
+        raise invalid(message, "add_balance_limit")
+    return cast(account_pb2.AccountFlag, int(rule))
+
+
+def decode_control_changes(changes: account_pb2.ControlChanges) -> ControlChanges:
+    """Decode the controls that an account event sets."""
+    return ControlChanges(
+        changes.debit_block if changes.HasField("debit_block") else None,
+        changes.credit_block if changes.HasField("credit_block") else None,
+        unsigned(changes.balance_max) if changes.HasField("balance_max") else None,
+        AccountFlag(changes.added_balance_limit),
+        changes.redacted,
     )
 
 
@@ -185,6 +221,21 @@ def ignored_metadata(
     return is_update or bool(request.metadata)
 
 
+CONTROLS_IGNORED: Final = (
+    "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and applied this "
+    "request without them: upgrade it, then set them with an account update"
+)
+
+
+def ignored_controls(
+    request: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult
+) -> bool:
+    """Return whether an older engine applied a request but ignored its blocks or its other controls."""
+    if result.knows_controls or not 1 <= result.outcome <= TOOK_EFFECT_MAX:
+        return False
+    return any(field.name in _CONTROL_FIELDS for field, _ in request.ListFields())
+
+
 def account_answers(
     asked: Iterable[account_pb2.Account | account_pb2.AccountUpdate],
     results: Iterable[account_pb2.AccountResult],
@@ -198,8 +249,10 @@ def account_answers(
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
         if result.WhichOneof("answer") != "outcome":
             statuses[index] = decode_status(result.fault)
-        elif ignored_limits(request, result):
+        elif ignored_controls(request, result):
             # The outcome is not reported as unknown, because a retry with the same id cannot help.
+            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, CONTROLS_IGNORED, "CONTROLS_IGNORED", "no")
+        elif ignored_limits(request, result):
             statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
         elif ignored_metadata(request, result):
             statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, METADATA_IGNORED, "METADATA_IGNORED", "no")
@@ -273,6 +326,12 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
     decoded.description, decoded.name, decoded.kept_by = account.description, account.name, account.kept_by
     if metadata := account.metadata:
         decoded.metadata = decode_metadata(metadata)
+    if account.debit_block or account.credit_block:
+        decoded.debit_block, decoded.credit_block = account.debit_block, account.credit_block
+    if account.HasField("balance_max"):
+        decoded.balance_max = unsigned(account.balance_max)
+    if state.redacted:
+        decoded.redacted = True
     if time_zone := account.limits_time_zone:
         decoded.limits_time_zone = time_zone
     if balance.debit_allowance is not None:

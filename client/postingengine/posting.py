@@ -439,6 +439,9 @@ class Posting(ABC):
                         debit_limits=await self._resolve_limits(resolved_item.debit_limits, ledger, deadline_s),
                         credit_limits=await self._resolve_limits(resolved_item.credit_limits, ledger, deadline_s),
                     )
+                if item.balance_max is not None:
+                    balance_max, _ = await self._resolve_amount(item.balance_max, ledger, deadline_s)
+                    resolved_item = replace(resolved_item, balance_max=balance_max)
                 resolved_items.append(resolved_item)
                 minor_amounts.append(minor)
         except InvalidItem as fault:

@@ -8,6 +8,7 @@ from typing import Unpack
 import grpc
 
 from postingengine import wire
+from postingengine.account_history import AccountRevision, decode_revision
 from postingengine.accounts import (
     LIMITED_SIDES,
     AccountState,
@@ -17,8 +18,17 @@ from postingengine.accounts import (
 )
 from postingengine.amounts import Amount, LedgerName
 from postingengine.balances import TransferBalances, read_balances
-from postingengine.faults import ErrorStatus, Fault, NotFound
-from postingengine.finding import AccountSearch, Search, TransferPage, accounts_request, transfers_request
+from postingengine.faults import ErrorStatus, Fault, NotFound, option_ignored
+from postingengine.finding import (
+    PAGE_ITEMS,
+    STATE_FILTERS,
+    AccountSearch,
+    Search,
+    TransferPage,
+    accounts_request,
+    filters_by_state,
+    transfers_request,
+)
 from postingengine.history import TransferHistory, history_of
 from postingengine.ids import Id, as_id
 from postingengine.messages import (
@@ -36,7 +46,12 @@ from postingengine.statements import Basis, Entry, Listed, Page, PostedBalance, 
 from postingengine.transfers import Time, time_ns
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
-from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
+from postingengine.v1.history_pb2 import (
+    GetTransferHistoryRequest,
+    GetTransferHistoryResponse,
+    ListAccountChangesRequest,
+    ListAccountChangesResponse,
+)
 
 
 def not_found(what: str, id: Id) -> NotFound:
@@ -195,6 +210,7 @@ class Queries(ABC):
         basis: Basis = Basis.BOOKED,
         from_time: Time = 0,
         to_time: Time = 0,
+        newest_first: bool = False,
         page_entries: int = PAGE_ENTRIES,
         consistency: Freshness = Consistency.LINEARIZABLE,
         cursor: str = "",
@@ -210,10 +226,13 @@ class Queries(ABC):
             basis=f"BASIS_{Basis(basis).name}",
             from_time=time_ns(from_time, "from_time", is_of_old=True),
             to_time=time_ns(to_time, "to_time", is_of_old=True),
+            newest_first=newest_first,
             page_size=page_entries,
             consistency=reads.consistency(consistency),
         )
         async for page in reads.pages(wire.LIST_ENTRIES, request, api.ListEntriesResponse, deadline_of, cursor):
+            if newest_first and not page.is_newest_first:
+                raise option_ignored("newest_first")
             if entries := page.entries[:]:
                 ledger = entries[0].ledger  # All entries are in the account's ledger.
                 scale = (await reads.scales({ledger}, deadline_of()))[ledger]
@@ -225,8 +244,8 @@ class Queries(ABC):
         """Iterate over an account's statement entries, each with its running balance.
 
         The statement runs from `from_time`, inclusive, to `to_time`, exclusive. A time of 0 means no bound. `basis`
-        selects booking time or value date. Pages of `page_entries` are fetched on demand, each with its own
-        `timeout_s`.
+        selects booking time or value date. `newest_first` reverses the order. Pages of `page_entries` are fetched on
+        demand, each with its own `timeout_s`.
         """,
     )
 
@@ -265,6 +284,8 @@ class Queries(ABC):
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         wanted_pairs = dict(search.get("metadata", NO_METADATA))
         async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of, cursor):
+            if request.only_refusals and not page.has_only_refusals:
+                raise option_ignored("only_refusals")
             matches = page.transfers[:]
             if wanted_pairs:  # An engine without metadata ignores that filter.
                 matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
@@ -287,6 +308,7 @@ class Queries(ABC):
         - `amount_min`, `amount_max`: the amount moved in minor units, both inclusive.
         - `open_holds`: only the open reservations of `account`.
         - `refusals`: include refused transfers.
+        - `only_refusals`: only refused transfers, such as the declined payments of `account`.
         - `newest_first`: reverse the order.
         - `consistency`: how up to date the results must be.
 
@@ -305,6 +327,8 @@ class Queries(ABC):
         request = accounts_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of, cursor):
+            if filters_by_state(request) and not page.is_filtered_by_state:
+                raise option_ignored(STATE_FILTERS)
             states = await reads.decode_accounts(page.accounts, deadline_of())
             # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
             matches = (state for state in states if state is not None and (state.name or not request.name))
@@ -320,6 +344,46 @@ class Queries(ABC):
         one. `with_kept` includes the accounts that programs own for their own bookkeeping. `consistency` says how up to
         date the results must be. `metadata` holds pairs that an account must all have. The accounts come with their
         balances, and pages of `page_accounts` are fetched on demand.
+
+        `statuses` selects the accounts that have any of the given statuses, such as `AccountStatus.FROZEN`. `overdrawn`
+        selects those that are past zero on the side that their balance rule limits. `balance_min` and `balance_max` are
+        inclusive bounds of the posted balance, in minor units. An older server that ignores these four filters raises
+        `Fault` with the reason OPTION_IGNORED.
+        """,
+    )
+
+    async def account_history_pages(
+        self,
+        account: Id,
+        *,
+        newest_first: bool = False,
+        page_revisions: int = PAGE_ITEMS,
+        consistency: Freshness = Consistency.LINEARIZABLE,
+        cursor: str = "",
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Page[AccountRevision], None]:
+        """Iterate over the results of `account_history` one page at a time.
+
+        `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
+        """
+        reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
+        request = ListAccountChangesRequest(
+            account=as_id(account, "account"),
+            newest_first=newest_first,
+            page_size=page_revisions,
+            consistency=reads.consistency(consistency),
+        )
+        pages = reads.pages(wire.LIST_ACCOUNT_CHANGES, request, ListAccountChangesResponse, deadline_of, cursor)
+        async for page in pages:
+            yield Page(map(decode_revision, page.changes), page.next_page_token)
+
+    account_history = flatten_pages(
+        account_history_pages,
+        "account_history",
+        """Iterate over an account's creation and updates, each with its caller and time, oldest first by default.
+
+        Refused updates are not listed. Raises `NotFound` if the account does not exist. For the account's declined
+        payments, call `find_transfers` with `only_refusals`.
         """,
     )
 

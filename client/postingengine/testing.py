@@ -154,7 +154,7 @@ class Engine:
         codes = [ledger.split(":")[0] for ledger in self._ledgers]
         if code not in codes:
             raise ValueError(
-                f"the engine has no ledger {code}, only {', '.join(codes)}: name all in Engine(ledgers=...)"
+                f"the engine has no ledger {code}, only {', '.join(codes)}: list every ledger in Engine(ledgers=...)"
             )
         return codes.index(code) + 1
 

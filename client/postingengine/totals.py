@@ -1,6 +1,7 @@
 """Totals over many accounts at one point in time, computed from ordinary reads.
 
-The Python client runs this module itself. Routers run it for GetTotals, which the other clients call.
+The Python client runs this module for totals that list single accounts, and for servers that cannot add up accounts
+themselves. Routers run it for GetTotals in the same two cases.
 
 Adding up the balances of a search gives a wrong total while payments run, because each page is read at another time. A
 payment between two pages is then counted twice or not at all. By booking time, the reader avoids this as follows:
@@ -38,6 +39,7 @@ from postingengine.amounts import unsigned, whole_units
 from postingengine.faults import ErrorStatus, InvalidRequest, Unavailable, invalid
 from postingengine.ids import IdBytes, as_id, new_id
 from postingengine.reading import Consistency, Reader
+from postingengine.shared import accept_older_pickles
 from postingengine.statements import Basis
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, DescribeClusterResponse
@@ -132,6 +134,24 @@ class Total:
 
 
 @dataclass(frozen=True, slots=True)
+class TotalLine:
+    """The sums over the accounts that share a ledger and a code, and in `Totals.levels` also a level of their names."""
+
+    total: Total
+    """The ledger and the sums."""
+    code: int
+    """The code of the accounts."""
+    name: str = ""
+    """For a level, the start of the names up to and including the next colon, or the name of a single account.
+
+    It is empty for the level that combines all accounts without a name.
+    """
+    account: IdBytes | None = None
+    """For the level of a single account, its id."""
+
+
+@accept_older_pickles
+@dataclass(frozen=True, slots=True)
 class Totals:
     """The posted amounts of a selection of accounts at one point in time."""
 
@@ -140,7 +160,13 @@ class Totals:
     ledgers: Mapping[str, Total]
     """The total per ledger code. A ledger is absent if none of its accounts matches."""
     accounts: Sequence[AccountTotal]
-    """The matching accounts, ordered by ledger, name and id."""
+    """With `by="account"`, the matching accounts, ordered by ledger, name and id."""
+    codes: Sequence[TotalLine] = ()
+    """With `by="code"` or `by="level"`, a line per ledger and account code, in that order: the trial balance."""
+    levels: Sequence[TotalLine] = ()
+    """With `by="level"`, a line per next level of the names, ledger and code, for the first 8190 levels by name."""
+    has_more_levels: bool = False
+    """Whether `levels` was cut off. `ledgers` and `codes` still cover all matching accounts."""
 
 
 class _Sums(NamedTuple):

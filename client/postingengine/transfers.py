@@ -366,7 +366,8 @@ def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
         )
         warnings.warn(message, RuntimeWarning, stacklevel=2)
     if not 0 <= value <= _TIME_NS_MAX:
-        raise invalid(f"{field_name} is out of range: 1970 to 2262", field_name)
+        message = f"{field_name} is out of range: it must be a time from 1970 to 2262; got {value} ns since 1970"
+        raise invalid(message, field_name)
     return value
 
 

@@ -1,6 +1,7 @@
 """The retry policy: backoff with jitter, server pushback and the caller's deadline. Retries reuse the same ids."""
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
@@ -56,18 +57,27 @@ def describe_timeout(status: ErrorStatus, before: ErrorStatus | None) -> ErrorSt
 class Attempts:
     """Runs and counts the attempts of one call. `deadline_s` uses the event loop's clock."""
 
-    def __init__(self, endpoints: Endpoints, deadline_s: float, *, changes: bool, is_small_post: bool = False) -> None:
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        deadline_s: float,
+        *,
+        changes: bool,
+        is_small_post: bool = False,
+        is_slow: bool = False,
+    ) -> None:
         """Prepare the retries of one call.
 
         `changes` says whether the call is a write, because only a write can have an unknown outcome.
-        `is_small_post` is passed to `Endpoints.choose`.
+        `is_small_post` is passed to `Endpoints.choose`. `is_slow` gives each attempt all the remaining time, because
+        a report that is cut off must start again.
         """
         self._is_small_post = is_small_post
         self._last_endpoint: Endpoint | None = None
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
-        self._attempt_s_max = ATTEMPT_S_MAX
+        self._attempt_s_max = math.inf if is_slow else ATTEMPT_S_MAX
         """The timeout of the next attempt. It outlives `run`, because a server can report a timeout per item."""
         self._last_engine_status: ErrorStatus | None = None
         self._connection_error: ErrorStatus | None = None

@@ -12,8 +12,9 @@ from apps.jobs.payroll import read_payroll
 from apps.matching.formulas import escape_formulas, unescape_formulas
 from apps.matching.lines import AccountCurrency
 from apps.statements.spreadsheet import escape_cell, render_entries_csv
-from cli.day.report import TrialBalanceLine, format_report_csv
+from cli.day.report import format_report_csv
 from cli.jobs.output import write_unserved
+from postingengine import TrialBalanceLine
 from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger
 from tests.support.apps.spreadsheet_formulas import TEXTS, formulas_in

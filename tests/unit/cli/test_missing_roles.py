@@ -10,10 +10,9 @@ from apps.matching_session.aging import find_unmatched_at_cutoff
 from apps.statements.monthly_statement import load_ledgers_at
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fault_to_status, unavailable
-from postingengine import Client, NotAllowed, Unavailable
+from postingengine import Client, Ledger, NotAllowed, Unavailable
 from postingengine.faults import told_by
 from postingengine.v1.admin_service_pb2 import ReadSettingsResponse, SettingChange
-from postingengine.v1.types_pb2 import Ledger
 from tests.support.service.business_days import SOME_DAY
 
 DENIED = Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, "you lack the role")

@@ -57,7 +57,7 @@ def test_an_amount_out_of_range_is_refused(amount: Decimal | int) -> None:
 
 @pytest.mark.parametrize("amount", [Decimal("-0.01"), -1])
 def test_negative_amount_error_shows_the_original_value(amount: Decimal | int) -> None:
-    with pytest.raises(ValueError, match=f"^{amount} is out of range, below zero"):
+    with pytest.raises(ValueError, match=f"^the amount {amount} is out of range, because it is negative"):
         minor_units(amount, 2)
 
 

@@ -55,7 +55,7 @@ async def test_validation_error_names_the_index_of_the_invalid_item() -> None:
     async with ServingStreams(FakePosting()) as server, AsyncClient(server.address, timeout_s=30) as client:
         good, bad = Transfer(1, 2, 1, "EUR"), Transfer(1, 2, Decimal("0.001"), "EUR")
         for wrong in (client.post_chain([good, bad]), client.post_batch([good, bad])):
-            with pytest.raises(InvalidItem, match=r"^item 1: 0\.001 is not exact") as told:
+            with pytest.raises(InvalidItem, match=r"^item 1: the amount 0\.001 is not exact") as told:
                 await wrong
             assert told.value.item == 1
         with pytest.raises(InvalidItem, match=r"^item 1: code is -1"):

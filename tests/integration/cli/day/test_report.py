@@ -12,18 +12,20 @@ import numpy as np
 import pytest
 
 from apps.common.values import id_text
-from cli.day.report import build_report, format_report_csv, report_to_json
+from cli.day.report import format_report_csv, report_to_json
 from engine.core.business_days import DAY_NS
 from engine.service.reading import day_report
 from engine.service.replica import Replica
 from engine.storage.sums import account_copy, day_reservations
 from engine.storage.sums.account_copy import AccountTotalsCopy
 from engine.storage.sums.day_reservations import count_by_age
+from postingengine import Ledger
 from postingengine.amounts import int128
+from postingengine.days import build_day_report
 from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTransfer, LedgerCount
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
-from postingengine.v1.types_pb2 import Ledger, Uint128
+from postingengine.v1.types_pb2 import Uint128
 from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import identity, transfer
 from tests.support.service.business_days import SOME_DAY, close_now
@@ -165,7 +167,9 @@ def test_day_report_omits_lines_that_cancel_out_between_groups() -> None:
         line = DayLine(ledger=1, code=200, closing=int128(closing))
         return GroupDay(state_hash=b"1", lines=[line, DayLine(ledger=1, code=100, debits=Uint128(low=5))])
 
-    report = build_report("2026-01-01", "2026-01-01", [part(-7), part(7)], {1: Ledger(ledger=1, code="EUR", scale=2)})
+    report = build_day_report(
+        "2026-01-01", "2026-01-01", [part(-7), part(7)], {1: Ledger(ledger=1, code="EUR", scale=2)}
+    )
     assert [(line.code, line.debits) for line in report.lines] == [(100, 10)]
 
 
@@ -178,7 +182,7 @@ def test_late_reversal_is_reported_with_debit_and_credit_swapped() -> None:
     kinds = (TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_REVERSE)
     late = [LateTransfer(id=identity(10 + kind), kind=kind, **sides) for kind in kinds]
     part = GroupDay(state_hash=b"1", late=late, later=late, late_count=2, later_count=2)
-    found = build_report("2026-01-01", "2026-01-02", [part], {1: Ledger(ledger=1, code="EUR", scale=2)})
+    found = build_day_report("2026-01-01", "2026-01-02", [part], {1: Ledger(ledger=1, code="EUR", scale=2)})
     told: Any = report_to_json(found)
     both = [(id_text(bank), id_text(customer)), (id_text(customer), id_text(bank))]
     for listed in (told["late"], told["restated"]):
@@ -194,16 +198,16 @@ def test_day_report_excludes_bank_statement_lines_from_its_transfers() -> None:
     posted, refused = Outcome.OUTCOME_POSTED, Outcome.OUTCOME_LEDGER_UNKNOWN
     counts = [count(posted, {1: 3, 2: 34}), count(refused, {}, 1), count(Outcome.OUTCOME_DAY_CLOSED, {2: 1})]
     lines = [DayLine(ledger=ledger, code=7, debits=Uint128(low=5), credits=Uint128(low=5)) for ledger in LEDGERS]
-    report = build_report("2026-01-01", "2026-01-01", [GroupDay(counts=counts, lines=lines)], LEDGERS)
+    report = build_day_report("2026-01-01", "2026-01-01", [GroupDay(counts=counts, lines=lines)], LEDGERS)
     assert (report.kinds, report.refused, report.approval_percent) == ({"POST": 3}, {"LEDGER_UNKNOWN": 1}, "75.0")
     assert [line.ledger.code for line in report.lines] == ["EUR"]
     odd = GroupDay(lines=[DayLine(ledger=2, code=7, closing=int128(1))])
-    assert not build_report("2026-01-01", "2026-01-01", [odd], LEDGERS).is_balanced
+    assert not build_day_report("2026-01-01", "2026-01-01", [odd], LEDGERS).is_balanced
 
 
 def test_csv_duplicates_column_sums_to_the_days_duplicate_count() -> None:
     lines = [DayLine(ledger=1, code=code, debits=Uint128(low=5)) for code in (7, 8, 9)]
-    report = build_report("2026-01-01", "2026-01-01", [GroupDay(lines=lines, duplicates=4)], LEDGERS)
+    report = build_day_report("2026-01-01", "2026-01-01", [GroupDay(lines=lines, duplicates=4)], LEDGERS)
     rows = list(csv.DictReader(io.StringIO(format_report_csv(report))))
     assert [row["duplicates"] for row in rows] == ["4", "", ""]
     later = report._replace(known_at="2026-01-05", lines=[report.lines[0]._replace(restatement=250)])

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from cli.day.report import build_report, format_summary_lines
+from cli.day.report import format_summary_lines
 from engine.core.formats.log_record import (
     DUPLICATES,
     DUPLICATES_NOT_COUNTED,
@@ -16,6 +16,7 @@ from engine.core.formats.log_record import (
 from engine.core.formats.records import KIND_SHIFT, LAST_WORD, Kind
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockHeader
 from engine.storage.sums.day_totals import DayDuplicateCounter, DuplicateCount
+from postingengine.days import build_day_report
 from postingengine.v1.day_report_pb2 import GroupDay
 
 BEGIN, CUT = 1000, 2000
@@ -78,4 +79,4 @@ def test_duplicate_count_includes_only_responses_within_the_business_day(
     ],
 )
 def test_day_report_states_when_the_duplicate_count_is_unknown(groups: list[GroupDay], words: str) -> None:
-    assert words in "\n".join(format_summary_lines(build_report("2026-01-01", "2026-01-01", groups, {})))
+    assert words in "\n".join(format_summary_lines(build_day_report("2026-01-01", "2026-01-01", groups, {})))

@@ -99,7 +99,7 @@ def test_certificates_signed_by_an_external_ca_are_accepted(tmp_path: Path, conf
     [
         (lambda folder: (folder / "node-0-a.pem").unlink(), "node-0-a.pem cannot be read"),
         (lambda folder: (folder / "node-0-a.key").chmod(0o644), "other users can read: run `chmod 600"),
-        (lambda folder: (folder / "router-0.key").replace(folder / "node-0-a.key"), "are not a certificate in PEM and"),
+        (lambda folder: (folder / "router-0.key").replace(folder / "node-0-a.key"), "pass a PEM certificate and its"),
         (lambda folder: (folder / "ca.pem").write_text("nothing"), "is not a CA certificate in PEM format"),
         (
             lambda folder: [(folder / f"node-0-b.{one}").replace(folder / f"node-0-a.{one}") for one in ("pem", "key")],
