@@ -99,6 +99,11 @@ COMMANDS: Final = {name: location for section in COMMANDS_BY_TASK.values() for n
 """Maps each command name to its module and attribute. Modules load on demand so that commands start quickly."""
 ALIASES: Final = {"reservations": "holds", "pending": "open", "set-voters": "replicas"}
 """Maps each command alias to the original command name. The aliases are clearer, and both names work."""
+COMMAND_HINTS: Final = {
+    "status": "`posting-engine describe` shows the status of the cluster",
+    "freeze": "`posting-engine accounts update ACCOUNT --freeze` freezes an account",
+}
+"""Advice for commands that users expect but that do not exist. Click would suggest only a similar spelling."""
 INTERRUPTED_MESSAGE: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
@@ -132,6 +137,14 @@ class LazyGroup(click.Group):
         with _exit_on_ctrl_c(), import_without_collections():
             command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that the arguments name, or fail with the hint for an unknown command."""
+        if args[0] in COMMAND_HINTS and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. {COMMAND_HINTS[args[0]]}.")
+        return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands by task. On a narrow terminal a summary wraps instead of being cut off."""

@@ -36,7 +36,7 @@ from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_
 from postingengine import NotAllowed
 from postingengine.accounts import CODES_AGE_S_MAX
 from postingengine.certificates import Shown, refused_by_grpc
-from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error
+from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error, option_ignored
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -465,6 +465,12 @@ def read_pages(server: Server, method: Any, request: Any, limit: int | None = No
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
+
+
+def require_applied(option: str, *, is_applied: bool) -> None:
+    """Raise `EngineStopped` if an older server has ignored an option of a read, so that its result would mislead."""
+    if not is_applied:
+        raise EngineStopped(ExitCode.REFUSED, option_ignored(option).message)
 
 
 def limit_entries(limit: int, entries: Iterable[T]) -> Iterator[tuple[T, bool]]:

@@ -3,24 +3,19 @@
 import csv
 import io
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from apps.common.chart import ChartOfAccounts, SideName, on_side
 from apps.common.values import format_amount, format_timestamp, id_text
 from apps.statements.spreadsheet import escape_cell
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AccountTotal, Fault, InvalidItem, Total, Totals
+from postingengine import Fault, IdBytes, InvalidItem, Total, TotalLine, Totals
+from postingengine.total_lines import Grouping, find_level
 from postingengine.totals import TOO_MANY_ACCOUNTS
 
 Key = TypeVar("Key")
-
-LEVEL_SEPARATOR: Final = ":"
-"""Separates the levels of an account name, as in Assets:Cash:EUR."""
-
-Grouping = Literal["ledger", "code", "level", "account"]
-"""The accounts that share a line: those of a ledger, of a code, of the next level of their names, or none."""
 
 LABEL_COLUMNS: Final[dict[Grouping, tuple[str, ...]]] = {
     "ledger": (),
@@ -28,12 +23,13 @@ LABEL_COLUMNS: Final[dict[Grouping, tuple[str, ...]]] = {
     "level": ("name", "account"),
     "account": ("name", "account", "code"),
 }
+SUM_FIELDS: Final = ("accounts", "opening", "debits", "credits", "debit_balance", "credit_balance")
 PERIOD_COLUMNS: Final = ("opening", "debits", "credits")
 BALANCE_COLUMNS: Final = ("debit balances", "credit balances", "balance")
 
 
 class LineLabel(NamedTuple):
-    """Identifies the accounts of one line. All fields are empty for the total of a ledger."""
+    """Identifies the accounts of one line. All fields are empty for a ledger's total, and for all unnamed accounts."""
 
     name: str = ""
     """The name of the code or of the account, or the prefix that the names of a branch share."""
@@ -67,34 +63,68 @@ class LedgerReport(NamedTuple):
     summary: ReportLine
 
 
+async def read_totals(read: Callable[..., Awaitable[Totals]], grouping: Grouping, single_accounts_max: int) -> Totals:
+    """Read the totals from which `build_reports` can build a report. `read` is the client's `totals` without `by`.
+
+    The engine's levels are cut off at a limit, and combine the accounts without a name. In both cases, the accounts are
+    read singly if there are at most `single_accounts_max`.
+    """
+    # The codes determine the side on which a ledger's total is shown.
+    totals = await read(by="code" if grouping == "ledger" else grouping)
+    is_abridged = totals.has_more_levels or any(not line.name for line in totals.levels)
+    if is_abridged and count_accounts(totals) <= single_accounts_max:
+        return await read(by="account")
+    return totals
+
+
+def count_accounts(totals: Totals) -> int:
+    """Return the number of accounts in all ledgers."""
+    return sum(total.accounts for total in totals.ledgers.values())
+
+
 def build_reports(totals: Totals, grouping: Grouping, chart: ChartOfAccounts, prefix: str = "") -> list[LedgerReport]:
     """Group the accounts of each ledger into lines. `prefix` is the start that all names share."""
-    accounts_by_ledger = _group(totals.accounts, lambda account: account.ledger)
+    parts_by_ledger = _group(_list_parts(totals, grouping, prefix), lambda part: part.total.ledger.ledger)
+    codes_by_ledger = _group(totals.codes, lambda part: part.total.ledger.ledger)
     reports = []
     for total in totals.ledgers.values():
-        accounts = accounts_by_ledger[total.ledger.ledger]
-        groups = _group(accounts, lambda account: _choose_label(account, grouping, chart, prefix))
-        lines = [_build_line(label, Total.add_up(total.ledger, group), group, chart) for label, group in groups.items()]
+        parts = parts_by_ledger[total.ledger.ledger]
+        groups = _group(parts, lambda part: _choose_label(part, grouping, chart))
+        lines = [_build_line(label, _add_up(group), group, chart) for label, group in groups.items()]
         lines.sort(key=lambda line: (line.label.code,) if grouping == "code" else _name_order(line.label))
-        reports.append(LedgerReport(lines, _build_line(LineLabel(), total, accounts, chart)))
+        summary = _build_line(LineLabel(), total, codes_by_ledger[total.ledger.ledger] or parts, chart)
+        reports.append(LedgerReport(lines, summary))
     return reports
 
 
-def _group(accounts: Iterable[AccountTotal], key: Callable[[AccountTotal], Key]) -> dict[Key, list[AccountTotal]]:
-    groups = defaultdict[Key, list[AccountTotal]](list)
-    for account in accounts:
-        groups[key(account)].append(account)
+def _list_parts(totals: Totals, grouping: Grouping, prefix: str) -> Iterator[TotalLine]:
+    """Yield the finest sums that the totals have: single accounts, or the lines that the engine has added up."""
+    yield from totals.levels if grouping == "level" else totals.codes
+    ledgers = {total.ledger.ledger: total.ledger for total in totals.ledgers.values()}
+    for account in totals.accounts:
+        name, id = find_level(account, prefix) if grouping == "level" and account.name else (account.name, account.id)
+        yield TotalLine(Total.add_up(ledgers[account.ledger], [account]), account.code, name, IdBytes(id) or None)
+
+
+def _group(parts: Iterable[TotalLine], key: Callable[[TotalLine], Key]) -> dict[Key, list[TotalLine]]:
+    groups = defaultdict[Key, list[TotalLine]](list)
+    for part in parts:
+        groups[key(part)].append(part)
     return groups
 
 
-def _choose_label(account: AccountTotal, grouping: Grouping, chart: ChartOfAccounts, prefix: str) -> LineLabel:
+def _choose_label(part: TotalLine, grouping: Grouping, chart: ChartOfAccounts) -> LineLabel:
     if grouping == "ledger":
         return LineLabel()
     if grouping == "code":
-        return LineLabel(chart.look_up(account.code).name, code=account.code)
-    if grouping == "level" and (end := account.name.find(LEVEL_SEPARATOR, len(prefix))) >= 0:
-        return LineLabel(account.name[: end + 1])
-    return LineLabel(account.name, account.id, account.code)
+        return LineLabel(chart.look_up(part.code).name, code=part.code)
+    return LineLabel(part.name) if part.account is None else LineLabel(part.name, part.account, part.code)
+
+
+def _add_up(parts: Sequence[TotalLine]) -> Total:
+    if len(parts) == 1:
+        return parts[0].total
+    return Total(parts[0].total.ledger, *(sum(getattr(part.total, name) for part in parts) for name in SUM_FIELDS))
 
 
 def _name_order(label: LineLabel) -> tuple[bool, str, LineLabel]:
@@ -102,8 +132,8 @@ def _name_order(label: LineLabel) -> tuple[bool, str, LineLabel]:
     return not label.name, label.name.casefold(), label
 
 
-def _build_line(label: LineLabel, total: Total, accounts: Sequence[AccountTotal], chart: ChartOfAccounts) -> ReportLine:
-    return ReportLine(label, total, chart.choose_side((account.code for account in accounts), total.balance))
+def _build_line(label: LineLabel, total: Total, parts: Sequence[TotalLine], chart: ChartOfAccounts) -> ReportLine:
+    return ReportLine(label, total, chart.choose_side((part.code for part in parts), total.balance))
 
 
 def format_cells(line: ReportLine) -> dict[str, str]:

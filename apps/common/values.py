@@ -72,7 +72,7 @@ def minor_units(number: Decimal, scale: int) -> int:
     shift = exponent + scale
     integer_digits, fraction_digits = (text[:shift], text[shift:]) if shift < 0 else (text, "")
     if fraction_digits.strip("0"):
-        raise ValueError(f"{_abbreviate(number)} has more than the {scale} decimal places of its ledger")
+        raise ValueError(f"{_abbreviate(number)} has more than the {scale} decimal places of its ledger: round it")
     too_long = len(integer_digits) + max(shift, 0) > AMOUNT_DIGITS_MAX
     units = 0 if too_long else int(integer_digits + "0" * shift or 0)
     if too_long or units > AMOUNT_MAX:
@@ -94,6 +94,14 @@ def parse_amount(text: str, scale: int) -> int:
     if units <= 0:
         raise ValueError(f"the amount {text} must be above zero")
     return units
+
+
+def parse_balance(text: str, scale: int) -> int:
+    """Parse a decimal balance, which may be zero or negative, into minor units. Raises ValueError if it is invalid."""
+    try:
+        return minor_units(Decimal(text), scale)
+    except InvalidOperation as error:
+        raise ValueError(f"{text!r} is not a balance: write a decimal number such as -12.50") from error
 
 
 def format_requested_amount(units: int, scale: int) -> str:

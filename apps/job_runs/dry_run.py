@@ -122,5 +122,7 @@ def _find_account_problem(payer: AccountState, payee: AccountState | None, ledge
         Outcome.CREDIT_ACCOUNT_CLOSED: AccountFlag.CLOSED in payee.flags,
         Outcome.DEBIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payer.flags,
         Outcome.CREDIT_ACCOUNT_FROZEN: AccountFlag.FROZEN in payee.flags,
+        Outcome.DEBITS_BLOCKED: bool(payer.debit_block),
+        Outcome.CREDITS_BLOCKED: bool(payee.credit_block),
     }
     return next((outcome.name for outcome, applies in problems.items() if applies), None)

@@ -30,13 +30,16 @@ from apps.common.connection import (
     print_staleness,
     read_pages,
     record_stalest_read,
+    require_applied,
     require_complete,
     staleness_ms,
     warn_truncated,
 )
 from apps.common.output import json_option, print_json, print_json_list, print_line, print_table
 from apps.common.references import Reference, format_reference
-from apps.common.values import format_amount, format_timestamp, id_text, parse_amount
+from apps.common.values import format_amount, format_timestamp, id_text, parse_amount, parse_balance
+from cli.ledger.account_controls import add_control_options, choose_block, controls_to_json, list_blocks, list_controls
+from cli.ledger.account_history import history
 from cli.options import (
     BASIS_BY_NAME,
     ID,
@@ -65,9 +68,18 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.rpc.faults import Reason, fault_from_status
 from postingengine.accounts import LIMITED_SIDES, left_after
-from postingengine.amounts import signed, uint128, unsigned
+from postingengine.amounts import int128, signed, uint128, unsigned
+from postingengine.finding import STATE_FILTERS, filters_by_state
 from postingengine.ids import NAME_PREFIX
-from postingengine.messages import LIMITS_IGNORED, METADATA_IGNORED, account_state, ignored_limits, ignored_metadata
+from postingengine.messages import (
+    CONTROLS_IGNORED,
+    LIMITS_IGNORED,
+    METADATA_IGNORED,
+    account_state,
+    ignored_controls,
+    ignored_limits,
+    ignored_metadata,
+)
 from postingengine.metadata import contains_pairs
 from postingengine.v1.account_pb2 import (
     Account,
@@ -92,7 +104,7 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsRequest,
 )
 from postingengine.v1.statement_pb2 import PostedBalance
-from postingengine.v1.types_pb2 import Consistency, ReadPoint
+from postingengine.v1.types_pb2 import Consistency, Int128, ReadPoint, Uint128
 
 # Tables show amounts in major units of the account's ledger, and flags by name.
 
@@ -177,6 +189,9 @@ def _print_table(
     if buckets:
         print_table(BUCKET_COLUMNS, buckets, numbers=BUCKET_COLUMNS[1:])
     for answer in answers:
+        for side, reason in list_blocks(answer.state):
+            label = format_account(answer.state.account.id, answer.state.account.name)
+            print_line(f"The {side} of {label} are blocked: {reason}")
         for sentence in _describe_exhausted_limits(answer.state):
             print_line(sentence)
         if in_transit_units := _sum_in_transit(answer.state.balances):
@@ -254,6 +269,7 @@ def account_to_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         "overdraft_limit": unsigned(state.account.overdraft_limit),
         **{f"{side}_limits": _limits_to_json(state, side) for side in VERBS_BY_SIDE},
         "limits_time_zone": state.account.limits_time_zone or None,
+        **controls_to_json(state),
         **text_fields_to_json(state.account),
         "name": state.account.name,
         "kept_by": state.account.kept_by,
@@ -314,6 +330,7 @@ def _format_account_row(server: Server, state: AccountState) -> list[str]:
     limit = unsigned(state.account.overdraft_limit)
     limits = [*flag_names(state.account.flags), *([f"overdraft {format_amount(limit, scale)}"] if limit else [])]
     limits += [f"{name} {format_amount(maximum, scale)}" for name, maximum in velocity_limits(state.account).items()]
+    limits += list_controls(state, scale)
     if state.account.limits_time_zone not in ("", BUSINESS_DAYS):
         limits.append(f"days in {state.account.limits_time_zone}")
     return [
@@ -333,6 +350,7 @@ BALANCE_LIMIT_FLAGS: Final = {
     "debits": AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS,
     "credits": AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS,
 }
+STATUS_NAMES: Final = ("active", "frozen", "closed", "debits-blocked", "credits-blocked")
 CODE_MAX: Final = (1 << 16) - 1
 RETRY_VERSIONS_MAX: Final = 100
 """Maximum number of earlier account versions that `accounts update` tries as the expected version, in order to
@@ -367,7 +385,24 @@ def _parse_velocity_limits(options: Mapping[str, str | None], side: str, scale: 
     return Limits(**amounts) if amounts else None
 
 
-@click.group()
+def _parse_maximum_balance(text: str | None, scale: int) -> Uint128 | None:
+    if text is None:
+        return None
+    return uint128(NO_LIMIT if text == "none" else _parse_limit_amount(text, scale, "balance-max"))
+
+
+def _parse_balance_bound(server: Server, ledger: int, text: str | None, option: str) -> Int128 | None:
+    if text is None:
+        return None
+    if not ledger:
+        raise click.UsageError(f"{option} requires --ledger, to determine the currency")
+    try:
+        return int128(parse_balance(text, server.scale(ledger)))
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=option) from error
+
+
+@click.group(commands=[history])
 def accounts() -> None:
     """Create, find and update accounts."""
 
@@ -393,6 +428,7 @@ def accounts() -> None:
 @metadata_option
 @click.option("--name", type=NAME, help="Display name. Defaults to TEXT if ACCOUNT is name:TEXT.")
 @click.option("--frozen", is_flag=True, help="Create the account frozen.")
+@add_control_options
 @json_option
 @with_server
 def create(
@@ -407,6 +443,9 @@ def create(
     metadata: dict[str, str],
     name: str | None,
     frozen: bool,
+    block_debits: str | None,
+    block_credits: str | None,
+    balance_max: str | None,
     limits_time_zone: str,
     as_json: bool,
     **limits: str | None,
@@ -433,6 +472,9 @@ def create(
         debit_limits=_parse_velocity_limits(limits, "debit", ledger_info.scale),
         credit_limits=_parse_velocity_limits(limits, "credit", ledger_info.scale),
         limits_time_zone=limits_time_zone,
+        debit_block=block_debits,
+        credit_block=block_credits,
+        balance_max=None if balance_max == "none" else _parse_maximum_balance(balance_max, ledger_info.scale),
     )
     answer = server.call(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[new_account]))
     _report_outcome(answer.results[0], new_account, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
@@ -475,6 +517,16 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
     help="Filter by name, ignoring case and accents. 'Assets:*' matches a prefix, and '*cash' any word.",
 )
 @click.option(
+    "--status",
+    "statuses",
+    type=click.Choice(STATUS_NAMES),
+    multiple=True,
+    help="Show only accounts with this status. If it is repeated, any may match.",
+)
+@click.option("--overdrawn", is_flag=True, help="Show only accounts that are past zero on the side that they limit.")
+@click.option("--balance-min", metavar="AMOUNT", help="Lowest balance to show, in major units. Requires --ledger.")
+@click.option("--balance-max", metavar="AMOUNT", help="Highest balance to show, in major units. Requires --ledger.")
+@click.option(
     "--all", "with_kept", is_flag=True, help="Include the internal accounts that commands create for their own use."
 )
 @click.option(
@@ -490,18 +542,27 @@ def list_accounts(
     references: tuple[Reference, ...],
     metadata: dict[str, str],
     name: str,
+    statuses: tuple[str, ...],
+    overdrawn: bool,
+    balance_min: str | None,
+    balance_max: str | None,
     with_kept: bool,
     limit: int,
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find accounts by ledger, code, name or metadata."""
+    """Find accounts by name, metadata, status or balance.
+
+    Example: `posting-engine accounts list --ledger EUR --balance-min 10000`
+    """
     ledger_number, missing_groups, read_at = (
         server.ledger(ledger).number if ledger else 0,
         set[int](),
         dict[int, ReadPoint](),
     )
     unavailable: list[AccountAnswer] = []
+    lowest_balance = _parse_balance_bound(server, ledger_number, balance_min, "--balance-min")
+    highest_balance = _parse_balance_bound(server, ledger_number, balance_max, "--balance-max")
 
     def iter_accounts() -> Iterator[AccountAnswer]:
         for reference in references:
@@ -511,11 +572,16 @@ def list_accounts(
                 **reference._asdict(),
                 name=name.removeprefix(NAME_PREFIX),
                 metadata=metadata,
+                statuses=[f"ACCOUNT_STATUS_{status.upper().replace('-', '_')}" for status in statuses],
+                overdrawn=overdrawn,
+                balance_min=lowest_balance,
+                balance_max=highest_balance,
                 with_kept=with_kept,
                 consistency=consistency,
                 return_partial_success=True,
             )
             for page in read_pages(server, server.posting.ListAccounts, request, limit):
+                require_applied(STATE_FILTERS, is_applied=page.is_filtered_by_state or not filters_by_state(request))
                 missing_groups.update(page.missing)
                 unavailable.extend(
                     AccountAnswer(fault=answer.fault) for answer in page.accounts if answer.HasField("fault")
@@ -558,9 +624,18 @@ def list_accounts(
 
 @accounts.command()
 @click.argument("account", type=ID)
+@click.option(
+    "--limit",
+    "added_limit",
+    type=click.Choice(list(BALANCE_LIMIT_FLAGS)),
+    help="Add a balance limit permanently. The update is refused if the account already exceeds it.",
+)
 @click.option("--overdraft", help="New overdraft limit, in major units.")
 @_add_velocity_limit_options
 @click.option("--freeze/--thaw", "frozen", default=None, help="Freeze or unfreeze the account.")
+@add_control_options
+@click.option("--unblock-debits", is_flag=True, help="Lift the block on debits.")
+@click.option("--unblock-credits", is_flag=True, help="Lift the block on credits.")
 @click.option(
     "--close",
     "closed",
@@ -572,6 +647,11 @@ def list_accounts(
 @build_metadata_option("Pair of the new metadata, which replaces all earlier pairs. May be repeated.")
 @click.option("--clear-metadata", is_flag=True, help="Remove all metadata.")
 @click.option(
+    "--redact",
+    is_flag=True,
+    help="Remove a closed account's name, description and metadata from reads and searches. The journal keeps them.",
+)
+@click.option(
     "--id",
     "update_id",
     type=ID,
@@ -582,19 +662,26 @@ def list_accounts(
 def update(
     server: Server,
     account: bytes,
+    added_limit: str | None,
     overdraft: str | None,
     frozen: bool | None,
+    block_debits: str | None,
+    block_credits: str | None,
+    balance_max: str | None,
+    unblock_debits: bool,
+    unblock_credits: bool,
     closed: bool,
     name: str | None,
     description: str | None,
     metadata: dict[str, str],
     clear_metadata: bool,
+    redact: bool,
     update_id: bytes | None,
     limits_time_zone: str,
     as_json: bool,
     **limits: str | None,
 ) -> None:
-    """Change an account's limits, texts or status.
+    """Change an account's limits, blocks, texts or status.
 
     Settings that you do not name stay unchanged. The command reads the account first, and the update is refused if
     another change happens in between.
@@ -606,6 +693,8 @@ def update(
     (answer,) = read_accounts(server, [account])
     require_all_available(server, [answer], [account])
     state = answer.state
+    if redact and not closed and AccountFlag.ACCOUNT_FLAG_CLOSED not in state.account.flags:
+        raise click.UsageError("--redact requires a closed account: add --close to close it permanently.")
     was_frozen = AccountFlag.ACCOUNT_FLAG_FROZEN in state.account.flags
     limit, scale = state.account.overdraft_limit, server.scale(state.account.ledger)
     account_update = AccountUpdate(
@@ -615,7 +704,7 @@ def update(
         expected_version=state.version,
         overdraft_limit=uint128(_parse_limit_amount(overdraft, scale)) if overdraft else limit,
         frozen=was_frozen if frozen is None else frozen,
-        closed=closed,
+        closed=closed or redact,
         name=name,
         description=description,
         metadata=metadata,
@@ -623,10 +712,15 @@ def update(
         debit_limits=_parse_velocity_limits(limits, "debit", scale),
         credit_limits=_parse_velocity_limits(limits, "credit", scale),
         limits_time_zone=limits_time_zone,
+        debit_block=choose_block("debits", block_debits, is_lifted=unblock_debits),
+        credit_block=choose_block("credits", block_credits, is_lifted=unblock_credits),
+        balance_max=_parse_maximum_balance(balance_max, scale),
+        add_balance_limit=BALANCE_LIMIT_FLAGS[added_limit] if added_limit else None,
+        redact=redact,
     )
-    has_balance_limit = any(flag in state.account.flags for flag in BALANCE_LIMIT_FLAGS.values())
+    has_balance_limit = added_limit or any(flag in state.account.flags for flag in BALANCE_LIMIT_FLAGS.values())
     if not has_balance_limit and unsigned(account_update.overdraft_limit) not in (0, unsigned(limit)):
-        message = f"{overdraft} would have no effect, because the account has no balance limit: create one with --limit"
+        message = f"{overdraft} would have no effect, because the account has no balance limit: add one with --limit"
         raise click.BadParameter(message, param_hint="--overdraft")
     # A retry reads a later version than the first attempt did, so try earlier versions until one matches the stored
     # request. This is safe because the id is already recorded, so no attempt can take effect.
@@ -678,6 +772,8 @@ def _report_outcome(
     if result.HasField("fault"):
         code = ExitCode.UNREACHABLE if is_group_unavailable(result.fault) else ExitCode.REFUSED
         raise EngineStopped(code, format_fault(result.fault))
+    if ignored_controls(request, result):
+        raise EngineStopped(ExitCode.REFUSED, CONTROLS_IGNORED)
     if ignored_limits(request, result):
         raise EngineStopped(ExitCode.REFUSED, LIMITS_IGNORED)
     if ignored_metadata(request, result):

@@ -29,7 +29,7 @@ from apps.common.event_stream import (
 )
 from apps.common.output import add_large_number_strings, json_option, print_json, print_line, print_table
 from apps.common.values import format_amount, format_requested_amount, format_timestamp, id_text
-from apps.relay.envelope import get_changed_limits, get_event_balances
+from apps.relay.envelope import get_changed_controls, get_changed_limits, get_event_balances
 from cli.ledger.accounts import require_accounts_exist
 from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import with_cluster, with_server
@@ -239,7 +239,18 @@ def _format_account_status(server: Server, event: Event) -> str:
             for name, maximum in side_limits.items()
             if maximum is not None
         ]
+    for name, value in get_changed_controls(event).items():
+        limits.append(_format_control(name, value, scale))
     return ", ".join([" and ".join(statuses) or "open", *limits])
+
+
+def _format_control(name: str, value: object, scale: int) -> str:
+    """Describe a control that an account event changes. `name` is its key in the JSON output."""
+    if name.endswith("_block"):
+        return f"{name.removesuffix('_block')}s " + ("unblocked" if value is None else f"blocked ({value})")
+    if name == "balance_max":
+        return f"balance-max {format_amount(value, scale) if isinstance(value, int) else 'none'}"
+    return name if value is True else str(value).lower().replace("_", "-")
 
 
 def _event_to_json(event: Event) -> dict[str, object]:
@@ -270,6 +281,7 @@ def _event_to_json(event: Event) -> dict[str, object]:
         "cursor": event.cursor,
         **get_event_balances(event),
         **get_changed_limits(event),
+        **get_changed_controls(event),
     }
 
 

@@ -13,6 +13,7 @@ from apps.common.connection import (
     print_staleness,
     read_pages,
     record_stalest_read,
+    require_applied,
     warn_if_range_empty,
     warn_truncated,
 )
@@ -37,6 +38,7 @@ COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transf
     "--from", "from_ns", type=TIME, default=0, help="Start of the period (inclusive), as a date or time in UTC."
 )
 @click.option("--to", "to_ns", type=TIME, default=0, help="End of the period (exclusive), as a date or time in UTC.")
+@click.option("--newest", is_flag=True, help="List the newest entries first.")
 @click.option(
     "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
 )
@@ -49,13 +51,14 @@ def statement(
     basis: str,
     from_ns: int,
     to_ns: int,
+    newest: bool,
     limit: int,
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
     """Show an account's entries and running balance.
 
-    Entries are listed oldest first. The balance is credits minus debits.
+    Entries are listed oldest first by default. The balance is credits minus debits.
 
     Example: `posting-engine statement name:alice --from 2026-12-01`
     """
@@ -64,6 +67,7 @@ def statement(
         basis=BASIS_BY_NAME[basis],
         from_time=from_ns,
         to_time=to_ns,
+        newest_first=newest,
         consistency=consistency,
     )
     warn_if_range_empty(from_ns, to_ns)
@@ -71,6 +75,7 @@ def statement(
 
     def iter_entries() -> Iterator[Entry]:
         for page in read_pages(server, server.posting.ListEntries, request, limit):
+            require_applied("--newest", is_applied=page.is_newest_first == newest)
             record_stalest_read(read_at, page.read_at)
             yield from page.entries
 

@@ -1,6 +1,8 @@
 """The `totals` command, which adds up the balances of many accounts at one point in time."""
 
+import asyncio
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import get_args
 from unicodedata import normalize
@@ -14,17 +16,21 @@ from apps.common.totals_report import (
     BALANCE_COLUMNS,
     LABEL_COLUMNS,
     PERIOD_COLUMNS,
-    Grouping,
+    SUM_FIELDS,
     LedgerReport,
     ReportLine,
     build_reports,
+    count_accounts,
     format_cells,
+    read_totals,
     render_totals_csv,
     reporting_faults,
 )
 from apps.common.values import format_timestamp, id_text
 from cli.options import TIME, basis_option, chart_option, server_options
-from postingengine import Basis, Client
+from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import AsyncClient, Basis, Totals
+from postingengine.total_lines import LEVELS_MAX, Grouping
 from postingengine.totals import ACCOUNTS_MAX, WILDCARD
 
 
@@ -56,7 +62,7 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
     type=click.IntRange(1),
     default=ACCOUNTS_MAX,
     show_default=True,
-    help="Fail without a total if the search finds more accounts.",
+    help="Fail without a total if the search finds more accounts. The default applies only to a line per account.",
 )
 @chart_option
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV for spreadsheets, not a table.")
@@ -82,7 +88,8 @@ def totals(
     credit balances are shown separately. "Balance" is their difference, positive on the side that the last column
     names. Without filters, `--by code` prints a trial balance.
 
-    If a group is unavailable, the command fails instead of printing a partial total.
+    If a group is unavailable, the command fails instead of printing a partial total. A past time takes longer the
+    more transfers were booked after it, so a large ledger may need a longer --deadline.
 
     Example: `posting-engine totals --name 'Sellers:*' --at 2026-12-01`
     """
@@ -91,19 +98,24 @@ def totals(
     chart, address = load_chart(chart_path, target.folder), target.server or default_server_address(target.folder)
     with target.connect() as server:
         ledger_number = 0 if ledger is None else server.ledger(ledger).number
-    with (
-        reporting_faults("or raise --accounts-max"),
-        Client(address, credentials=target.load_identity(), timeout_s=target.deadline) as client,
-    ):
-        result = client.totals(
-            name=name,
-            codes=codes,
-            ledger=ledger_number,
-            at=at_ns,
-            from_time=from_ns,
-            basis=Basis[basis.upper()],
-            accounts_max=accounts_max,
-        )
+
+    async def read() -> Totals:
+        async with AsyncClient(address, credentials=target.load_identity(), timeout_s=target.deadline) as client:
+            select = partial(
+                client.totals,
+                name=name,
+                codes=codes,
+                ledger=ledger_number,
+                at=at_ns,
+                from_time=from_ns,
+                basis=Basis[basis.upper()],
+                accounts_max=accounts_max,
+            )
+            return await read_totals(select, grouping, accounts_max)
+
+    with reporting_faults("or raise --accounts-max"):
+        result = asyncio.run(read())
+    _require_all_lines(result, accounts_max)
     reports = build_reports(result, grouping, chart, normalize("NFC", name).removesuffix(WILDCARD))
     if not reports:
         advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
@@ -116,6 +128,18 @@ def totals(
     elif reports:
         _print_reports(reports, grouping, has_period=bool(from_ns))
         print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(result.at)}")
+
+
+def _require_all_lines(result: Totals, accounts_max: int) -> None:
+    """Raise `EngineStopped` if the engine cut the levels off, or if the user's own limit on accounts is exceeded."""
+    is_default = click.get_current_context().get_parameter_source("accounts_max") is click.core.ParameterSource.DEFAULT
+    if result.has_more_levels:
+        problem = f"the names have more than {LEVELS_MAX:,} levels: narrow the selection, use --by code,"
+    elif not is_default and count_accounts(result) > accounts_max:
+        problem = f"the search finds more than {accounts_max:,} accounts: narrow it by name, code or ledger,"
+    else:
+        return
+    raise EngineStopped(ExitCode.REFUSED, f"{problem} or raise --accounts-max")
 
 
 def _print_reports(reports: Sequence[LedgerReport], grouping: Grouping, *, has_period: bool) -> None:
@@ -147,5 +171,5 @@ def _line_to_json(line: ReportLine) -> dict[str, object]:
 
 def _sums_to_json(line: ReportLine) -> dict[str, object]:
     """Return a line's sums. As in every JSON output, a balance is credits minus debits, whatever the chart says."""
-    names = ("accounts", "opening", "debits", "credits", "debit_balance", "credit_balance", "balance")
+    names = (*SUM_FIELDS, "balance")
     return {name: getattr(line.total, name) for name in names} | {"normal_side": line.side}

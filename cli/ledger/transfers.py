@@ -14,6 +14,7 @@ from apps.common.connection import (
     mark_last_entry,
     print_staleness,
     read_pages,
+    require_applied,
     require_complete,
     take_first,
     warn_if_range_empty,
@@ -157,6 +158,7 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
 
     def iter_transfers() -> Iterator[StoredTransfer]:
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
+            require_applied("--only-refusals", is_applied=page.has_only_refusals or not request.only_refusals)
             responses.append(page)
             # An older engine ignores the metadata filter.
             yield from (item for item in page.transfers if contains_pairs(item.transfer.metadata, request.metadata))
@@ -177,6 +179,8 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
     except EngineStopped as error:  # The caller may not have the role to list open transactions.
         return TransferSearchResult(transfers, more_follow, sorted(missing_groups), str(error), read_at)
     in_transit_error = "; ".join(map(format_unreachable_group, cluster.missing))
+    if request.only_refusals:  # An open transaction may still be refused, but it is not a refusal yet.
+        transactions = []
     listed_ids = {stored_transfer.transfer.id for stored_transfer in transfers}
     for transaction in transactions:
         in_transit = [
@@ -288,6 +292,7 @@ MISSING_FILTER_MESSAGE = "a filter is required: pass --reference, --account, --m
 @click.option("--min", "least", help="Minimum amount, in major units.")
 @click.option("--max", "most", help="Maximum amount, in major units.")
 @click.option("--refusals", is_flag=True, help="Include refused transfers.")
+@click.option("--only-refusals", is_flag=True, help="Show only refused transfers, such as declined payments.")
 @click.option("--newest", is_flag=True, help="List the newest transfers first.")
 @click.option(
     "--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of transfers to show."
@@ -309,6 +314,7 @@ def transfers(
     least: str | None,
     most: str | None,
     refusals: bool,
+    only_refusals: bool,
     newest: bool,
     limit: int,
     consistency: Consistency | None,
@@ -343,6 +349,7 @@ def transfers(
         amount_min=_parse_amount_bound(server, ledger_number, least, "--min"),
         amount_max=_parse_amount_bound(server, ledger_number, most, "--max"),
         with_refusals=refusals,
+        only_refusals=only_refusals,
         newest_first=newest,
         consistency=consistency,
     )
@@ -367,7 +374,9 @@ def transfers(
         print_line("No transfer was found in the groups that answered.")
     else:
         print_line(
-            "No transfer was found." if refusals else "No transfer was found; --refusals looks among refusals too."
+            "No transfer was found."
+            if refusals or only_refusals
+            else "No transfer was found; --refusals looks among refusals too."
         )
     if not as_json:
         print_staleness(read_at)

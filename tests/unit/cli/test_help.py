@@ -137,6 +137,15 @@ def test_misspelled_command_gets_a_did_you_mean_suggestion(typed: list[str], mea
 
 
 @pytest.mark.parametrize(
+    ("typed", "advice"), [(["status"], "posting-engine describe"), (["freeze", "name:a"], "update ACCOUNT --freeze")]
+)
+def test_expected_but_unknown_command_points_to_the_real_command(typed: list[str], advice: str) -> None:
+    result = CliRunner().invoke(posting_engine, typed)
+    assert result.exit_code == ExitCode.USAGE
+    assert advice in result.output
+
+
+@pytest.mark.parametrize(
     ("option", "told"),
     [
         (["--server", "tcp://127.0.0.1:7000"], "leave out the scheme"),
