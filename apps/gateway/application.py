@@ -20,10 +20,10 @@ from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import DependentTransfer, Input
 from apps.gateway.monitoring import GatewayMetrics, Readiness
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
-from apps.gateway.operations import Call, Operation
+from apps.gateway.operations import DAY_PARAMETER, Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
-from apps.gateway.resources import accounts, events, orders, payments, posting, totals, transfers
+from apps.gateway.resources import accounts, days, events, orders, payments, posting, totals, transfers
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
 from apps.gateway.values import NAME_PREFIX, parse_id
 from postingengine import Fault, NotAllowed
@@ -37,6 +37,7 @@ OPERATIONS: Final = (
     *transfers.OPERATIONS,
     *accounts.OPERATIONS,
     *totals.OPERATIONS,
+    *days.OPERATIONS,
     *events.OPERATIONS,
 )
 """All operations. Routes are tried in this order, so the most frequent request comes first."""
@@ -91,7 +92,10 @@ class Gateway:
         by_path: dict[str, dict[str, Operation | Endpoint]] = {}
         for operation in OPERATIONS:
             by_path.setdefault(operation.path, {})[operation.method] = operation
-        by_path |= {path: {"GET": page, "HEAD": page} for path, page in pages.items()}
+        by_path |= {path: {"GET": page} for path, page in pages.items()}
+        for methods in by_path.values():
+            if "GET" in methods:
+                methods["HEAD"] = methods["GET"]  # The server leaves out the body.
         routes = [Route(path, _Resource(self, methods)) for path, methods in by_path.items()]
         self._router = Router(routes, redirect_slashes=False, default=_Resource(self, {}))
 
@@ -124,6 +128,9 @@ class Gateway:
         else:
             if isinstance(reply, Reply):
                 await self._send(name, started_s, reply, send)
+            elif request.scope["method"] == "HEAD":
+                self._metrics.observe(name, 200, time.perf_counter() - started_s)
+                await reply.send_headers_only(send, _COMMON_HEADERS)
             else:
                 self._metrics.observe(name, 200, time.perf_counter() - started_s)
                 with self._metrics.streams.track_inprogress():
@@ -225,6 +232,8 @@ async def _run_handler(operation: Operation, session: Session, request: Incoming
 
 def _path_id(request: IncomingRequest) -> bytes:
     for name, encoded_id in request.scope["path_params"].items():
+        if name == DAY_PARAMETER:
+            continue
         try:
             return parse_id(unquote(encoded_id, errors="strict"), name)
         except UnicodeDecodeError:

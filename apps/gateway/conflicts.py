@@ -11,7 +11,7 @@ from typing import Final
 
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import problem_of_refusal
-from postingengine import Account, AsyncClient, Fault, Flag, Outcome, Result, Transfer, as_id
+from postingengine import Account, AccountState, AsyncClient, Fault, Flag, Outcome, Result, Transfer, as_id
 
 LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for reading the stored records. It is short, because the outcome is already known."""
@@ -33,19 +33,25 @@ async def describe_refused_transfers(client: AsyncClient, refused: Sequence[tupl
     return problems
 
 
-async def describe_refused_account(client: AsyncClient, sent: Account, result: Result) -> Problem:
-    """Describe the refusal of a new account."""
-    problem = problem_of_refusal(result)
-    if result.outcome is Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE:
+async def describe_refused_accounts(client: AsyncClient, refused: Sequence[tuple[Account, Result]]) -> list[Problem]:
+    """Return one problem per refused new account, with at most one lookup for all of them."""
+    problems = [problem_of_refusal(result) for _, result in refused]
+    conflict = Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE
+    if indexes := [index for index, (_, result) in enumerate(refused) if result.outcome is conflict]:
         with suppress(Fault):
-            (stored,) = await client.accounts([result.id], timeout_s=LOOKUP_TIMEOUT_S)
-            if stored is not None and stored.description != sent.description:
-                problem.field = "description"
-            elif stored is not None and stored.metadata != sent.metadata:
-                problem.field = "metadata"
-            elif stored is not None and (stored.reference.text or as_id(stored.reference)) != sent.reference:
-                problem.field = "reference"
-    return problem
+            states = await client.accounts([refused[index][1].id for index in indexes], timeout_s=LOOKUP_TIMEOUT_S)
+            for index, stored in zip(indexes, states, strict=True):
+                if stored is not None and (field := _find_differing_account_field(stored, refused[index][0])):
+                    problems[index].field = field
+    return problems
+
+
+def _find_differing_account_field(stored: AccountState, sent: Account) -> str | None:
+    if stored.description != sent.description:
+        return "description"
+    if stored.metadata != sent.metadata:
+        return "metadata"
+    return "reference" if (stored.reference.text or as_id(stored.reference)) != sent.reference else None
 
 
 def _find_differing_field(stored: Transfer, sent: Transfer, result: Result) -> str:

@@ -5,6 +5,7 @@ first bracket that the type does not expect, at a depth of four at most. Only th
 value skips over deeper JSON, within Python's recursion limit.
 """
 
+import codecs
 import json
 import re
 from functools import cache
@@ -56,6 +57,7 @@ async def read_body(request: IncomingRequest, body_type: type[InputType]) -> Inp
 
 def decode_body(body: bytes, body_type: type[InputType]) -> InputType:
     """Decode a JSON document. Raises `ProblemError`."""
+    body = body.removeprefix(codecs.BOM_UTF8)  # Windows tools such as PowerShell write a byte-order mark.
     try:
         decoded = msgspec.json.decode(body, type=body_type)
         _DUPLICATE_DETECTOR.decode(body.decode())
@@ -110,7 +112,7 @@ def _repeated(name: str) -> ProblemError:
 
 
 def _body_too_large() -> ProblemError:
-    message = f"the body must have at most {BODY_BYTES_MAX} bytes: send fewer transfers per request"
+    message = f"the body must have at most {BODY_BYTES_MAX} bytes: send fewer items per request"
     return request_error(413, "BODY_TOO_LARGE", message)
 
 

@@ -8,7 +8,9 @@ from apps.gateway.schema_types import (
     Amount,
     BalanceLimit,
     BasisName,
+    BlockReason,
     Code,
+    Date,
     EventKindName,
     FlagName,
     Id,
@@ -17,6 +19,8 @@ from apps.gateway.schema_types import (
     Metadata,
     Reference,
     SideName,
+    SignedAmount,
+    StatusName,
     Text,
     Time,
     Unsigned32,
@@ -24,6 +28,7 @@ from apps.gateway.schema_types import (
 
 TRANSFERS_PER_REQUEST_MAX: Final = 1000
 """Most transfers in a batch or chain, because other callers wait while the gateway converts them."""
+ACCOUNTS_PER_REQUEST_MAX: Final = 1000
 OTHER_CHAINS_MAX: Final = 15
 """Most further chains in one refund, because each costs a lookup."""
 PAGE_ITEMS_MAX: Final = 1000
@@ -84,6 +89,19 @@ class NewAccount(Input, kw_only=True):
     """Velocity limits on money entering the account."""
     limits_time_zone: Text | None = None
     """The zone in which the velocity limits count days, such as `Europe/Berlin`, or `business` for business days."""
+    debit_block: BlockReason | None = None
+    """The reason to block debits. Commits of earlier holds and transfers with `force` pass a block."""
+    credit_block: BlockReason | None = None
+    """The reason to block credits."""
+    balance_max: Amount | None = None
+    """The maximum balance, including incoming holds. Only a transfer with `force` can exceed it."""
+
+
+class NewAccounts(Input):
+    """The accounts of a batch."""
+
+    accounts: Annotated[list[NewAccount], Meta(min_length=1, max_length=ACCOUNTS_PER_REQUEST_MAX)]
+    """The accounts to create. Each needs an `id`."""
 
 
 class NewAccountUpdate(Input, kw_only=True):
@@ -113,6 +131,17 @@ class NewAccountUpdate(Input, kw_only=True):
     """New velocity limits on money entering the account."""
     limits_time_zone: Text | None = None
     """The new zone in which the velocity limits count days."""
+    debit_block: BlockReason | UnsetType | None = UNSET
+    """A reason blocks debits, and null lifts the block. If omitted, the block stays as it is."""
+    credit_block: BlockReason | UnsetType | None = UNSET
+    """A reason blocks credits, and null lifts the block. If omitted, the block stays as it is."""
+    balance_max: Amount | UnsetType | None = UNSET
+    """The new maximum balance, or null to remove it. If omitted, it stays as it is."""
+    limit: BalanceLimit | None = None
+    """A balance limit to add permanently. The update is refused if the account already exceeds it."""
+    redact: bool = False
+    """Remove the name, description, metadata and blocks from all reads and searches of accounts. It requires `closed`,
+    and is the only update that a closed account accepts. The journal and past events keep those texts."""
 
 
 class TransferInput(Input, kw_only=True):
@@ -330,6 +359,21 @@ class AccountQuery(PageQuery, kw_only=True):
     """Only accounts whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
     code: list[Code] = []
     """Only accounts with one of these codes."""
+    status: list[StatusName] = []
+    """Only accounts with at least one of these statuses. An `active` account is not frozen, closed or blocked."""
+    overdrawn: bool = False
+    """Only accounts whose balance is past zero on the side that their `limit` restricts."""
+    balance_min: SignedAmount | None = None
+    """Lowest `balance`, inclusive. It needs `ledger`."""
+    balance_max: SignedAmount | None = None
+    """Highest `balance`, inclusive. It needs `ledger`."""
+
+
+class AccountHistoryQuery(PageQuery, kw_only=True):
+    """The order of an account's history."""
+
+    newest_first: bool = False
+    """Return the newest changes first."""
 
 
 class PeriodQuery(PageQuery, kw_only=True):
@@ -346,6 +390,8 @@ class StatementQuery(PeriodQuery, kw_only=True):
 
     basis: BasisName = "booked"
     """Whether the period and the order use the booking time or the value date."""
+    newest_first: bool = False
+    """Return the newest entries first."""
 
 
 class TransferQuery(PeriodQuery, kw_only=True):
@@ -371,6 +417,8 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Largest amount, inclusive. It needs `ledger` or `account`."""
     refusals: bool = False
     """Include refused transfers."""
+    only_refusals: bool = False
+    """Return only refused transfers, such as the declined payments of `account`."""
     newest_first: bool = False
     """Return the newest transfers first."""
 
@@ -408,6 +456,20 @@ class TotalsQuery(Input):
     """Whether the times refer to the booking time or the value date."""
     by: Literal["ledger", "code"] = "ledger"
     """With `code`, the response also has one total per account code. Without filters, that is a trial balance."""
+
+
+class DayClosing(Input):
+    """A request to close a business day."""
+
+    closed_by: Reference | None = None
+    """The name to record as the author of the close, as `posting-engine settings` shows it."""
+
+
+class DayReportQuery(Input):
+    """Selects the version of a day's report."""
+
+    known_at: Date | None = None
+    """A later closed day. It restates the report with the backdated transfers booked up to the end of that day."""
 
 
 class EventQuery(Input):

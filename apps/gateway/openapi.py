@@ -14,10 +14,10 @@ import msgspec
 
 from apps.gateway import inputs, outputs, problems
 from apps.gateway.decoding import JSON_MEDIA_TYPE
-from apps.gateway.operations import IDEMPOTENCY_KEY, Operation
+from apps.gateway.operations import DAY_PARAMETER, IDEMPOTENCY_KEY, Operation
 from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.resources import events
-from apps.gateway.schema_types import Id
+from apps.gateway.schema_types import Date, Id
 
 Json = dict[str, Any]
 
@@ -33,6 +33,7 @@ TAGS: Final = (
     "batches",
     "events",
     "totals",
+    "days",
     "ledgers",
 )
 INTRODUCTION: Final = """\
@@ -44,9 +45,9 @@ is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A qu
 In a commit or a reversal, a missing or `null` amount means the whole remaining amount. JavaScript writes `NaN` as \
 `null`, so check the amount before you send it.
 
-Every POST needs an id that you choose, in the field `id` or in the header `Idempotency-Key`. After a timeout, a lost \
-connection, or the status 429, 500, 503 or 504, resend the same request: it takes effect once, and the response says \
-`replayed` if it is the stored outcome. Ids never expire."""
+Every POST except the closing of a day needs an id that you choose, in the field `id` or in the header \
+`Idempotency-Key`. After a timeout, a lost connection, or the status 429, 500, 503 or 504, resend the same request: it \
+takes effect once, and the response says `replayed` if it is the stored outcome. Ids never expire."""
 
 _READ_STATUSES: Final = (400, 401, 403, 404, 421, 429, 431, 500, 503, 504)
 _WRITE_STATUSES: Final = tuple(sorted((*_READ_STATUSES, 409, 413, 415, 422)))
@@ -54,6 +55,8 @@ _EXAMPLE_TRANSFER: Final = {"debit": "name:dana", "credit": "name:bakery", "amou
 _EXAMPLE_FEE: Final = {"debit": "name:bakery", "credit": "name:bakery-fees", "amount": "0.30", "ledger": "EUR"}
 _EXAMPLES: Final[dict[str, Json]] = {
     "create_account": {"id": "name:dana", "ledger": "EUR"},
+    "create_accounts": {"accounts": [{"id": f"name:{name}", "ledger": "EUR"} for name in ("bakery", "bakery-fees")]},
+    "close_day": {"closed_by": "nightly job"},
     "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True, "overdraft_limit": "0"},
     "create_transfer": {"id": "name:sale-1", **_EXAMPLE_TRANSFER},
     "reverse_transfer": {"id": "name:sale-1-refund", "amount": "2.50"},
@@ -155,16 +158,7 @@ def _describe_operation(operation: Operation) -> Json:
 
 
 def _describe_parameters(operation: Operation) -> list[Json]:
-    parameters: list[Json] = [
-        {
-            "name": name,
-            "in": "path",
-            "required": True,
-            "description": f"The id of the {name}, percent-encoded.",
-            "schema": msgspec.json.schema(Id) | {"examples": [_EXAMPLE_PATH_IDS[name]]},
-        }
-        for name in re.findall(r"{(\w+)}", operation.path)
-    ]
+    parameters = [_describe_path_parameter(name) for name in re.findall(r"{(\w+)}", operation.path)]
     if operation.method == "POST":
         description = (
             "Replaces `id`. A key that is not an id stands for `name:KEY`. In a chain, the ids of all "
@@ -185,6 +179,15 @@ def _describe_parameters(operation: Operation) -> list[Json]:
     if operation.is_stream:
         parameters.append(_describe_header(events.LAST_EVENT_ID, "A cursor, which overrides `after` and `from`."))
     return parameters
+
+
+def _describe_path_parameter(name: str) -> Json:
+    if name == DAY_PARAMETER:
+        description, schema = "The date of the business day.", msgspec.json.schema(Date)
+    else:
+        description = f"The id of the {name}, percent-encoded."
+        schema = msgspec.json.schema(Id) | {"examples": [_EXAMPLE_PATH_IDS[name]]}
+    return {"name": name, "in": "path", "required": True, "description": description, "schema": schema}
 
 
 def _describe_header(name: str, description: str) -> Json:

@@ -14,6 +14,8 @@ from apps.gateway.values import NAME_PREFIX, parse_id
 from postingengine import Id, id_of_name, leg_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
+DAY_PARAMETER: Final = "day"
+"""The only path parameter that is a date instead of an id."""
 
 _UUID: Final = re.compile(UUID_PATTERN)
 
@@ -88,10 +90,12 @@ class Operation(NamedTuple):
     """Whether the handler returns an `EventStream`, whose events have the type `output_type`."""
     takes_key: bool = True
     """Whether a POST accepts the `Idempotency-Key` header."""
+    own_role: str = ""
+    """The role that the operation needs, if its method and path do not determine it."""
 
     @property
     def role(self) -> str:
         """The role that a caller needs in a secure cluster."""
-        if self.method == "GET":
-            return "read"
+        if self.own_role or self.method == "GET":
+            return self.own_role or "read"
         return "accounts" if self.path.startswith("/v1/accounts") else "post"

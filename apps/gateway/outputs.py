@@ -13,6 +13,7 @@ from apps.gateway.schema_types import (
     AmountSum,
     BalanceLimit,
     Code,
+    Date,
     KindName,
     LedgerCode,
     SideName,
@@ -124,6 +125,26 @@ class AccountReceipt(Struct):
     """When the change took effect."""
 
 
+class AccountBatchItem(Struct):
+    """The result of one account in a batch."""
+
+    id: Uuid
+    """The account's id."""
+    status: int
+    """The HTTP status that this account would have had as a single request."""
+    account: AccountReceipt | None
+    """The receipt, if the account was created by this or an earlier request."""
+    problem: Problem | None
+    """The reason, if the account was not created."""
+
+
+class AccountBatchReceipt(Struct):
+    """The results of a batch of accounts. Check each result, because the accounts succeed or fail independently."""
+
+    results: list[AccountBatchItem]
+    """One result per account, in the order of the request."""
+
+
 class Limits(Struct):
     """The velocity limits of one side of an account, and how much they still allow."""
 
@@ -174,6 +195,14 @@ class Account(Struct):
     """Whether the account refuses transfers until it is unfrozen."""
     closed: bool
     """Whether the account is closed permanently."""
+    debit_block: str | None
+    """The reason why debits are blocked, or null if they are not."""
+    credit_block: str | None
+    """The reason why credits are blocked, or null if they are not."""
+    balance_max: Amount | None
+    """The maximum balance, including incoming holds."""
+    redacted: bool
+    """Whether the name, description and metadata of this closed account were removed."""
     code: Code
     """The category from your chart of accounts."""
     reference: str | None
@@ -186,6 +215,23 @@ class Account(Struct):
     """The value to send as `expected_version` in the next update."""
     created_at: Time
     """When the account was created."""
+
+
+class AccountRevision(Struct):
+    """One entry of an account's history: its creation, or an update that took effect."""
+
+    id: Uuid
+    """The id of the request. For the creation, this is the account's id."""
+    kind: str
+    """`create_account` or `update_account`."""
+    version: Unsigned32
+    """The account's version after the request."""
+    changes: dict[str, str | bool | dict[str, str | None] | None]
+    """The new value of each field of the account that the request set, such as `debit_block`. Null means removed."""
+    caller: str | None
+    """The caller's authenticated name, or a network address if the cluster is not secure."""
+    booked_at: Time
+    """When the change took effect."""
 
 
 class PastBalance(Struct):
@@ -236,6 +282,116 @@ class Totals(Struct):
     """One total for each ledger that has selected accounts."""
     codes: list[CodeTotal] | None
     """With `by=code`, one total for each ledger and account code, in ascending order of both. Otherwise null."""
+
+
+class Day(Struct):
+    """A business day."""
+
+    date: Date
+    """The day's date."""
+    ends_at: Time | None
+    """The end of the day, exclusive. Null for the next day if the server does not know the calendar's time zone."""
+
+
+class Days(Struct):
+    """The business days of the cluster."""
+
+    closed: list[Day]
+    """The closed days, oldest first."""
+    next: Day
+    """The next day to close, which may not have ended yet."""
+    time_zone: str
+    """The time zone of the business calendar."""
+    missing_groups: list[int]
+    """Groups that did not respond, or that have not closed all of these days yet."""
+
+
+class DayLine(Struct):
+    """The sums of one account code in one ledger on a business day. Balances are credits minus debits."""
+
+    ledger: LedgerCode
+    """The ledger, with the code that it had when the day was closed."""
+    code: Code
+    """The account code."""
+    opening: AmountSum
+    """The balance at the start of the day."""
+    debits: AmountSum
+    """The total debited during the day."""
+    credits: AmountSum
+    """The total credited during the day."""
+    closing: AmountSum
+    """The balance at the end of the day."""
+    restated: AmountSum
+    """The closing balance including the transfers in `restating`."""
+
+
+class LateTransfer(Struct):
+    """A backdated transfer, whose value date lies in an earlier business day than its booking time."""
+
+    id: Uuid
+    """The transfer's id."""
+    kind: KindName
+    """The operation."""
+    debit: Uuid
+    """The debit account. A reversal shows the original's debit account, to which the money returns."""
+    credit: Uuid
+    """The credit account. A reversal shows the original's credit account, from which the money is taken."""
+    amount: Amount
+    """The amount moved."""
+    ledger: LedgerCode
+    """The ledger."""
+    booked_at: Time
+    """The booking time."""
+    effective_at: Time
+    """The value date."""
+
+
+class GroupCutoff(Struct):
+    """Identifies the state of one group at the end of a business day."""
+
+    group: int
+    """The group."""
+    log_index: int
+    """Index of the log record that closed the day in this group."""
+    state_hash: str
+    """The head of the group's audit hash chain after that record, in hexadecimal."""
+
+
+class DayReport(Struct):
+    """The report of a closed business day."""
+
+    date: Date
+    """The reported day."""
+    known_at: Date
+    """The last day whose backdated transfers are included."""
+    starts_at: Time | None
+    """The start of the day, inclusive. Null for the first closed day, which covers all earlier time."""
+    ends_at: Time
+    """The end of the day, exclusive."""
+    trial_balance: list[DayLine]
+    """The sums per ledger and account code, in ascending order of both."""
+    balanced: bool
+    """Whether debits equal credits in every ledger. If not, run `posting-engine reconcile`."""
+    succeeded: dict[str, int]
+    """The number of transfers that took effect per kind, and of `expired` holds."""
+    refused: dict[str, int]
+    """The number of refused transfers per outcome."""
+    duplicates: int | None
+    """The number of retries that got a stored outcome and moved no money. Null if the engine did not count them."""
+    duplicates_partial: bool
+    """Whether `duplicates` is only a lower bound, because a leader changed during the day."""
+    open_holds: dict[str, int]
+    """The number of holds that were open at the end of the day, per age range in days, such as `2-7`."""
+    late_count: int
+    """The number of transfers that were booked in this day with an earlier value date."""
+    late: list[LateTransfer]
+    """Those transfers in booking order, with at most 10,000 per group."""
+    restating_count: int
+    """The number of transfers booked later, up to the end of `known_at`, with a value date in this day or before."""
+    restating: list[LateTransfer]
+    """Those transfers in booking order, with at most 10,000 per group."""
+    groups: list[GroupCutoff]
+    """The state of each group at the end of the day."""
 
 
 class Entry(Struct):
@@ -400,7 +556,7 @@ class Event(Struct):
     new_description: str | None
     """The description that an `update_account` sets, or null if it keeps the description."""
     limit: BalanceLimit | None
-    """The balance limit that a `create_account` sets."""
+    """The balance limit that a `create_account` sets, or that an `update_account` adds."""
     overdraft_limit: Amount | None
     """The overdraft limit that a `create_account` or `update_account` sets."""
     frozen: bool | None
@@ -411,6 +567,9 @@ class Event(Struct):
     """The velocity limits on debits that the request changes, such as `day_max`. A null value removes that limit."""
     credit_limits: dict[str, Amount | None] | None
     """The velocity limits on credits that the request changes, in the format of `debit_limits`."""
+    controls: dict[str, str | bool | None] | None
+    """The `debit_block`, `credit_block` and `balance_max` that the request changes, with null for a removal. After
+    `"redacted": true`, delete your copies of the account's name, description and metadata."""
     adjusted_by: SignedAmount | None
     """For an `adjust`, whose `amount` is the hold's new total, the difference from the old total."""
     original: Uuid | None
@@ -452,6 +611,13 @@ class AccountList(Page):
     """The accounts."""
 
 
+class AccountHistory(Page):
+    """A page of an account's history."""
+
+    data: list[AccountRevision]
+    """The changes, oldest first unless the request has `newest_first`."""
+
+
 class TransferList(Page):
     """A page of transfers."""
 
@@ -463,7 +629,7 @@ class EntryList(Page):
     """A page of a statement."""
 
     data: list[Entry]
-    """The entries, oldest first."""
+    """The entries, oldest first unless the request has `newest_first`."""
 
 
 class LedgerList(Page):

@@ -5,7 +5,7 @@ get those. A refusal is permanent and gets 422.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -36,7 +36,7 @@ PROBLEM_TYPES: Final = {
     ),
     405: ProblemType("Method not allowed", "Use a method from the `Allow` header."),
     409: ProblemType("Id already used", "The id was used with other fields. Look it up before you pay again."),
-    413: ProblemType("Request too large", "Send fewer transfers per request."),
+    413: ProblemType("Request too large", "Send fewer transfers or accounts per request."),
     415: ProblemType("Unsupported media type", "Send the header `Content-Type: application/json`."),
     421: ProblemType("Unknown host name", "Start the gateway with `--host NAME` to accept this name."),
     422: ProblemType("Refused", "This outcome is final, and `code` gives the reason. A new attempt needs a new id."),
@@ -59,6 +59,10 @@ _FIELD_BY_ENGINE_FIELD: Final = {
     "groups": "after",
     "from_time": "from",
     "to_time": "to",
+    "date": "day",
+    "add_balance_limit": "limit",
+    "statuses": "status",
+    "changed_by": "closed_by",
 }
 _FIELD_BY_OUTCOME_FRAGMENT: Final = {
     "FOLLOWED": "original",
@@ -76,6 +80,8 @@ _FIELD_BY_OUTCOME_FRAGMENT: Final = {
     "VERSION": "expected_version",
     "BELOW_USE": "overdraft_limit",
     "NOT_EMPTY": "closed",
+    "DEBITS_BLOCKED": "debit",
+    "CREDITS_BLOCKED": "credit",
     "ID_": "id",
 }
 """The request field to which an outcome refers, by a part of the outcome's name. The first match wins."""
@@ -133,10 +139,28 @@ def quote_value(text: str) -> str:
     return repr(text if len(text) <= QUOTED_CHARACTERS_MAX else f"{text[:QUOTED_CHARACTERS_MAX]}...")
 
 
-def locate_in_item(problem: Problem, index: int) -> Problem:
-    """Make a problem's field refer to the transfer at `index` of a batch or chain."""
-    problem.field = f"transfers[{index}].{problem.field}" if problem.field else f"transfers[{index}]"
+def locate_in_item(problem: Problem, index: int, items: str = "transfers") -> Problem:
+    """Make a problem's field refer to the element at `index` of the request's list `items`."""
+    problem.field = f"{items}[{index}].{problem.field}" if problem.field else f"{items}[{index}]"
     return problem
+
+
+def require_finished(results: Sequence[Result | Fault], items: str) -> None:
+    """Raise `ProblemError` if any element of the batch `items` has no outcome yet and must be resent."""
+    faults = {index: fault for index, fault in enumerate(results) if isinstance(fault, Fault) and fault.retryable}
+    if not faults:
+        return
+    fault = next((fault for fault in faults.values() if fault.outcome_unknown), faults[min(faults)])
+    if len(faults) == len(results):
+        raise ProblemError(problem_of_fault(fault))
+    # Other elements may have taken effect, so the response must not say that the request had no effect.
+    message = (
+        f"{len(faults)} of {len(results)} {items} have no outcome yet ({fault.message}), and the others may"
+        f" have taken effect: resend the batch with the same ids, and each {items.removesuffix('s')} takes effect once"
+    )
+    problem = build_problem(503, fault.reason or fault.code.name, message)
+    problem.outcome_unknown = True
+    raise ProblemError(locate_in_item(problem, min(faults), items))
 
 
 def problem_of_fault(fault: Fault) -> Problem:

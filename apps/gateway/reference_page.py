@@ -130,6 +130,7 @@ def _describe_type(schema: Json) -> str:
         "id": UUID_PATTERN in pattern,
         "amount": AMOUNT_PATTERN in pattern,
         "time": schema.get("format") == "date-time",
+        "date": schema.get("format") == "date",
     }
     return next((name for name, matches in formats.items() if matches), str(schema["type"]))
 

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 NAME_CHARACTERS_MAX: Final = 256
 UUID_PATTERN: Final = "[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}"
+DATE_PATTERN: Final = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
 AMOUNT_DIGITS_MAX: Final = 39
 AMOUNT_PATTERN: Final = rf"[0-9]{{1,{AMOUNT_DIGITS_MAX}}}(\.[0-9]{{1,{AMOUNT_DIGITS_MAX}}})?"
 
@@ -24,10 +25,12 @@ SignedAmount: TypeAlias = Annotated[str, _string(f"-?{AMOUNT_PATTERN}", "-12.50"
 AmountSum: TypeAlias = Annotated[str, _string(r"-?[0-9]+(\.[0-9]+)?", "12.50")]
 """A sum over accounts, which can have more digits than any one amount."""
 Time: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date-time"}, examples=["2026-01-31T12:00:00Z"])]
+Date: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date"}, examples=["2026-01-30"])]
 LedgerCode: TypeAlias = Annotated[str, Meta(min_length=1, max_length=32, examples=["EUR"])]
 Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]
 Unsigned32: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF, extra_json_schema={"format": "int64"})]
 Text: TypeAlias = Annotated[str, Meta(max_length=256)]
+BlockReason: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256, examples=["Court order 17"])]
 Reference: TypeAlias = Annotated[str, Meta(max_length=64)]
 Metadata: TypeAlias = Annotated[dict[str, str], Meta(max_length=20, examples=[{"order": "17"}])]
 
@@ -47,4 +50,5 @@ EventKindName: TypeAlias = Literal[
 FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt"]
 SideName: TypeAlias = Literal["debit", "credit"]
 BasisName: TypeAlias = Literal["booked", "value"]
+StatusName: TypeAlias = Literal["active", "frozen", "closed", "debits_blocked", "credits_blocked"]
 BalanceLimit: TypeAlias = Literal["debits", "credits"]

@@ -4,13 +4,21 @@ Each parser takes the name of the field, and raises `ProblemError` with that nam
 """
 
 import re
+from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from typing import Final
 
 from apps.gateway.problems import invalid_field, quote_value
-from apps.gateway.schema_types import AMOUNT_DIGITS_MAX, AMOUNT_PATTERN, NAME_CHARACTERS_MAX, UUID_PATTERN, KindName
+from apps.gateway.schema_types import (
+    AMOUNT_DIGITS_MAX,
+    AMOUNT_PATTERN,
+    DATE_PATTERN,
+    NAME_CHARACTERS_MAX,
+    UUID_PATTERN,
+    KindName,
+)
 from postingengine import IdBytes, Kind, Ledger, id_of_name
 
 AMOUNT_MAX: Final = (1 << 127) - 1
@@ -36,8 +44,10 @@ _EPOCH_ORDINAL: Final = _EPOCH.toordinal()
 _UUID: Final = re.compile(UUID_PATTERN)
 _AMOUNT: Final = re.compile(AMOUNT_PATTERN)
 _DECIMAL: Final = re.compile(r"[0-9]+(\.[0-9]+)?")
+_DATE: Final = re.compile(DATE_PATTERN)
+_DATE_CHARACTERS: Final = len("2026-01-31")
 _TIME: Final = re.compile(
-    r"(\d{4}-\d\d-\d\d)[Tt](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
+    r"(\d{4}-\d\d-\d\d)[Tt ](\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?([Zz]|[+-]\d\d:[0-5]\d)",
     re.ASCII,
 )
 
@@ -88,6 +98,14 @@ def parse_amount(text: str, ledger: Ledger, field: str) -> int:
     return minor_units
 
 
+def parse_balance(text: str, ledger: Ledger, field: str) -> int:
+    """Parse a decimal string that may have a minus sign into the minor units of a ledger."""
+    if _DECIMAL.fullmatch(text.removeprefix("-")) is None:
+        raise invalid_field(field, f'must be a decimal string such as "-12.50"; got {quote_value(text)}')
+    minor_units = parse_amount(text.removeprefix("-"), ledger, field)
+    return -minor_units if text.startswith("-") else minor_units
+
+
 def parse_share(text: str, field: str) -> Decimal:
     """Parse a weight or a percentage, which has the format of an amount."""
     if _AMOUNT.fullmatch(text) is None:
@@ -135,7 +153,8 @@ def parse_metadata_filter(parameters: list[str]) -> dict[str, str]:
 def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) -> int:
     """Parse an RFC 3339 time into nanoseconds since 1970, or return 0 for None.
 
-    A lower bound before the earliest accepted time also gives 0, which the engine reads as "from the beginning".
+    A space may replace the `T`, as in the output of SQL databases and of Python's `str`. A lower bound
+    before the earliest accepted time also gives 0, which the engine reads as "from the beginning".
     """
     if text is None:
         return 0
@@ -145,7 +164,7 @@ def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) ->
     except ValueError:
         moment = None
     if parts is None or moment is None:
-        hint = " (in a URL, write + as %2B)" if " " in text else ""
+        hint = " (in a URL, write + as %2B)" if " " in text[_DATE_CHARACTERS + 1 :] else ""
         message = f'must be an RFC 3339 time such as "2026-01-31T12:00:00Z"; got {quote_value(text)}{hint}'
         raise invalid_field(field, message)
     time_ns = (moment - _EPOCH) // timedelta(seconds=1) * NS_PER_S + int((parts[3] or "").ljust(9, "0"))
@@ -154,6 +173,14 @@ def parse_time(text: str | None, field: str, *, is_lower_bound: bool = False) ->
     if not TIME_NS_MIN <= time_ns <= TIME_NS_MAX:
         raise invalid_field(field, f"must be between 1970-01-02 and 2262-04-11; got {quote_value(text)}")
     return time_ns
+
+
+def parse_date(text: str, field: str) -> str:
+    """Check that a text is a date such as 2026-12-17, and return it."""
+    with suppress(ValueError):
+        if _DATE.fullmatch(text):
+            return date.fromisoformat(text).isoformat()
+    raise invalid_field(field, f'must be a date such as "2026-12-17"; got {quote_value(text)}')
 
 
 def format_time(time_ns: int) -> str:

@@ -2,13 +2,21 @@
 
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
+from apps.common.account_changes import list_changes, name_balance_limit
 from apps.gateway import inputs, outputs
-from apps.gateway.conflicts import describe_refused_account
-from apps.gateway.operations import Call, Operation
+from apps.gateway.conflicts import describe_refused_accounts
+from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.paging import read_first_page
-from apps.gateway.problems import ProblemError, invalid_field, problem_of_refusal, request_error
+from apps.gateway.problems import (
+    ProblemError,
+    invalid_field,
+    locate_in_item,
+    problem_of_refusal,
+    request_error,
+    require_finished,
+)
 from apps.gateway.schema_types import BalanceLimit
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
@@ -20,6 +28,7 @@ from apps.gateway.values import (
     format_reference,
     format_time,
     parse_amount,
+    parse_balance,
     parse_metadata_filter,
     parse_reference,
     parse_time,
@@ -28,18 +37,22 @@ from postingengine import (
     NO_LIMIT,
     Account,
     AccountFlag,
+    AccountRevision,
     AccountSearch,
     AccountState,
+    AccountStatus,
     AccountUpdate,
     Allowance,
     Basis,
     Entry,
+    Fault,
     Ledger,
     Limits,
     NotAllowed,
     Outcome,
     Result,
     Side,
+    as_id,
 )
 
 _FLAG_BY_LIMIT: Final[dict[BalanceLimit | None, AccountFlag]] = {
@@ -59,9 +72,59 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
 
     Creating the same account again succeeds, and the response says `replayed`.
     """
+    account = await _parse_account(call, body)
+    result = await call.session.client.create_account(account)
+    if result.refused:
+        (problem,) = await describe_refused_accounts(call.session.client, [(account, result)])
+        raise ProblemError(_use_account_field(problem, result))
+    return _build_receipt(result, result.id)
+
+
+async def create_accounts(call: Call, body: inputs.NewAccounts) -> outputs.AccountBatchReceipt:
+    """Create several independent accounts.
+
+    Status 200 means that every account has its final result, which may be a conflict. If any account has none, the
+    status is 429, 503 or 504: resend the whole batch, and the finished accounts are replayed. Each account needs its
+    own `id`, and the `Idempotency-Key` header is rejected. One malformed account rejects the whole batch with status
+    400.
+    """
+    if call.request.header(b"idempotency-key") is not None:
+        raise invalid_field(IDEMPOTENCY_KEY, "cannot identify the accounts of a batch: give each its own id instead")
+    accounts = list[Account]()
+    try:
+        for fields in body.accounts:
+            if fields.id is None:
+                raise invalid_field("id", "is required, so that the batch is safe to resend", "FIELD_MISSING")
+            accounts.append(await _parse_account(call, fields))
+    except ProblemError as error:
+        raise ProblemError(locate_in_item(error.problem, len(accounts), "accounts")) from None
+    try:
+        results = list(await call.session.client.create_accounts(accounts))
+    except Fault as fault:
+        if fault.item is None:
+            raise
+        raise ProblemError(locate_in_item(call.session.describe_fault(fault), fault.item, "accounts")) from None
+    require_finished(results, "accounts")
+    pairs = list(zip(accounts, results, strict=True))
+    refused = [(account, result) for account, result in pairs if isinstance(result, Result) and result.refused]
+    refusals, items = iter(await describe_refused_accounts(call.session.client, refused)), []
+    for index, (account, result) in enumerate(pairs):
+        id = format_id(as_id(account.id))
+        if isinstance(result, Result) and result.posted:
+            items.append(outputs.AccountBatchItem(id, 201, _build_receipt(result, result.id), None))
+            continue
+        if isinstance(result, Fault):
+            problem = call.session.describe_fault(result)
+        else:
+            problem = _use_account_field(next(refusals), result)
+        items.append(outputs.AccountBatchItem(id, problem.status, None, locate_in_item(problem, index, "accounts")))
+    return outputs.AccountBatchReceipt(items)
+
+
+async def _parse_account(call: Call, body: inputs.NewAccount) -> Account:
     id, ledger = call.choose_account_id(body.id), await call.session.ledger_by_code(body.ledger)
     overdraft_limit = "0" if body.overdraft_limit is None else body.overdraft_limit
-    account = Account(
+    return Account(
         id,
         ledger.ledger,
         code=body.code,
@@ -74,15 +137,14 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
         debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", None),
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
         limits_time_zone=body.limits_time_zone or "",
+        debit_block=body.debit_block or "",
+        credit_block=body.credit_block or "",
+        balance_max=_parse_limit(body.balance_max, ledger, "balance_max", None),
     )
-    result = await call.session.client.create_account(account)
-    if result.refused:
-        raise _refusal_error(await describe_refused_account(call.session.client, account, result), result)
-    return _build_receipt(result, result.id)
 
 
 async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.AccountReceipt:
-    """Freeze, close or change an account.
+    """Freeze, block, close or change an account.
 
     Read the account first, and send its `version` as `expected_version`. Every update sets `frozen` and
     `overdraft_limit`, so copy their current values if they should not change.
@@ -110,12 +172,17 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", NO_LIMIT),
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
         limits_time_zone=body.limits_time_zone or "",
+        debit_block=None if body.debit_block is UNSET else body.debit_block or "",
+        credit_block=None if body.credit_block is UNSET else body.credit_block or "",
+        balance_max=_parse_limit(body.balance_max, ledger, "balance_max", NO_LIMIT),
+        add_balance_limit=_FLAG_BY_LIMIT[body.limit],
+        redact=body.redact,
     )
-    if update.overdraft_limit:
+    if update.overdraft_limit and body.limit is None:
         await _require_enforced_overdraft(session, update)
     result = await session.client.update_account(update)
     if result.refused:
-        raise _refusal_error(problem_of_refusal(result), result)
+        raise ProblemError(_use_account_field(problem_of_refusal(result), result))
     return _build_receipt(result, call.path_id)
 
 
@@ -134,11 +201,33 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
         search["metadata"] = parse_metadata_filter(query.metadata)
     if query.reference:
         search["reference"] = parse_reference(query.reference)
+    search["statuses"], search["overdrawn"] = [AccountStatus[name.upper()] for name in query.status], query.overdrawn
     if query.ledger is not None:
-        search["ledger"] = (await call.session.ledger_by_code(query.ledger)).ledger
+        ledger = await call.session.ledger_by_code(query.ledger)
+        search["ledger"] = ledger.ledger
+        if query.balance_min is not None:
+            search["balance_min"] = parse_balance(query.balance_min, ledger, "balance_min")
+        if query.balance_max is not None:
+            search["balance_max"] = parse_balance(query.balance_max, ledger, "balance_max")
+    elif query.balance_min is not None or query.balance_max is not None:
+        raise invalid_field("ledger", "is required in a search by balance", "FIELD_MISSING")
     page = await read_first_page(call.session.client.account_pages(cursor=query.cursor, **search))
     accounts = [await _render_account(call.session, state) for state in page]
     return outputs.AccountList(bool(page.next_cursor), page.next_cursor or None, accounts)
+
+
+async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> outputs.AccountHistory:
+    """Read who changed an account and when.
+
+    The list has the creation and each update that took effect. For the account's declined payments, search
+    `/v1/transfers` with `account` and `only_refusals`.
+    """
+    pages = call.session.client.account_history_pages(
+        call.path_id, newest_first=query.newest_first, page_revisions=query.limit, cursor=query.cursor
+    )
+    page = await read_first_page(pages)
+    data = [await _render_revision(call.session, revision) for revision in page]
+    return outputs.AccountHistory(bool(page.next_cursor), page.next_cursor or None, data)
 
 
 async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
@@ -159,6 +248,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
         basis=Basis[query.basis.upper()],
         from_time=parse_time(query.from_time, "from", is_lower_bound=True),
         to_time=parse_time(query.to_time, "to"),
+        newest_first=query.newest_first,
         page_entries=query.limit,
         cursor=query.cursor,
     )
@@ -184,11 +274,6 @@ async def read_account(session: Session, id: bytes) -> AccountState:
     return state
 
 
-def name_balance_limit(flags: int) -> BalanceLimit | None:
-    """Return the `limit` of an account with these flags."""
-    return next((name for name, flag in _FLAG_BY_LIMIT.items() if flags & flag), None)
-
-
 async def _require_enforced_overdraft(session: Session, update: AccountUpdate) -> None:
     """Reject a new overdraft limit that the engine would ignore, if the caller may read the account."""
     try:
@@ -198,7 +283,7 @@ async def _require_enforced_overdraft(session: Session, update: AccountUpdate) -
     if state is None or state.version != update.expected_version:  # The engine refuses or replays the update.
         return
     if update.overdraft_limit != state.overdraft_limit and name_balance_limit(state.flags) is None:
-        message = "would have no effect, because the account has no `limit`: create a new account with a `limit`"
+        message = "would have no effect, because the account has no `limit`: send `limit` too"
         raise invalid_field("overdraft_limit", message)
 
 
@@ -206,18 +291,16 @@ def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str,
     """Convert velocity limits to minor units. `null` is the value that the client expects for a JSON null."""
     if limits is None:
         return None
-    amounts: list[int | None] = []
-    for name in Limits._fields:
-        text = getattr(limits, name)
-        amounts.append(
-            None if text is UNSET else null if text is None else parse_amount(text, ledger, f"{field}.{name}")
-        )
-    return Limits(*amounts)
+    return Limits(*(_parse_limit(getattr(limits, name), ledger, f"{field}.{name}", null) for name in Limits._fields))
 
 
-def _refusal_error(problem: outputs.Problem, result: Result) -> ProblemError:
+def _parse_limit(text: str | UnsetType | None, ledger: Ledger, field: str, null: int | None) -> int | None:
+    return None if text is UNSET else null if text is None else parse_amount(text, ledger, field)
+
+
+def _use_account_field(problem: outputs.Problem, result: Result) -> outputs.Problem:
     problem.field = _FIELD_BY_CONFLICT.get(result.outcome, problem.field)
-    return ProblemError(problem)
+    return problem
 
 
 def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:
@@ -245,12 +328,28 @@ async def _render_account(session: Session, state: AccountState) -> outputs.Acco
         limits_time_zone=state.limits_time_zone or None,
         frozen=AccountFlag.FROZEN in state.flags,
         closed=AccountFlag.CLOSED in state.flags,
+        debit_block=state.debit_block or None,
+        credit_block=state.credit_block or None,
+        balance_max=format_optional_amount(state.balance_max, scale),
+        redacted=state.redacted,
         code=state.code,
         reference=format_reference(state.reference),
         description=state.description or None,
         metadata=dict(state.metadata),
         version=state.version,
         created_at=format_time(state.created_at),
+    )
+
+
+async def _render_revision(session: Session, revision: AccountRevision) -> outputs.AccountRevision:
+    request = revision.request
+    return outputs.AccountRevision(
+        id=format_id(as_id(request.id)),
+        kind="create_account" if isinstance(request, Account) else "update_account",
+        version=revision.version,
+        changes=list_changes(revision, (await session.ledger_by_number(int(request.ledger))).scale),
+        caller=revision.asked_by or None,
+        booked_at=format_time(revision.timestamp),
     )
 
 
@@ -284,11 +383,22 @@ def _render_entry(entry: Entry, ledger: Ledger) -> outputs.Entry:
 OPERATIONS: Final = (
     Operation("POST", "/v1/accounts", create_account, inputs.NewAccount, outputs.AccountReceipt, 201),
     Operation("GET", "/v1/accounts", list_accounts, inputs.AccountQuery, outputs.AccountList),
+    Operation(
+        "POST",
+        "/v1/accounts/batches",
+        create_accounts,
+        inputs.NewAccounts,
+        outputs.AccountBatchReceipt,
+        takes_key=False,
+    ),
     Operation("GET", "/v1/accounts/{account}", get_account, inputs.Input, outputs.Account),
     Operation(
         "POST", "/v1/accounts/{account}/updates", update_account, inputs.NewAccountUpdate, outputs.AccountReceipt, 201
     ),
     Operation("GET", "/v1/accounts/{account}/statement", get_statement, inputs.StatementQuery, outputs.EntryList),
+    Operation(
+        "GET", "/v1/accounts/{account}/history", get_account_history, inputs.AccountHistoryQuery, outputs.AccountHistory
+    ),
     Operation("GET", "/v1/accounts/{account}/balance", get_past_balance, inputs.BalanceQuery, outputs.PastBalance),
     Operation("GET", "/v1/ledgers", list_ledgers, inputs.Input, outputs.LedgerList),
 )

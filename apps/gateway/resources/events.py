@@ -22,11 +22,11 @@ from typing import Final
 import msgspec
 from starlette.types import Receive, Send
 
+from apps.common.account_changes import name_balance_limit
 from apps.gateway import inputs, outputs
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, invalid_field, problem_of_fault
-from apps.gateway.resources.accounts import name_balance_limit
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     format_amount,
@@ -37,7 +37,18 @@ from apps.gateway.values import (
     parse_id,
     parse_time,
 )
-from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventBatch, EventKind, Fault, Limits, Outcome
+from postingengine import (
+    AMOUNT_ALL,
+    NO_LIMIT,
+    AccountFlag,
+    ControlChanges,
+    Event,
+    EventBatch,
+    EventKind,
+    Fault,
+    Limits,
+    Outcome,
+)
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
@@ -107,6 +118,12 @@ class EventStream:
             if not forwarding.cancelled():
                 forwarding.result()
             await send({"type": "http.response.body", "body": b""})
+
+    async def send_headers_only(self, send: Send, headers: list[tuple[bytes, bytes]]) -> None:
+        """Respond to a HEAD request, and close the subscription."""
+        await self._batches.aclose()
+        await send({"type": "http.response.start", "status": 200, "headers": [*_HEADERS, *headers]})
+        await send({"type": "http.response.body", "body": b""})
 
     async def _forward(self, send: Send) -> None:
         try:
@@ -211,6 +228,7 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         event.ledger, may_exist=has_ledger and event.outcome is not Outcome.LEDGER_UNKNOWN
     )
     keeps_metadata = event.kind is EventKind.UPDATE_ACCOUNT and not event.replaces_metadata
+    controls = event.controls or ControlChanges()
     return outputs.Event(
         id=format_id(event.id),
         kind=event.kind.name.lower(),
@@ -225,12 +243,15 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         description=event.description or None,
         metadata=None if keeps_metadata else dict(event.metadata),
         new_description=event.new_description,
-        limit=name_balance_limit(event.flags) if event.kind is EventKind.CREATE_ACCOUNT else None,
+        limit=name_balance_limit(
+            event.flags if event.kind is EventKind.CREATE_ACCOUNT else controls.added_balance_limit
+        ),
         overdraft_limit=format_amount(event.amount, ledger.scale) if is_account else None,
         frozen=bool(event.flags & AccountFlag.FROZEN) if is_account else None,
         closed=bool(event.flags & AccountFlag.CLOSED) if is_account else None,
         debit_limits=_render_changed_limits(event.debit_limits, ledger.scale),
         credit_limits=_render_changed_limits(event.credit_limits, ledger.scale),
+        controls=_render_controls(controls, ledger.scale) or None,
         adjusted_by=format_amount(event.adjusted_by, ledger.scale) if event.kind is EventKind.ADJUST else None,
         original=format_optional_id(event.followed) if is_transfer else None,
         caller=event.asked_by or None,
@@ -239,6 +260,14 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         event_id=f"{event.group}:{event.position}",
         cursor=event.cursor,
     )
+
+
+def _render_controls(controls: ControlChanges, scale: int) -> dict[str, str | bool | None]:
+    blocks = {"debit_block": controls.debit_block, "credit_block": controls.credit_block}
+    fields: dict[str, str | bool | None] = {name: text or None for name, text in blocks.items() if text is not None}
+    if (maximum := controls.balance_max) is not None:
+        fields["balance_max"] = None if maximum == NO_LIMIT else format_amount(maximum, scale)
+    return fields | {"redacted": True} if controls.redacted else fields
 
 
 def _render_changed_limits(limits: Limits | None, scale: int) -> dict[str, str | None] | None:

@@ -4,7 +4,7 @@ Each request is converted to the client's `Transfer` from its own fields and fro
 therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, NamedTuple, cast
 
 from apps.gateway import inputs, outputs
@@ -12,11 +12,10 @@ from apps.gateway.conflicts import describe_refused_transfers
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.problems import (
     ProblemError,
-    build_problem,
     invalid_field,
     locate_in_item,
-    problem_of_fault,
     request_error,
+    require_finished,
 )
 from apps.gateway.resources.transfers import read_transfer
 from apps.gateway.values import (
@@ -272,9 +271,7 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
         results = list(await call.session.client.post_batch(transfers, balances=balances))
     except Fault as fault:
         raise _locate_fault(call, fault) from None
-    unfinished = [index for index, result in enumerate(results) if isinstance(result, Fault) and result.retryable]
-    if unfinished:
-        raise _unfinished_batch(results, unfinished)
+    require_finished(results, "transfers")
     pairs = list(zip(postings, results, strict=True))
     refused = [(posting, result) for posting, result in pairs if isinstance(result, Result) and not result.posted]
     refusals = iter(await _describe_refusals(call, refused))
@@ -292,22 +289,6 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
 def _convert_all(postings: list[Posting]) -> tuple[list[Transfer], bool]:
     """Return the transfers in the client's form, and whether any of them requests balances."""
     return [posting.to_transfer() for posting in postings], any(posting.wants_balances for posting in postings)
-
-
-def _unfinished_batch(results: Sequence[Result | Fault], unfinished: list[int]) -> ProblemError:
-    """Build the error for a batch in which the transfers at the indexes `unfinished` must be resent."""
-    faults = [fault for fault in results if isinstance(fault, Fault) and fault.retryable]
-    fault = next((fault for fault in faults if fault.outcome_unknown), faults[0])
-    if len(unfinished) == len(results):
-        return ProblemError(problem_of_fault(fault))
-    # Other transfers may have posted, so the response must not say that the request had no effect.
-    message = (
-        f"{len(unfinished)} of {len(results)} transfers have no outcome yet ({fault.message}), and the others may"
-        " have taken effect: resend the batch with the same ids, and each transfer takes effect once"
-    )
-    problem = build_problem(503, fault.reason or fault.code.name, message)
-    problem.outcome_unknown = True
-    return ProblemError(locate_in_item(problem, unfinished[0]))
 
 
 def _locate_fault(call: Call, fault: Fault) -> ProblemError:

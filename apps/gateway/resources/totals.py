@@ -1,8 +1,6 @@
 """The operation that adds up the balances of many accounts."""
 
 import asyncio
-from itertools import groupby
-from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import asdict
@@ -11,12 +9,13 @@ from apps.gateway import inputs, outputs
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import request_error
 from apps.gateway.values import format_amount, format_time, parse_time
-from postingengine import Basis, Total, Totals
+from postingengine import Basis, Total
 
-ACCOUNTS_MAX: Final = 20_000
+SINGLE_ACCOUNTS_MAX: Final = 20_000
+"""The most accounts that the gateway reads singly, if the engine is too old to add them up itself."""
 TIMEOUT_S: Final = 120.0
 CONCURRENT_TOTALS_MAX: Final = 4
-"""Totals that one gateway computes at once, because they share its event loop with payments."""
+"""Totals that one gateway computes at once, so that reports leave the engine time for payments."""
 
 _turns: Final = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 
@@ -24,12 +23,13 @@ _turns: Final = asyncio.Semaphore(CONCURRENT_TOTALS_MAX)
 async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     """Add up account balances at one point in time.
 
-    Each transfer counts on both sides or on neither, even while payments run. If the filters select more than 20,000
-    accounts, the request fails with the code `TOO_MANY_ACCOUNTS`.
+    Each transfer counts on both sides or on neither, even while payments run. The engine adds up any number of
+    accounts. A past time takes longer the more transfers were booked after it.
     """
     from_ns = parse_time(query.from_time, "from", is_lower_bound=True)
     at_ns = None if query.at is None else parse_time(query.at, "at")
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
+    is_current = at_ns is None and not from_ns and query.basis == "booked"
     if _turns.locked():
         raise request_error(429, "OVERLOADED", f"{CONCURRENT_TOTALS_MAX} totals are being computed: retry later")
     try:
@@ -41,22 +41,16 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
                 at=at_ns,
                 from_time=from_ns,
                 basis=Basis[query.basis.upper()],
-                accounts_max=ACCOUNTS_MAX,
+                by=query.by,
+                accounts_max=SINGLE_ACCOUNTS_MAX,
+                timeout_s=None if is_current else TIMEOUT_S,
             )
     except TimeoutError:
         message = f"the totals took more than {TIMEOUT_S:g} s: select fewer accounts"
         raise request_error(504, "DEADLINE_EXCEEDED", message) from None
     ledgers = [_render_total(total) for total in totals.ledgers.values()]
-    return outputs.Totals(format_time(totals.at), ledgers, _add_up_by_code(totals) if query.by == "code" else None)
-
-
-def _add_up_by_code(totals: Totals) -> list[outputs.CodeTotal]:
-    ledgers = {total.ledger.ledger: total.ledger for total in totals.ledgers.values()}
-    ledger_and_code = attrgetter("ledger", "code")
-    return [
-        outputs.CodeTotal(**asdict(_render_total(Total.add_up(ledgers[ledger], list(accounts)))), code=code)
-        for (ledger, code), accounts in groupby(sorted(totals.accounts, key=ledger_and_code), ledger_and_code)
-    ]
+    codes = [outputs.CodeTotal(**asdict(_render_total(line.total)), code=line.code) for line in totals.codes]
+    return outputs.Totals(format_time(totals.at), ledgers, codes if query.by == "code" else None)
 
 
 def _render_total(total: Total) -> outputs.LedgerTotal:

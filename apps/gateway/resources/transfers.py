@@ -105,6 +105,7 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
         "from_time": parse_time(query.from_time, "from", is_lower_bound=True),
         "to_time": parse_time(query.to_time, "to"),
         "refusals": query.refusals,
+        "only_refusals": query.only_refusals,
         "newest_first": query.newest_first,
     }
     if query.account is not None:

@@ -11,9 +11,9 @@ EXISTING = {"ledger": "EUR", "debit": "name:dana", "credit": "name:bakery", "sou
 
 def use_existing_records(fields: dict[str, Any], id: str) -> None:
     """Give a request an unused id, existing accounts, and an amount that is above zero and exact in euros."""
-    if "transfers" in fields:
-        for index, transfer in enumerate(fields["transfers"]):
-            use_existing_records(transfer, f"{id}/{index}")
+    if items := fields.get("transfers") or fields.get("accounts"):
+        for index, item in enumerate(items):
+            use_existing_records(item, f"{id}/{index}")
         return
     fields |= {name: value for name, value in EXISTING.items() if name in fields} | {"id": id}
     for part in fields.get("parts", ())[:1]:
@@ -27,6 +27,6 @@ def before_call(_: Any, case: Any, __: Any) -> None:
     """Change three of four valid requests. The choice depends only on the request, so that a seed repeats a run."""
     if case.meta is not None and case.meta.generation.mode.is_positive and isinstance(case.body, dict):
         digest = zlib.crc32(ascii((case.path, case.body)).encode())
-        if digest % 4:
+        if digest % 4 and not case.path.startswith("/v1/days/"):  # The close of a day has no id.
             use_existing_records(case.body, f"name:generated-{digest}")
             (case.headers or {}).pop("Idempotency-Key", None)

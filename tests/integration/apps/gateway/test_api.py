@@ -496,6 +496,83 @@ def test_http_account_events_include_the_account_settings_and_are_ascii_encoded(
     ]
 
 
+def test_a_body_may_start_with_a_byte_order_mark_and_a_time_may_contain_a_space(books: Books) -> None:
+    body = json.dumps(books.payment("order", "1", effective_at="2026-01-31 13:00:00+01:00")).encode("utf-8-sig")
+    response = books.http.post("/v1/transfers", content=body, headers={"Content-Type": "application/json"})
+    assert response.status_code == 201, response.text
+    assert books.get(f"/v1/transfers/{books.id('order')}")["effective_at"] == "2026-01-31T12:00:00.000000000Z"
+
+
+def test_head_returns_the_status_and_headers_of_get_without_a_body(books: Books) -> None:
+    for path in ("/healthz", "/openapi.json", f"/v1/accounts/{books.id('shop')}", "/v1/accounts/name:nobody"):
+        get, head = books.http.get(path), books.http.head(path)
+        assert (head.status_code, head.content) == (get.status_code, b""), path
+        assert [head.headers[name] for name in ("content-type", "content-length")] == [
+            get.headers["content-type"],
+            str(len(get.content)),
+        ]
+    assert books.http.head("/v1/events").headers["content-type"].startswith("text/event-stream")
+    assert books.http.head("/v1/chains").status_code == 405
+    assert books.balances() == ("100.00", "100.00"), "the connection is still usable"
+
+
+def test_a_batch_of_accounts_gives_each_its_own_result_and_is_safe_to_resend(books: Books) -> None:
+    path, new = "/v1/accounts/batches", [{"id": books.id(f"new-{index}"), "ledger": "EUR"} for index in range(3)]
+    for change, field in (({"ledger": "XXX"}, "accounts[3].ledger"), ({"id": None}, "accounts[3].id")):
+        assert books.post(path, {"accounts": [*new, new[0] | change]}, 400)["field"] == field
+    assert books.post(path, {"accounts": new}, 400, Idempotency_Key="batch")["field"] == "Idempotency-Key"
+    books.post(path, {"accounts": new[:1] * 1001}, 400)
+    books.get(f"/v1/accounts/{new[0]['id']}", 404)
+
+    batch = {"accounts": [new[0], {"id": books.id("shop"), "ledger": "EUR", "code": 7}, *new[1:]]}
+    for is_retry in (False, True):
+        first, conflict, *others = books.post(path, batch, 200)["results"]
+        assert [(item["status"], item["account"]["replayed"]) for item in (first, *others)] == [(201, is_retry)] * 3
+        assert (conflict["id"], conflict["status"]) == (books.uuid("shop"), 409)
+        assert conflict["problem"]["field"] == "accounts[1].code"
+    assert books.balances("new-2") == ("0.00", "0.00")
+
+
+def test_an_update_keeps_omitted_controls_and_null_removes_them(books: Books) -> None:
+    path = f"/v1/accounts/{books.id('shop')}"
+
+    def update(version: int, status: int = 201, **fields: object) -> list[object]:
+        body = {"id": books.id(f"update-{version}"), "expected_version": version, "frozen": False}
+        books.post(f"{path}/updates", body | {"overdraft_limit": "0"} | fields, status)
+        account = books.get(path)
+        return [account["debit_block"], account["balance_max"]]
+
+    assert update(1, debit_block="Case 17", balance_max="50") == ["Case 17", "50.00"]
+    assert update(2, 400, debit_block="") == update(2, description="Other") == ["Case 17", "50.00"]
+    assert update(3, debit_block=None) == [None, "50.00"]
+    assert update(4, balance_max=None) == [None, None]
+    assert [revision["changes"] for revision in books.read_all(f"{path}/history", newest_first=True)][:-1] == [
+        {"balance_max": None},
+        {"debit_block": None},
+        {"description": "Other"},
+        {"debit_block": "Case 17", "balance_max": "50.00"},
+    ]
+    assert books.get("/v1/accounts/name:nobody/history", 404)["code"] == "ACCOUNT_NOT_FOUND"
+    assert books.get("/v1/accounts", 400, balance_min="1")["field"] == "ledger"
+
+
+def test_days_are_closed_in_order_and_then_have_a_report(books: Books) -> None:
+    # The days lie before the value dates of all other tests, which share this cluster.
+    assert books.get("/v1/days/2001-03-01/report", 400)["code"] == "DAY_NOT_CLOSED"
+    for day in ("2001-02-30", "yesterday", "20010301"):
+        assert books.post(f"/v1/days/{day}/close", {}, 400)["field"] == "day"
+    closed = {"date": "2001-03-01", "ends_at": "2001-03-02T00:00:00.000000000Z"}
+    for _ in range(2):
+        assert books.post("/v1/days/2001-03-01/close", {"closed_by": "nightly job"}, 200) == closed
+    assert books.post("/v1/days/2001-03-05/close", {}, 400)["code"] == "DAY_NOT_NEXT"
+    days = books.get("/v1/days")
+    assert (days["closed"], days["next"]["date"], days["missing_groups"]) == ([closed], "2001-03-02", [])
+    late = books.payment("late", "1", effective_at="2001-03-01T12:00:00Z")
+    assert books.post("/v1/transfers", late, 422)["code"] == "DAY_CLOSED"
+    report = books.get("/v1/days/2001-03-01/report")
+    assert (report["ends_at"], report["balanced"], len(report["groups"])) == (closed["ends_at"], True, 2)
+
+
 def test_an_account_without_a_limit_cannot_get_an_overdraft_limit(books: Books) -> None:
     update = {"id": books.id("update"), "expected_version": 1, "frozen": False, "overdraft_limit": "50"}
     assert books.post(f"/v1/accounts/{books.id('shop')}/updates", update, 400)["field"] == "overdraft_limit"

@@ -109,9 +109,20 @@ def test_a_caller_without_any_role_is_told_the_role_that_its_request_needs(calle
         "post": callers.post("stranger", "/v1/transfers", id="name:denied", **PAYMENT),
         "accounts": callers.post("stranger", "/v1/accounts", id="name:denied", ledger="EUR"),
         "read": callers.get("stranger", "/v1/accounts"),
+        "operate": callers.post("stranger", "/v1/days/2001-03-01/close"),
+        "audit": callers.get("stranger", "/v1/days/2001-03-01/report"),
     }
     for role, response in denied.items():
         assert (response.status_code, f"needs the role {role}:" in response.json()["detail"]) == (403, True)
+
+
+def test_history_and_business_days_need_their_own_roles(callers: Callers) -> None:
+    (creation,) = callers.get("webshop", "/v1/accounts/name:shop/history").json()["data"]
+    assert creation["caller"].endswith("backoffice")
+    assert callers.get("webshop", "/v1/accounts/name:dollars/history").status_code == 403
+    assert callers.post("backoffice", "/v1/days/2001-03-01/close").status_code == 403
+    assert callers.get("backoffice", "/v1/days/2001-03-01/report").status_code == 403
+    assert callers.get("backoffice", "/v1/days").json()["closed"] == []
 
 
 def test_permission_denied_error_suggests_a_workaround_or_the_grant_command(callers: Callers) -> None:
