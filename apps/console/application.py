@@ -29,6 +29,7 @@ from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import STALE
 from apps.common.totals_report import render_totals_csv
 from apps.common.values import NS_PER_S, TIME_NS_MAX, format_timestamp, id_text, parse_id
+from apps.console.account_lists import STATUS_CHOICES, AccountListQuery
 from apps.console.live import LiveFeed, PollResult, ServerPool
 from apps.console.queries import (
     PAIR_SEPARATOR,
@@ -55,6 +56,7 @@ from apps.console.visitors import UNRESTRICTED_VISITOR, VISITOR_SCOPE_KEY, Visit
 from apps.statements.spreadsheet import render_entries_csv
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.total_lines import LEVELS_MAX
 from postingengine.v1.types_pb2 import Consistency, Ledger
 
 STATIC: Final = Path(__file__).parent / "static"
@@ -69,6 +71,7 @@ PAGES: Final = (
     ("/books", "Books"),
     ("/trial-balance", "Trial balance"),
     ("/accounts", "Accounts"),
+    ("/account-list", "By status"),
     ("/subscriptions", "Subscriptions"),
 )
 HTTP_STATUS_BY_EXIT_CODE: Final = {
@@ -134,6 +137,8 @@ class Console:
                 self._route("/find", self._search_page),
                 self._route("/transfer/{id}", self._transfer_page),
                 self._route("/account/{id}", self._account_page),
+                self._route("/account-list", self._account_list_page),
+                self._route("/account/{id}/history", self._account_history_page),
                 self._route("/account/{id}/statement.csv", self._statement_download),
             ]
             for page in (TRIAL_BALANCE, ACCOUNT_BROWSER):
@@ -263,6 +268,8 @@ class Console:
     async def _report_download(self, page: ReportPage, request: Request) -> Response:
         query = ReportQuery.from_parameters(page, request.query_params)
         report = await self._read_report(page, query, request)
+        if report.has_more_lines:  # The sum of a column would be wrong.
+            raise ValueError(f"the names have more than {LEVELS_MAX:,} levels: narrow the selection for a CSV file")
         text = await asyncio.to_thread(
             render_totals_csv, report.ledgers, report.grouping, report.from_ns, report.at_ns, report.basis
         )
@@ -308,6 +315,41 @@ class Console:
         curve, query = balance_curve(details, self._renderer.ledgers, self._chart), id_text(requested_id)
         context: dict[str, Any] = {"found": details, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
         return await self._render_page(request, "account", wanted=requested_id, query=query, **context)
+
+    async def _account_list_page(self, request: Request) -> Response:
+        """List accounts by status and balance. A failure appears below the form, as on a report's page."""
+        query, visitor = AccountListQuery.from_parameters(request.query_params), _visitor(request)
+        result, at_ns = await self._live.latest_result(), time.time_ns()
+        self._update_ledgers(result)
+        server, allowed = self._servers.router(result and result.snapshot), visitor.ledgers(Role.READ)
+        ledgers = {
+            number: ledger for number, ledger in self._renderer.ledgers.items() if allowed is None or number in allowed
+        }
+        found, problem, status = None, "", 200
+        try:
+            search, consistency = query.build_request(ledgers), _choose_consistency(result)
+            found = await asyncio.to_thread(self._queries.list_accounts, visitor, server, search, consistency)
+        except ValueError as error:
+            problem, status = str(error), 400
+        except EngineStopped as error:
+            problem, status = str(error), HTTP_STATUS_BY_EXIT_CODE.get(error.code, 500)
+        context: dict[str, Any] = {
+            "status_choices": [(value, label) for value, (label, _) in STATUS_CHOICES.items()],
+            "ledger_choices": [(number, ledger.code) for number, ledger in ledgers.items()],
+        }
+        return await self._render_page(
+            request, "account-list", status, filters=query, found=found, problem=problem, at_ns=at_ns, **context
+        )
+
+    async def _account_history_page(self, request: Request) -> Response:
+        requested_id, server, consistency = await self._resolve_request(request)
+        tokens, at_ns = {name: request.query_params.get(name, "") for name in ("changes", "declined")}, time.time_ns()
+        history = await asyncio.to_thread(
+            self._queries.read_account_history, _visitor(request), server, requested_id, tokens, consistency
+        )
+        return await self._render_page(
+            request, "account-history", found=history, tokens=tokens, at_ns=at_ns, query=id_text(requested_id)
+        )
 
     async def _statement_download(self, request: Request) -> Response:
         requested_id, _, details = await self._read_requested_account(request)

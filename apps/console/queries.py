@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from apps.common.account_names import IDS_PER_CALL_MAX
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import STALE, Server, is_group_unavailable
+from apps.common.connection import STALE, Server, is_group_unavailable, require_applied
 from apps.common.reconciliation import GroupPairBalance, ReusedIdPair, find_accounting_problems, read_consistent_audit
 from apps.common.references import TEXT_PREFIX, Reference, candidate_references
 from apps.common.transfer_history import PayerFunds, funds_at_refusal
@@ -24,11 +24,13 @@ from apps.console.visitors import UNRESTRICTED_VISITOR, Visitor
 from engine.core.name_pattern import WILDCARD
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.account_history import AccountRevision, decode_revision
+from postingengine.finding import STATE_FILTERS, filters_by_state
 from postingengine.ids import NAME_PREFIX
 from postingengine.metadata import NO_METADATA, metadata_fault
 from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account as AccountMessage
-from postingengine.v1.account_pb2 import AccountAnswer
+from postingengine.v1.account_pb2 import AccountAnswer, AccountState
 from postingengine.v1.admin_service_pb2 import GroupAudit
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
@@ -36,7 +38,12 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersRequest,
     ListTransfersResponse,
 )
-from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
+from postingengine.v1.history_pb2 import (
+    GetTransferHistoryRequest,
+    GetTransferHistoryResponse,
+    ListAccountChangesRequest,
+    ListAccountChangesResponse,
+)
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -138,11 +145,12 @@ def _has_enough_entries(response: ListEntriesResponse) -> bool:
 SEARCH_RESULTS_MAX: Final = 100
 PAIR_SEPARATOR: Final = " & "
 """Separates the pairs of a search for metadata in the search box."""
-METADATA_SEARCH_PAGES_MAX: Final = 8
-"""The most pages that a search for metadata reads, because a page can be short or empty without being the last."""
+FILTERED_SEARCH_PAGES_MAX: Final = 8
+"""The most pages that a filtered search reads, because a page can be short or empty without being the last."""
 WORD_SEARCH_PAGES_MAX: Final = 8
 """The most pages that a search for a word of a name reads. A group examines up to 65,536 names per page."""
 DISPLAYED_ENTRIES: Final = 50
+DISPLAYED_REVISIONS: Final = 50
 RESERVATIONS_MAX: Final = 100
 NAME_LOOKUP_TIMEOUT_S: Final = 0.4
 """Timeout for reading account names while a group is unavailable."""
@@ -263,6 +271,29 @@ class AccountDetails(NamedTuple):
     """Whether the account has more open reservations than `holds`, which lists the oldest."""
     others: dict[bytes, AccountMessage]
     """The counterparty accounts of the displayed entries that could be read, by id."""
+    is_partial: bool
+
+
+class AccountList(NamedTuple):
+    """One page of the accounts with a status or balance."""
+
+    accounts: list[AccountAnswer]
+    next_token: str
+    """The token of the next page, or "" if all accounts were examined."""
+    is_partial: bool
+
+
+class AccountHistory(NamedTuple):
+    """One page of an account's changes and one page of its declined payments, both newest first."""
+
+    state: AccountState
+    revisions: list[AccountRevision]
+    revisions_token: str
+    """The token for earlier changes, or "" if there are none."""
+    refusals: list[StoredTransfer]
+    refusals_token: str
+    parties: dict[bytes, AccountMessage]
+    """The payers and payees of the declined payments that could be read, by id."""
     is_partial: bool
 
 
@@ -434,6 +465,69 @@ class PageQueries:
             calls.is_partial,
         )
 
+    def list_accounts(
+        self, visitor: Visitor, server: Server, request: ListAccountsRequest, consistency: Consistency | None
+    ) -> AccountList:
+        """Read one page of the accounts that pass the filters of `request`."""
+        calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
+        accounts, fallback = list[AccountAnswer](), ListAccountsResponse(is_filtered_by_state=True)
+        if consistency is not None:
+            request.consistency.CopyFrom(consistency)
+        for page in _read_pages(calls, "ListAccounts", request, fallback):
+            require_applied(STATE_FILTERS, is_applied=page.is_filtered_by_state or not filters_by_state(request))
+            calls.is_partial |= bool(page.missing)
+            accounts += calls.extract_accounts(page)
+        return AccountList(accounts, request.page_token, calls.is_partial)
+
+    def read_account_history(
+        self,
+        visitor: Visitor,
+        server: Server,
+        account_id: bytes,
+        tokens: Mapping[str, str],
+        consistency: Consistency | None,
+    ) -> AccountHistory:
+        """Read an account's changes and declined payments, from the page tokens `changes` and `declined` on."""
+        calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
+        account_request = GetAccountsRequest(ids=[account_id], consistency=consistency)
+        matches = calls.extract_accounts(calls("GetAccounts", account_request, GetAccountsResponse())())
+        if not matches and calls.is_partial:
+            raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
+        if not matches:
+            raise NothingFound("there is no account with this id")
+        # The lookup above has checked the visitor's role in the ledger, which the next request does not name.
+        changes_request = ListAccountChangesRequest(
+            account=account_id,
+            newest_first=True,
+            page_size=DISPLAYED_REVISIONS,
+            page_token=tokens["changes"],
+            consistency=consistency,
+        )
+        wait_for_changes = calls("ListAccountChanges", changes_request, ListAccountChangesResponse())
+        search = ListTransfersRequest(
+            account=account_id,
+            only_refusals=True,
+            newest_first=True,
+            page_token=tokens["declined"],
+            consistency=consistency,
+        )
+        refusals = list[StoredTransfer]()
+        for page in _read_pages(calls, "ListTransfers", search, ListTransfersResponse(has_only_refusals=True)):
+            require_applied("the filter for declined payments", is_applied=page.has_only_refusals)
+            calls.is_partial |= bool(page.missing)
+            refusals += page.transfers
+        parties = self.read_accounts(server, _list_parties(refusals), is_partial=calls.is_partial)
+        changes = wait_for_changes()
+        return AccountHistory(
+            matches[0].state,
+            [decode_revision(change) for change in changes.changes],
+            changes.next_page_token,
+            refusals,
+            search.page_token,
+            readable_by(visitor, parties),
+            calls.is_partial,
+        )
+
 
 def readable_by(visitor: Visitor, accounts: Mapping[bytes, AccountMessage]) -> dict[bytes, AccountMessage]:
     """Return the accounts that a visitor may read. An auditor without the read role sees ids, but no names."""
@@ -549,7 +643,7 @@ def _read_pages(
 ) -> Iterator[PageT]:
     """Yield a bounded number of pages of a search. Afterwards, `request` has the token of the first unread page."""
     request.page_size, request.return_partial_success = SEARCH_RESULTS_MAX, calls.is_partial
-    for _ in range(METADATA_SEARCH_PAGES_MAX):
+    for _ in range(FILTERED_SEARCH_PAGES_MAX):
         page = calls(rpc, request, fallback)()
         request.page_token = page.next_page_token
         yield page

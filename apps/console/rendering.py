@@ -8,6 +8,7 @@ from typing import Any, Final
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
+from apps.common.account_changes import describe_changes
 from apps.common.account_display import flag_names, reserved_amounts, velocity_limits
 from apps.common.chart import on_side
 from apps.common.cluster_reader import DECISIONS
@@ -27,9 +28,10 @@ from apps.common.transfer_history import describe_wait, is_prepare_refusal
 from apps.common.values import NS_PER_S, NS_PER_US, format_amount, format_timestamp, id_text
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import escape_for_terminal
+from postingengine import AccountRevision
 from postingengine.amounts import signed, uint128, unsigned
 from postingengine.v1 import outcome_pb2, outcomes
-from postingengine.v1.account_pb2 import AccountFlag
+from postingengine.v1.account_pb2 import AccountFlag, AccountState
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -92,7 +94,11 @@ class Renderer:
             lstrip_blocks=True,
             finalize=_as_text,
         )
-        self._environment.filters |= FILTERS | {"amount": self._format_amount, "code": self._ledger_code}
+        self._environment.filters |= FILTERS | {
+            "amount": self._format_amount,
+            "code": self._ledger_code,
+            "changes": self._describe_changes,
+        }
         self._environment.globals |= shared | {
             "decisions": DECISIONS,
             "is_move": is_bucket_move,
@@ -111,6 +117,10 @@ class Renderer:
         if to_minor_units(value) == AMOUNT_ALL:
             return "all that is left"
         return f"{format_number(to_minor_units(value), details.scale if details else 0)} {self._ledger_code(ledger)}"
+
+    def _describe_changes(self, revision: AccountRevision) -> list[str]:
+        details = self.ledgers.get(int(revision.request.ledger))
+        return describe_changes(revision, details.scale if details else 0)
 
     def _ledger_code(self, ledger: int) -> str:
         return self.ledgers[ledger].code if ledger in self.ledgers else f"ledger {ledger}"
@@ -177,6 +187,21 @@ def _name_account_roles(event: TransferEvent) -> tuple[str, str]:
     return ("payee", "payer") if event.kind == EventKind.EVENT_KIND_REVERSE else ("payer", "payee")
 
 
+def _list_statuses(state: AccountState) -> list[str]:
+    """Return the labels of everything that sets an account apart from an active account within its limits."""
+    account, balance = state.account, signed(state.balances.balance)
+    limits_debits = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS in account.flags
+    applies_by_label = {
+        "closed": AccountFlag.ACCOUNT_FLAG_CLOSED in account.flags,
+        "redacted": state.redacted,
+        "frozen": AccountFlag.ACCOUNT_FLAG_FROZEN in account.flags,
+        "debits blocked": account.debit_block,
+        "credits blocked": account.credit_block,
+        "overdrawn": not BALANCE_LIMITS.isdisjoint(account.flags) and (balance < 0 if limits_debits else balance > 0),
+    }
+    return [label for label, applies in applies_by_label.items() if applies]
+
+
 def _humanize(name: str) -> str:
     return name.replace("_", " ").lower()
 
@@ -230,6 +255,7 @@ FILTERS: Final = {
     "roles": _name_account_roles,
     "seconds": format_duration,
     "sentence": lambda text: text[:1].upper() + text[1:],
+    "statuses": _list_statuses,
     "time": _format_time,
     "units": to_minor_units,
     "waits": partial(describe_wait, format_time=_format_time),

@@ -3,29 +3,32 @@
 import asyncio
 from collections.abc import Collection, Mapping
 from datetime import date, timedelta
+from functools import partial
 from typing import Final, NamedTuple, cast
 from unicodedata import normalize
 from urllib.parse import urlencode
 
 from apps.common.chart import CODE_MAX, ChartOfAccounts
 from apps.common.connection import Server
-from apps.common.totals_report import LEVEL_SEPARATOR, Grouping, LedgerReport, build_reports, reporting_faults
+from apps.common.totals_report import LedgerReport, build_reports, read_totals, reporting_faults
 from apps.common.values import day_start_ns
 from apps.console.visitors import Visitor
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient, Basis
+from postingengine.total_lines import LEVEL_SEPARATOR, Grouping
 from postingengine.totals import WILDCARD
 
 REPORT_ACCOUNTS_MAX: Final = 20_000
-"""The most accounts in one report. It is lower than the command's limit, because a visitor waits for the page."""
+"""The most accounts in a report with a line per account. Reports per code or level have no limit."""
 REPORT_TIMEOUT_S: Final = 120.0
 """Time limit for a report, including the wait for its turn."""
-REQUEST_TIMEOUT_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 15.0
+"""Time limit for current totals, and for each request of a report with a line per account."""
 CONCURRENT_REPORTS_MAX: Final = 2
 """Reports that are read at once, so that visitors cannot overload the cluster. Further reports wait."""
 DISPLAYED_LINES_MAX: Final = 500
-"""The most lines per ledger on a page. The totals and the CSV file always cover all lines."""
+"""The most lines per ledger on a page. The totals always cover all accounts."""
 DATE_MAX: Final = date(2261, 12, 31)
 
 
@@ -85,6 +88,8 @@ class Report(NamedTuple):
     from_ns: int
     at_ns: int
     basis: str
+    has_more_lines: bool
+    """Whether the engine has cut off the levels, so that the lines do not add up to the totals."""
 
 
 class ReportReader:
@@ -95,25 +100,27 @@ class ReportReader:
 
     async def read(self, page: ReportPage, query: ReportQuery, visitor: Visitor, server: Server) -> Report:
         """Read a report. Raises ValueError for an invalid query, and `EngineStopped` for any other failure."""
-        grouping = cast(Grouping, _parse_choice(query.by, "grouping", (page.grouping, "account")))
-        basis = _parse_choice(query.basis, "basis", ("booked", "value"))
+        grouping = cast(Grouping, parse_choice(query.by, "grouping", (page.grouping, "account")))
+        basis = parse_choice(query.basis, "basis", ("booked", "value"))
         from_ns = day_start_ns(_parse_date(query.start)) if query.start else 0
         at_ns = day_start_ns(_parse_date(query.end) + timedelta(days=1)) - 1 if query.end else None
-        codes = [_parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
-        ledger = _parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
+        codes = [parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
+        ledger = parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
         allowed = _find_allowed_ledgers(visitor, grouping, ledger)
         # Other ledgers are not read at all, because the error for too many accounts would reveal their size.
         ledgers = [ledger] if ledger or allowed is None else sorted(allowed)
-        reports = list[LedgerReport]()
+        reports, has_more_lines = list[LedgerReport](), False
+        is_slow = grouping != "account" and (at_ns is not None or from_ns or basis == "value")
         try:
-            with reporting_faults("or use `posting-engine totals` or `posting-engine day report DATE`"):
+            with reporting_faults("or show one line per code or level"):
                 async with (
                     asyncio.timeout(REPORT_TIMEOUT_S),
                     self._turns,
                     AsyncClient(server.address, credentials=server.identity, timeout_s=REQUEST_TIMEOUT_S) as client,
                 ):
                     for ledger in ledgers:
-                        totals = await client.totals(
+                        select = partial(
+                            client.totals,
                             name=query.prefix and query.prefix + WILDCARD,
                             codes=codes,
                             ledger=ledger,
@@ -121,13 +128,16 @@ class ReportReader:
                             from_time=from_ns,
                             basis=Basis[basis.upper()],
                             accounts_max=REPORT_ACCOUNTS_MAX,
+                            timeout_s=REPORT_TIMEOUT_S if is_slow else None,
                         )
+                        totals = await read_totals(select, grouping, REPORT_ACCOUNTS_MAX)
+                        has_more_lines |= totals.has_more_levels
                         reports += await asyncio.to_thread(build_reports, totals, grouping, self._chart, query.prefix)
                         at_ns = max(totals.at, from_ns)  # All ledgers are reported at one point in time.
         except TimeoutError:
             message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from None
-        return Report(reports, grouping, from_ns, totals.at, basis)
+        return Report(reports, grouping, from_ns, totals.at, basis, has_more_lines)
 
 
 def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) -> Collection[int] | None:
@@ -144,14 +154,15 @@ def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) 
     return allowed
 
 
-def _parse_choice(text: str, name: str, choices: tuple[str, ...]) -> str:
-    """Return the chosen text, or the first choice if the text is empty."""
+def parse_choice(text: str, name: str, choices: tuple[str, ...]) -> str:
+    """Return the chosen text, or the first choice if the text is empty. Raises ValueError for any other text."""
     if text not in ("", *choices):
         raise ValueError(f"the {name} must be {' or '.join(choices)}; got {text!r}")
     return text or choices[0]
 
 
-def _parse_number(text: str, noun: str, largest: int) -> int:
+def parse_number(text: str, noun: str, largest: int) -> int:
+    """Parse a form's number from 0 to `largest`. Raises ValueError, which calls the expected number `noun`."""
     if not text.isdecimal() or len(text) > len(str(largest)) or int(text) > largest:
         raise ValueError(f"{text!r} is not {noun}: write a number up to {largest}")
     return int(text)

@@ -114,7 +114,8 @@ class Window:
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_every_page_fits_on_a_phone(chromium: Any, address: str, payments: list[str], scheme: str) -> None:
     with Window(chromium, address, viewport=PHONE, color_scheme=scheme) as window:
-        for path in (*PAGES, f"/transfer/{payments[-1]}", f"/account/{ALICE}", f"/find?q={INVOICE}", *REPORTS):
+        account_pages = (f"/account/{ALICE}", f"/account/{ALICE}/history", "/account-list?status=any")
+        for path in (*PAGES, f"/transfer/{payments[-1]}", f"/find?q={INVOICE}", *account_pages, *REPORTS):
             window.page.goto(path)
             assert window.page.locator("h1").count() == 1
             widths = window.page.evaluate("[document.documentElement.scrollWidth, innerWidth]")
@@ -144,6 +145,23 @@ def test_console_metadata_link_lists_the_transfers_with_that_key_and_value(
         page.get_by_role("link", name="order=17").click()
         page.wait_for_url("**/find?pair=*")
         assert page.locator("tbody th a.id").all_inner_texts() == payments[-1:]
+
+
+def test_console_links_from_the_blocked_accounts_to_a_history(chromium: Any, cluster: Cluster, address: str) -> None:
+    ida, reason = id_of_name("ida"), "Case " + "7" * 250
+    with Client(cluster.router, timeout_s=60) as client:
+        client.create_account(Account(ida, 1))
+        client.update_account(client.account(ida).changed(credit_block=reason))
+        assert client.post(BANK, ida, 4321, ledger=1).refused
+    with Window(chromium, address, viewport=PHONE) as window:
+        page = window.page
+        page.goto("/")
+        for link, url in (("By status", "**/account-list"), ("ida", f"**/{ida}"), ("History", "**/history")):
+            page.get_by_role("link", name=link).click()
+            page.wait_for_url(url)
+            assert reason in page.locator("main").inner_text()
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), link
+        assert "43.21" in page.locator("#declined").inner_text()
 
 
 def test_console_links_from_the_trial_balance_to_an_account_page(chromium: Any, cluster: Cluster, address: str) -> None:

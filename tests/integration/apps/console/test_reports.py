@@ -1,4 +1,4 @@
-"""The console's trial balance and account browser: their contents, errors and access rules."""
+"""The console's trial balance, account browser, lists and histories: their contents, errors and access rules."""
 
 import re
 from pathlib import Path
@@ -11,9 +11,10 @@ from apps.console import application, reports
 from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import SecurityConfig
 from engine.rpc.security.certificates import client_name
-from tests.support.apps.console_server import console
+from postingengine import AsyncClient
+from tests.support.apps.console_server import Served, console
 from tests.support.apps.console_visitors import GRANTED, grant_roles
-from tests.support.clusters.running_cluster import Running, running, two_groups
+from tests.support.clusters.running_cluster import CALL_S, Running, running, two_groups
 from tests.support.clusters.running_node import CLUSTER_ID, identity, write_cluster
 from tests.support.security.secure_cluster import DAYS, secured, shown_by
 
@@ -66,8 +67,33 @@ async def test_console_reports_use_the_chart_of_accounts_and_explain_their_error
             for path in ("/accounts", "/accounts.csv"):
                 assert (await browser.get(f"{path}?{query}")).status == 400, (path, query)
         monkeypatch.setattr(reports, "REPORT_ACCOUNTS_MAX", 4)
-        page = (await browser.get("/trial-balance")).text
+        page = (await browser.get("/trial-balance?by=account")).text
         assert ("more than 4 accounts" in page, "<table" in page, 'class="filters"' in page) == (True, False, True)
+        for path in ("/trial-balance", "/accounts"):
+            assert "1,234.56" in (await browser.get(path)).text, "the limit applies only to a line per account"
+
+        await check_account_list_and_history(cluster, browser)
+
+
+async def check_account_list_and_history(cluster: Running, browser: Served) -> None:
+    async with AsyncClient(cluster.node.address, timeout_s=CALL_S) as client:
+        await client.update_account((await client.account(ANN)).changed(debit_block="<i>Case 17", balance_max=200_000))
+        assert (await client.post(ANN, CASH, 4321, ledger=1)).refused
+
+    async def list_names(query: str) -> list[str]:
+        return re.findall(r'class="name"[^>]*>[^<]*:([^<]*)<', (await browser.get(f"/account-list?{query}")).text)
+
+    assert await list_names("") == await list_names("status=debits-blocked") == ["Ann Müller"]
+    assert await list_names("status=credits-blocked") == await list_names("status=overdrawn") == []
+    assert await list_names("status=active&ledger=1&lowest=-0.56") == ["=Bob"]
+    for query in ("status=x", "lowest=1", "ledger=1&lowest=0.001", "code=70000", "after=x"):
+        assert (await browser.get(f"/account-list?{query}")).status == 400, query
+    account, history = [(await browser.get(f"/account/{id_text(ANN)}{page}")).text for page in ("", "/history")]
+    assert ("&lt;i&gt;Case 17" in account, "2,000.00" in account, "<i>Case" in account + history) == (True, True, False)
+    rows = "\n".join(read_rows(history))
+    assert re.search(r"Debits blocked: &lt;i&gt;Case 17.*\n.*Created(.|\n)*43\.21", rows), rows
+    assert "1,234.56" not in rows, "a posted payment is not among the declined ones"
+    assert (await browser.get(f"/account/{id_text(identity(99))}/history")).status == 404
 
 
 async def test_visitors_see_only_the_ledgers_and_names_that_their_roles_allow(tmp_path: Path) -> None:
@@ -88,5 +114,11 @@ async def test_visitors_see_only_the_ledgers_and_names_that_their_roles_allow(tm
                 page = (await dollars.get(path)).text
                 assert ("7.77" in page, "234.56" in page) == (True, False), path
             assert (await dollars.get("/trial-balance?ledger=1")).status == 403
-            found = (await dollars.get("/find?q=sell")).text
-            assert ("Sellers:Dollars" in found, "Bob" in found) == (True, False)
+            for path in ("/find?q=sell", "/account-list?status=any"):
+                found = (await dollars.get(path)).text
+                assert ("Sellers:Dollars" in found, "Bob" in found) == (True, False), path
+            for path in (f"/account/{id_text(BOB)}/history", "/account-list?status=any&ledger=1"):
+                for visitor in (dollars, auditor, nobody):
+                    response = await visitor.get(path)
+                    assert (response.status in (403, 404), "Bob" in response.text) == (True, False), path
+            assert (await dollars.get(f"/account/{id_text(DOLLAR_SELLER)}/history")).status == 200
