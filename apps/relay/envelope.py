@@ -63,6 +63,9 @@ def build_event_data(event: Event) -> dict[str, object]:
             fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
             for side, limits in get_changed_limits(event).items():
                 fields[side] = {name: None if limit is None else str(limit) for name, limit in limits.items()}
+            fields |= get_changed_controls(event)
+            if fields.get("balance_max") is not None:
+                fields["balance_max"] = str(fields["balance_max"])
         else:
             fields |= {
                 "id": id_text(event.id),
@@ -106,6 +109,19 @@ def get_changed_limits(event: Event) -> dict[str, dict[str, int | None]]:
         for side, limits in sides.items()
         if limits is not None
     }
+
+
+def get_changed_controls(event: Event) -> dict[str, object]:
+    """Return the blocks and other controls that an account event sets. None marks a lifted block or removed maximum."""
+    if (controls := event.controls) is None:
+        return {}
+    blocks = {"debit_block": controls.debit_block, "credit_block": controls.credit_block}
+    fields: dict[str, object] = {name: reason or None for name, reason in blocks.items() if reason is not None}
+    if controls.balance_max is not None:
+        fields["balance_max"] = None if controls.balance_max == NO_LIMIT else controls.balance_max
+    if controls.added_balance_limit:
+        fields["added_balance_limit"] = controls.added_balance_limit.name
+    return fields | {"redacted": True} if controls.redacted else fields
 
 
 def _format_optional_id(value: bytes) -> str | None:

@@ -44,7 +44,18 @@ from apps.relay.rows import (
 from apps.relay.runner import EventMerger, Sink, SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.redaction import HIDDEN
-from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes
+from postingengine import (
+    NO_LIMIT,
+    AccountFlag,
+    Client,
+    ControlChanges,
+    Event,
+    EventBatch,
+    EventKind,
+    Fault,
+    Flag,
+    IdBytes,
+)
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
@@ -155,6 +166,9 @@ class AccountRow:
     description: str | None = None
     last_entry_ns: int = 0
     metadata: Mapping[str, str] | None = None
+    debit_block: str | None = None
+    credit_block: str | None = None
+    balance_max: int | None = None
     name_and_limits: tuple[object, ...] = (None,)
     """The account's name and velocity limits, in the order of `LOOKED_UP_COLUMNS`.
 
@@ -169,7 +183,20 @@ class AccountRow:
             *(self.debits_posted, self.credits_posted, self.debits_reserved, self.credits_reserved, self.entries),
             *(self.reference_text, self.description, self.last_entry_ns),
             Jsonb(self.metadata) if self.metadata else None,
+            *(self.debit_block, self.credit_block, self.balance_max),
         )
+
+    def apply_controls(self, controls: ControlChanges) -> None:
+        """Apply the controls that an account event sets. A redaction also removes the texts from this copy."""
+        if controls.debit_block is not None:
+            self.debit_block = controls.debit_block or None
+        if controls.credit_block is not None:
+            self.credit_block = controls.credit_block or None
+        if controls.balance_max is not None:
+            self.balance_max = None if controls.balance_max == NO_LIMIT else controls.balance_max
+        self.flags |= controls.added_balance_limit
+        if controls.redacted:
+            self.description = self.metadata = self.debit_block = self.credit_block = None
 
 
 class ReservationKey(NamedTuple):
@@ -214,6 +241,7 @@ class TableChanges:
                 account.description = event.new_description or None
             if event.replaces_metadata:
                 account.metadata = event.metadata or None
+            account.apply_controls(event.controls or ControlChanges())
         elif kind is EventKind.EXPIRE:
             reservation = self._find_reservation(event, event.id)
             self._adjust_reservation(event, reservation, -self.remaining[reservation])
@@ -231,6 +259,7 @@ class TableChanges:
         )
         account.reference_text, account.description = get_event_texts(event)
         account.metadata = event.metadata or None
+        account.apply_controls(event.controls or ControlChanges())
 
     def _apply_transfer(self, event: Event) -> None:
         kind = event.kind
@@ -415,7 +444,8 @@ class PostgresSink(Sink):
             advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
             if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
                 self._was_overtaken = True
-                raise SinkUnavailable(f"another writer changed table {self._schema}.relay")
+                message = f"another writer changed table {self._schema}.relay"
+                raise SinkUnavailable(f"{message}: check that only relays write to this schema")
             self._reorderer.reorder(self._write_events(connection, events) if events else {}, immediately=flush_all)
         self._cursor = cursor
         is_changed = any(event.kind is EventKind.SETTINGS for event in events) or time.monotonic() >= self._days_due_s
@@ -591,7 +621,13 @@ def _parse_account_row(
     for name in flags:
         bits |= AccountFlag[name]
     reference = None if reference is None else IdBytes(reference.bytes)
-    other_fields: tuple[Any, ...] = (*map(int, other_columns[:5]), *other_columns[5:9], other_columns[9:])
+    balance_max = None if other_columns[11] is None else int(other_columns[11])
+    other_fields: tuple[Any, ...] = (
+        *map(int, other_columns[:5]),
+        *other_columns[5:11],
+        balance_max,
+        other_columns[12:],
+    )
     leading_fields = ledger, code, bits, int(overdraft_limit), reference, version, created_at
     return AccountRow(*leading_fields, *other_fields)
 

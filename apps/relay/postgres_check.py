@@ -288,6 +288,10 @@ class ComparedAccount(NamedTuple):
     description: str
     metadata: str
     """The metadata as a JSON object with sorted keys."""
+    debit_block: str
+    credit_block: str
+    balance_max: str
+    """The maximum balance in minor units, or "none"."""
     name_and_limits: str | None
     """The name and velocity limits as text, or None if the relay has not looked them up yet."""
 
@@ -498,7 +502,9 @@ def _get_event_accounts(event: Event) -> set[bytes]:
 def _summarize_engine_account(state: AccountState) -> ComparedAccount:
     settings = state.ledger, state.code, state.flags & ~INTERNAL_FLAGS, state.overdraft_limit
     texts = state.description, _format_pairs(state.metadata)
-    return ComparedAccount(*settings, *state.balance[:4], *texts, _format_name_and_limits(get_name_and_limits(state)))
+    controls = state.debit_block, state.credit_block, _format_maximum(state.balance_max)
+    name_and_limits = _format_name_and_limits(get_name_and_limits(state))
+    return ComparedAccount(*settings, *state.balance[:4], *texts, *controls, name_and_limits)
 
 
 def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
@@ -507,7 +513,13 @@ def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
     settings = row.ledger, row.code, row.flags & ~INTERNAL_FLAGS, row.overdraft_limit
     sums = row.debits_posted, row.credits_posted, row.debits_reserved, row.credits_reserved
     name_and_limits = None if row.name_and_limits[0] is None else _format_name_and_limits(row.name_and_limits)
-    return ComparedAccount(*settings, *sums, row.description or "", _format_pairs(row.metadata or {}), name_and_limits)
+    texts = row.description or "", _format_pairs(row.metadata or {})
+    controls = row.debit_block or "", row.credit_block or "", _format_maximum(row.balance_max)
+    return ComparedAccount(*settings, *sums, *texts, *controls, name_and_limits)
+
+
+def _format_maximum(minor_units: int | None) -> str:
+    return "none" if minor_units is None else str(minor_units)
 
 
 def _format_pairs(metadata: Mapping[str, str]) -> str:

@@ -236,6 +236,13 @@ MIGRATIONS: Final = (
     CREATE INDEX IF NOT EXISTS accounts_metadata ON accounts USING gin (metadata jsonb_path_ops)
         WHERE metadata IS NOT NULL;
     """,
+    """
+    ALTER TABLE accounts
+        ADD IF NOT EXISTS debit_block text, ADD IF NOT EXISTS credit_block text, ADD IF NOT EXISTS balance_max numeric;
+    COMMENT ON COLUMN accounts.debit_block IS 'the reason why debits are blocked, or null if they are not';
+    COMMENT ON COLUMN accounts.credit_block IS 'the reason why credits are blocked, or null if they are not';
+    COMMENT ON COLUMN accounts.balance_max IS 'the maximum balance including incoming reservations, or null for none';
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
@@ -258,6 +265,9 @@ ACCOUNT_COLUMNS: Final = {
     "description": "text",
     "last_entry_ns": "bigint",
     "metadata": "jsonb",
+    "debit_block": "text",
+    "credit_block": "text",
+    "balance_max": "numeric",
 }
 LOOKED_UP_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
 """Columns of `accounts` that the relay looks up in the engine after an account is created or updated."""

@@ -296,6 +296,30 @@ def test_metadata_is_searchable_and_follows_account_updates(posting_engine: Engi
 
 
 @pytest.mark.long
+def test_controls_follow_account_updates_and_a_redaction_clears_the_texts(
+    posting_engine: Engine, database: PostgresServer
+) -> None:
+    client, ida, jan, rule = posting_engine.client(), new_id(), new_id(), AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    texts: dict[str, Any] = {"name": "Name", "description": "Text", "metadata": {"tier": "gold"}}
+    client.create_accounts([Account(id, 1, credit_block="Case 1", balance_max=500, **texts) for id in (ida, jan)])
+    relay_once(posting_engine, database.url, "--schema", "controls")
+    client.update_account(client.account(ida).changed(debit_block="Case 2", credit_block="", add_balance_limit=rule))
+    client.update_account(client.account(jan).changed(balance_max=NO_LIMIT))
+    client.update_account(client.account(jan).changed(closed=True, redact=True))
+    relay_once(posting_engine, database.url, "--schema", "controls")
+    columns = "debit_block, credit_block, balance_max, flags, name, description, metadata"
+    assert [database.rows(f"SELECT {columns} FROM controls.accounts WHERE id = '{id}'") for id in (ida, jan)] == [
+        [("Case 2", None, 500, [rule.name], *texts.values())],
+        [(None, None, None, ["CLOSED"], "", None, None)],
+    ]
+    assert compared(posting_engine, database.url, "controls")[1] == ExitCode.OK
+    with database.connect() as connection:
+        connection.execute(f"UPDATE controls.accounts SET debit_block = NULL WHERE id = '{ida}'")
+        connection.execute(f"UPDATE controls.accounts SET balance_max = 7 WHERE id = '{jan}'")
+    assert compared(posting_engine, database.url, "controls")[0]["different"] == 2
+
+
+@pytest.mark.long
 def test_account_names_and_renames_are_copied(posting_engine: Engine, database: PostgresServer) -> None:
     client, (alice, shop) = posting_engine.client(), (new_id(), new_id())
     client.create_accounts([Account(alice, 1, name="alice"), Account(shop, 1)])
