@@ -48,6 +48,11 @@ type Account struct {
 	Description string
 	// Metadata holds your own searchable pairs of strings.
 	Metadata Metadata
+	// DebitBlock and CreditBlock hold the reason why that side is blocked, or are empty. Commits of earlier reservations
+	// and transfers with Force pass a block.
+	DebitBlock, CreditBlock string
+	// BalanceMax is the maximum balance including incoming reservations, or nil. In a response it is a Money.
+	BalanceMax Amount
 }
 
 // AccountState is an account with its balances at the time of a read.
@@ -62,6 +67,8 @@ type AccountState struct {
 	Available Money
 	// The totals of posted transfers and of open reservations.
 	DebitsPosted, CreditsPosted, DebitsReserved, CreditsReserved Money
+	// Redacted reports that the name, description and metadata of this closed account were removed.
+	Redacted bool
 }
 
 // CreateAccount creates an account. Creating it again with the same fields succeeds, and reports Replayed.
@@ -95,13 +102,28 @@ func sendAccounts(
 	return response.GetResults(), err
 }
 
-// AccountChange is a change to an account's texts. A nil field keeps its value.
+// AccountChange is a change to an account's texts, status or controls. A nil field keeps its value.
 type AccountChange struct {
 	// ID is the change's own id, which makes it safe to send again. It is required.
 	ID          ID
 	Description *string
 	// Metadata replaces all current pairs. Empty metadata removes them.
 	Metadata *Metadata
+	// Frozen freezes or unfreezes the account.
+	Frozen *bool
+	// Close closes the account permanently. Its balance must be zero, with nothing reserved.
+	Close          bool
+	OverdraftLimit Amount
+	// DebitBlock and CreditBlock take the reason to block that side, or "" to lift the block.
+	DebitBlock, CreditBlock *string
+	// BalanceMax is the new maximum balance, or NoLimit to remove it. It may be below the current balance.
+	BalanceMax Amount
+	// AddBalanceLimit gives the account one of the two balance rules permanently. The change is refused if the account
+	// already breaks the rule.
+	AddBalanceLimit AccountFlags
+	// Redact removes the name, description, metadata and blocks from all reads and searches of accounts. The account must
+	// be closed already, or by this change. The journal, its backups and past events keep those texts.
+	Redact bool
 }
 
 // UpdateAccount changes an account that GetAccount returned. It is refused if the account has changed since. A retry
@@ -111,18 +133,30 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 	defer cancel()
 	ledger, err := c.ledgerByCode(ctx, state.Ledger)
 	e := encoder{err}
+	if change.OverdraftLimit == nil {
+		change.OverdraftLimit = state.OverdraftLimit
+	}
+	if rule := change.AddBalanceLimit; rule != 0 && rule != DebitsMustNotExceedCredits && rule != CreditsMustNotExceedDebits {
+		e.fail(invalid("add_balance_limit", "add_balance_limit must be one of the two balance rules; got %d", rule))
+	}
 	update := &pb.AccountUpdate{
 		Id:              e.requiredID("id", change.ID),
 		Account:         e.requiredID("account", state.ID),
 		Ledger:          ledger.Number,
 		ExpectedVersion: state.Version,
 		// Every update sets the overdraft limit and the frozen flag.
-		OverdraftLimit: e.amount("overdraft_limit", state.OverdraftLimit, ledger),
-		Frozen:         state.Flags&Frozen != 0,
-		Description:    change.Description,
+		OverdraftLimit:  e.amount("overdraft_limit", change.OverdraftLimit, ledger),
+		Frozen:          state.Flags&Frozen != 0,
+		Closed:          change.Close || change.Redact && state.Flags&Closed != 0,
+		Description:     e.optionalText("description", change.Description),
+		DebitBlock:      e.optionalText("debit_block", change.DebitBlock),
+		CreditBlock:     e.optionalText("credit_block", change.CreditBlock),
+		BalanceMax:      e.amount("balance_max", change.BalanceMax, ledger),
+		AddBalanceLimit: pb.AccountFlag(change.AddBalanceLimit),
+		Redact:          change.Redact,
 	}
-	if change.Description != nil {
-		e.text("description", *change.Description)
+	if change.Frozen != nil {
+		update.Frozen = *change.Frozen
 	}
 	if change.Metadata != nil {
 		update.Metadata, update.ClearMetadata = e.metadata(*change.Metadata), *change.Metadata == Metadata{}
@@ -189,7 +223,7 @@ func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Accoun
 		account.ID, e.err = IDFromName(account.Name)
 		account.Name = norm.NFC.String(account.Name)
 	}
-	if account.OverdraftLimit == All {
+	if account.OverdraftLimit == All || account.OverdraftLimit == NoLimit {
 		e.fail(invalid("overdraft_limit", "overdraft_limit must be a number; for no limit, omit the balance rule"))
 	}
 	ledger, err := c.ledgerByCode(ctx, account.Ledger)
@@ -205,6 +239,9 @@ func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Accoun
 		Reference:      account.ReferenceID.encodeOptional(),
 		Description:    e.text("description", account.Description),
 		Metadata:       e.metadata(account.Metadata),
+		DebitBlock:     e.text("debit_block", account.DebitBlock),
+		CreditBlock:    e.text("credit_block", account.CreditBlock),
+		BalanceMax:     e.amount("balance_max", account.BalanceMax, ledger),
 	}
 	return request, e.err
 }
@@ -218,18 +255,7 @@ func (c *Client) decodeAccount(ctx context.Context, lookup *pb.AccountAnswer) (*
 	account, balances := state.GetAccount(), state.GetBalances()
 	ledger, err := c.ledgerByNumber(ctx, account.GetLedger(), false)
 	return &AccountState{
-		Account: Account{
-			ID:             decodeID(account.GetId()),
-			Name:           account.GetName(),
-			Ledger:         ledger.Code,
-			Flags:          AccountFlags(decodeFlags(account.GetFlags())),
-			OverdraftLimit: ledger.decodeAmount(account.GetOverdraftLimit()),
-			Code:           uint16(account.GetCode()),
-			Reference:      account.GetReferenceText(),
-			ReferenceID:    decodeReferenceID(account.GetReference(), account.GetReferenceText()),
-			Description:    account.GetDescription(),
-			Metadata:       NewMetadata(account.GetMetadata()),
-		},
+		Account:         ledger.decodeSettings(account),
 		Version:         state.Version,
 		CreatedAt:       decodeTime(state.CreatedAt),
 		Balance:         ledger.decodeBalance(balances.GetBalance()),
@@ -238,5 +264,24 @@ func (c *Client) decodeAccount(ctx context.Context, lookup *pb.AccountAnswer) (*
 		CreditsPosted:   ledger.decodeAmount(balances.GetCreditsPosted()),
 		DebitsReserved:  ledger.decodeAmount(balances.GetDebitsReserved()),
 		CreditsReserved: ledger.decodeAmount(balances.GetCreditsReserved()),
+		Redacted:        state.Redacted,
 	}, err
+}
+
+func (ledger Ledger) decodeSettings(account *pb.Account) Account {
+	return Account{
+		ID:             decodeID(account.GetId()),
+		Name:           account.GetName(),
+		Ledger:         ledger.Code,
+		Flags:          AccountFlags(decodeFlags(account.GetFlags())),
+		OverdraftLimit: ledger.decodeAmount(account.GetOverdraftLimit()),
+		Code:           uint16(account.GetCode()),
+		Reference:      account.GetReferenceText(),
+		ReferenceID:    decodeReferenceID(account.GetReference(), account.GetReferenceText()),
+		Description:    account.GetDescription(),
+		Metadata:       NewMetadata(account.GetMetadata()),
+		DebitBlock:     account.GetDebitBlock(),
+		CreditBlock:    account.GetCreditBlock(),
+		BalanceMax:     ledger.decodeLimit(account.GetBalanceMax()),
+	}
 }

@@ -16,7 +16,8 @@ type Amount interface {
 	toMinorUnits(scale int) (units *big.Int, problem string)
 }
 
-// Decimal is an amount in major units, such as "12.50". It has no sign, exponent or thousands separator.
+// Decimal is an amount in major units, such as "12.50". It has no exponent or thousands separator, and a minus sign
+// only in a search by balance.
 type Decimal string
 
 // MinorUnits is an amount in the ledger's smallest unit, such as 1250 cents.
@@ -118,6 +119,28 @@ func (ledger Ledger) encodeAmount(field string, amount Amount) (*pb.Uint128, err
 	}
 	encoded := units.FillBytes(make([]byte, 16))
 	return &pb.Uint128{High: binary.BigEndian.Uint64(encoded), Low: binary.BigEndian.Uint64(encoded[8:])}, nil
+}
+
+// encodeBalance converts a balance, which may be negative, to the ledger's minor units. A nil balance gives nil.
+func (ledger Ledger) encodeBalance(field string, balance Amount) (*pb.Int128, error) {
+	if balance == nil {
+		return nil, nil
+	}
+	units, problem := balance.toMinorUnits(ledger.Scale)
+	if text, isDecimal := balance.(Decimal); isDecimal && strings.HasPrefix(string(text), "-") {
+		if units, problem = text[1:].toMinorUnits(ledger.Scale); problem == "" {
+			units.Neg(units)
+		}
+	}
+	if problem == "" && units.BitLen() > 127 {
+		problem = "must be between -2^127 and 2^127 minor units"
+	}
+	if problem != "" {
+		return nil, invalid(field, "%s %s; got %v in %s, which has %d decimal places",
+			field, problem, balance, ledger.Code, ledger.Scale)
+	}
+	encoded := units.Mod(units, twoPower128).FillBytes(make([]byte, 16))
+	return &pb.Int128{High: binary.BigEndian.Uint64(encoded), Low: binary.BigEndian.Uint64(encoded[8:])}, nil
 }
 
 func (ledger Ledger) decodeAmount(amount *pb.Uint128) Money {

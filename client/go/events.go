@@ -70,6 +70,8 @@ type Event struct {
 	NewDescription *string
 	// AdjustedBy is the change that a KindAdjust made to its reservation, whose new total is Amount. Otherwise it is zero.
 	AdjustedBy Money
+	// Controls holds the blocks and other controls that an account event sets.
+	Controls ControlChanges
 	// Group and Position identify the event permanently, so use them to detect a redelivery.
 	Group    uint32
 	Position uint64
@@ -223,6 +225,10 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 	for _, adjusted := range response.Adjusted {
 		changes[int(adjusted.Event)] = adjusted.Change
 	}
+	controls := map[int]*pb.ControlChanges{}
+	for _, control := range response.Controls {
+		controls[int(control.Event)] = control.Changes
+	}
 	bookingTimes := map[int]uint64{}
 	for _, booked := range response.Booked {
 		bookingTimes[int(booked.Event)] = booked.Time
@@ -252,6 +258,7 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 			Reference:   text.GetReferenceText(),
 			Description: text.GetDescription(),
 			AdjustedBy:  ledger.decodeBalance(changes[index]),
+			Controls:    ledger.decodeControls(controls[index]),
 			Group:       response.Group,
 			Position:    order.Uint64(response.Positions[8*index:]),
 			before:      s.cursor,

@@ -35,6 +35,19 @@ func (e *encoder) text(field, text string) string {
 	return text
 }
 
+func (e *encoder) optionalText(field string, text *string) *string {
+	if text != nil {
+		e.text(field, *text)
+	}
+	return text
+}
+
+func (e *encoder) balance(field string, balance Amount, ledger Ledger) *pb.Int128 {
+	encoded, err := ledger.encodeBalance(field, balance)
+	e.fail(err)
+	return encoded
+}
+
 func (e *encoder) amount(field string, amount Amount, ledger Ledger) *pb.Uint128 {
 	encoded, err := ledger.encodeAmount(field, amount)
 	e.fail(err)

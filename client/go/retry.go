@@ -17,6 +17,8 @@ const (
 	pushbackMax  = 5 * time.Second
 	// attemptTimeoutFirst is how long the client waits for one router before it tries the next.
 	attemptTimeoutFirst = 3 * time.Second
+	// reportAttemptTimeout replaces it for totals, because a computation that is cut off must start again.
+	reportAttemptTimeout = 10 * time.Minute
 	// attemptTimeMin must remain for a retry to start, because a shorter attempt only makes the outcome unknown.
 	attemptTimeMin = 10 * time.Millisecond
 )
@@ -27,12 +29,16 @@ type attemptFunc func(ctx context.Context, service pb.PostingServiceClient) erro
 // retry repeats an attempt at the routers in turn. It returns nil after a success, or the last fault if that fault is
 // permanent or the deadline is near.
 func (c *Client) retry(ctx context.Context, attempt attemptFunc) *fault {
+	return c.retryWithTimeout(ctx, attemptTimeoutFirst, attempt)
+}
+
+// retryWithTimeout is retry with another timeout for the first attempt.
+func (c *Client) retryWithTimeout(ctx context.Context, timeout time.Duration, attempt attemptFunc) *fault {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	if f := c.checkUsable(ctx); f != nil {
 		return f
 	}
-	timeout := attemptTimeoutFirst
 	var earlier *fault
 	for failures := 1; ; failures++ {
 		router, started := c.preferred.Load(), time.Now()

@@ -25,12 +25,26 @@ type TransferQuery struct {
 	AmountMin, AmountMax Amount
 	// WithRefusals includes refused transfers.
 	WithRefusals bool
+	// OnlyRefusals selects only refused transfers, such as the declined payments of Account.
+	OnlyRefusals bool
 	// OpenReservations selects only the open reservations of Account.
 	OpenReservations bool
 	NewestFirst      bool
 	// PageSize is the number of transfers per request. The default is 1000.
 	PageSize int32
 }
+
+// AccountStatus is a status by which FindAccounts selects. An account can have several statuses at once.
+type AccountStatus int32
+
+// The statuses of an account. An active account is not frozen, closed or blocked.
+const (
+	StatusActive         = AccountStatus(pb.AccountStatus_ACCOUNT_STATUS_ACTIVE)
+	StatusFrozen         = AccountStatus(pb.AccountStatus_ACCOUNT_STATUS_FROZEN)
+	StatusClosed         = AccountStatus(pb.AccountStatus_ACCOUNT_STATUS_CLOSED)
+	StatusDebitsBlocked  = AccountStatus(pb.AccountStatus_ACCOUNT_STATUS_DEBITS_BLOCKED)
+	StatusCreditsBlocked = AccountStatus(pb.AccountStatus_ACCOUNT_STATUS_CREDITS_BLOCKED)
+)
 
 // AccountQuery selects accounts. An account must pass every filter that is set.
 type AccountQuery struct {
@@ -44,6 +58,12 @@ type AccountQuery struct {
 	Codes    []uint16
 	// PageSize is the number of accounts per request. The default is 1000.
 	PageSize int32
+	// Statuses selects the accounts that have at least one of these statuses.
+	Statuses []AccountStatus
+	// Overdrawn selects the accounts whose balance is past zero on the side that their balance rule limits.
+	Overdrawn bool
+	// BalanceMin and BalanceMax are inclusive bounds of the balance, and may be negative. They require Ledger.
+	BalanceMin, BalanceMax Amount
 }
 
 // FindTransfers searches for transfers, and returns them in booking order.
@@ -65,6 +85,7 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		AmountMin:     e.amount("amount_min", query.AmountMin, ledger),
 		AmountMax:     e.amount("amount_max", query.AmountMax, ledger),
 		WithRefusals:  query.WithRefusals,
+		OnlyRefusals:  query.OnlyRefusals,
 		OpenHolds:     query.OpenReservations,
 		NewestFirst:   query.NewestFirst,
 		PageSize:      query.PageSize,
@@ -76,7 +97,9 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		request.PageToken = token
 		var page *pb.ListTransfersResponse
 		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
-			page, err = service.ListTransfers(ctx, request)
+			if page, err = service.ListTransfers(ctx, request); err == nil && query.OnlyRefusals && !page.HasOnlyRefusals {
+				return optionIgnored("OnlyRefusals")
+			}
 			return err
 		})
 		if err != nil {
@@ -91,6 +114,10 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator[*AccountState] {
 	ledger, err := c.ledgerFilter(ctx, query.Ledger)
 	e := encoder{err}
+	hasBounds := query.BalanceMin != nil || query.BalanceMax != nil
+	if query.Ledger == "" && hasBounds {
+		e.fail(invalid("ledger", "a search by balance requires the ledger, which gives the decimal places"))
+	}
 	request := &pb.ListAccountsRequest{
 		Ledger:        ledger.Number,
 		Name:          e.text("name", query.Name),
@@ -99,13 +126,23 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		Metadata:      e.metadata(query.Metadata),
 		Codes:         encodeCodes(query.Codes),
 		PageSize:      query.PageSize,
+		Overdrawn:     query.Overdrawn,
+		BalanceMin:    e.balance("balance_min", query.BalanceMin, ledger),
+		BalanceMax:    e.balance("balance_max", query.BalanceMax, ledger),
 	}
+	for _, status := range query.Statuses {
+		request.Statuses = append(request.Statuses, pb.AccountStatus(status))
+	}
+	filtersByState := hasBounds || query.Overdrawn || len(query.Statuses) > 0
 	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]*AccountState, string, error) {
 		request.PageToken = token
 		var page *pb.ListAccountsResponse
 		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
 			if page, err = service.ListAccounts(ctx, request); err != nil {
 				return err
+			}
+			if filtersByState && !page.IsFilteredByState {
+				return optionIgnored("the filters by status and balance")
 			}
 			for _, lookup := range page.Accounts {
 				if lookup.GetState() == nil {

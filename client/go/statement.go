@@ -25,6 +25,8 @@ type StatementQuery struct {
 	ByValueDate bool
 	// PageSize is the number of entries per request. The default is 1000.
 	PageSize int32
+	// NewestFirst reverses the order. Each entry keeps its running balance.
+	NewestFirst bool
 }
 
 // Entry is the effect of one posted transfer on an account. A commit or reversal without a reference shows that of its
@@ -51,14 +53,15 @@ type Entry struct {
 	Metadata    Metadata
 }
 
-// Statement reads an account's entries, oldest first.
+// Statement reads an account's entries, oldest first by default.
 func (c *Client) Statement(ctx context.Context, query StatementQuery) *Iterator[Entry] {
 	var e encoder
 	request := &pb.ListEntriesRequest{
-		Account:  e.requiredID("account", query.Account),
-		FromTime: e.time("from_time", query.From),
-		ToTime:   e.time("to_time", query.To),
-		PageSize: query.PageSize,
+		Account:     e.requiredID("account", query.Account),
+		FromTime:    e.time("from_time", query.From),
+		ToTime:      e.time("to_time", query.To),
+		PageSize:    query.PageSize,
+		NewestFirst: query.NewestFirst,
 	}
 	if query.ByValueDate {
 		request.Basis = pb.Basis_BASIS_VALUE
@@ -67,7 +70,9 @@ func (c *Client) Statement(ctx context.Context, query StatementQuery) *Iterator[
 		request.PageToken = token
 		var page *pb.ListEntriesResponse
 		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
-			page, err = service.ListEntries(ctx, request)
+			if page, err = service.ListEntries(ctx, request); err == nil && query.NewestFirst && !page.IsNewestFirst {
+				return optionIgnored("NewestFirst")
+			}
 			return err
 		})
 		if err != nil {

@@ -20,6 +20,8 @@ type TotalsQuery struct {
 	From time.Time
 	// ByValueDate compares the times with value dates instead of booking times.
 	ByValueDate bool
+	// ByCode also returns a total per account code. Without filters, that is the trial balance.
+	ByCode bool
 }
 
 // Totals holds the posted amounts of the selected accounts at one point in time.
@@ -28,6 +30,15 @@ type Totals struct {
 	At time.Time
 	// Ledgers has the total per ledger code. A ledger is absent if none of its accounts is selected.
 	Ledgers map[string]Total
+	// Codes has one total per ledger and account code, in ascending order of both, if ByCode was set.
+	Codes []CodeTotal
+}
+
+// CodeTotal holds the sums over the selected accounts of one ledger that have the same account code.
+type CodeTotal struct {
+	Ledger string
+	Code   uint16
+	Total
 }
 
 // Total holds the sums over the selected accounts of one ledger.
@@ -41,7 +52,7 @@ type Total struct {
 }
 
 // Totals adds up the balances of many accounts. Each transfer counts on both sides or on neither, even while payments
-// run. Totals for a past time cost one read per account, so give a large selection a long deadline.
+// run. A past time takes longer the more transfers were booked after it, so it may need a long deadline.
 func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error) {
 	ledger, err := c.ledgerFilter(ctx, query.Ledger)
 	e := encoder{err}
@@ -51,6 +62,7 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		Ledger:   ledger.Number,
 		Time:     e.time("time", query.At),
 		FromTime: e.time("from_time", query.From),
+		ByCode:   query.ByCode,
 	}
 	if request.Time == 0 && !query.At.IsZero() {
 		e.fail(invalid("time", "time must be after the start of 1970, because the engine reads 0 as now"))
@@ -62,15 +74,18 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		return nil, e.err
 	}
 	var totals *Totals
-	err = c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) error {
+	f := c.retryWithTimeout(ctx, reportAttemptTimeout, func(ctx context.Context, service pb.PostingServiceClient) error {
 		response, err := service.GetTotals(ctx, request)
+		if err == nil && query.ByCode && !response.KnowsLines {
+			return optionIgnored("ByCode")
+		}
 		if err == nil {
 			totals, err = decodeTotals(response)
 		}
 		return err
 	})
-	if err != nil {
-		return nil, err
+	if f != nil {
+		return nil, f.toError()
 	}
 	return totals, nil
 }
@@ -78,22 +93,36 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 func decodeTotals(response *pb.GetTotalsResponse) (totals *Totals, err error) {
 	totals = &Totals{At: decodeTime(response.Time), Ledgers: map[string]Total{}}
 	for _, total := range response.Ledgers {
-		decode := func(digits string) Money {
-			units, isNumber := new(big.Int).SetString(digits, 10)
-			if !isNumber {
-				err = malformed("has a total that is not a number")
-			}
-			return Money{units, int(total.Ledger.GetScale())}
-		}
-		totals.Ledgers[total.Ledger.GetCode()] = Total{
-			Accounts:      int(total.Accounts),
-			Opening:       decode(total.Opening),
-			Debits:        decode(total.Debits),
-			Credits:       decode(total.Credits),
-			DebitBalance:  decode(total.DebitBalance),
-			CreditBalance: decode(total.CreditBalance),
-			Balance:       decode(total.Balance),
+		if totals.Ledgers[total.Ledger.GetCode()], err = decodeTotal(total); err != nil {
+			return nil, err
 		}
 	}
-	return totals, err
+	for _, line := range response.Codes {
+		total, err := decodeTotal(line.Total)
+		if err != nil {
+			return nil, err
+		}
+		totals.Codes = append(totals.Codes, CodeTotal{line.Total.GetLedger().GetCode(), uint16(line.Code), total})
+	}
+	return totals, nil
+}
+
+func decodeTotal(total *pb.LedgerTotal) (decoded Total, err error) {
+	decode := func(digits string) Money {
+		units, isNumber := new(big.Int).SetString(digits, 10)
+		if !isNumber {
+			err = malformed("has a total that is not a number")
+		}
+		return Money{units, int(total.GetLedger().GetScale())}
+	}
+	decoded = Total{
+		Accounts:      int(total.GetAccounts()),
+		Opening:       decode(total.GetOpening()),
+		Debits:        decode(total.GetDebits()),
+		Credits:       decode(total.GetCredits()),
+		DebitBalance:  decode(total.GetDebitBalance()),
+		CreditBalance: decode(total.GetCreditBalance()),
+		Balance:       decode(total.GetBalance()),
+	}
+	return decoded, err
 }

@@ -30,6 +30,8 @@ const (
 	InsufficientFunds  Outcome = "INSUFFICIENT_FUNDS"
 	ReservationExpired Outcome = "RESERVATION_EXPIRED"
 	ChainFailed        Outcome = "CHAIN_FAILED"
+	DebitsBlocked      Outcome = "DEBITS_BLOCKED"
+	CreditsBlocked     Outcome = "CREDITS_BLOCKED"
 )
 
 // Result is the result of one transfer, or of creating one account.
@@ -207,6 +209,12 @@ func (item *writeItem[Request]) result(index int) Result {
 		return Result{ID: item.id, Err: err}
 	}
 	outcome := item.response.GetOutcome()
+	account, isAccount := item.response.(*pb.AccountResult)
+	if isAccount && tookEffect(outcome) && !account.KnowsControls && setsControls(item.request) {
+		err := controlsIgnored().toError()
+		err.Item = index
+		return Result{ID: item.id, Err: err}
+	}
 	result := Result{
 		ID:       item.id,
 		Outcome:  decodeOutcome(outcome),

@@ -3,11 +3,12 @@
 import { AMOUNT_ALL, type Halves, halvesOf, signed, unsigned } from "./amounts.js";
 import { line, type Metadata, metadataMessage, oneOf, refuse, type Texts, textsMessage, textsOf, whole } from "./checks.js";
 import { memberOf } from "./contract.js";
+import { BALANCE_RULES, type BalanceRule, type Controls, controlsMessage } from "./controls.js";
 import type { StatusMessage } from "./faults.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf } from "./times.js";
 
-const ACCOUNT_FLAGS = ["DEBITS_MUST_NOT_EXCEED_CREDITS", "CREDITS_MUST_NOT_EXCEED_DEBITS", "FROZEN"] as const;
+const ACCOUNT_FLAGS = [...BALANCE_RULES, "FROZEN"] as const;
 
 export type AccountFlag = (typeof ACCOUNT_FLAGS)[number];
 
@@ -36,7 +37,7 @@ export interface Allowance {
   countsFrom?: Date;
 }
 
-/** Use this value in the `Limits` of an update to remove a limit. */
+/** Use this value in an update to remove a velocity limit or the maximum balance. */
 export const NO_LIMIT = AMOUNT_ALL;
 
 /** The velocity limit that refused a transfer (`most`) and the amount that it still allows (`left`), in minor units. */
@@ -52,7 +53,7 @@ export interface Left {
 }
 
 /** The changes to make to an account. Omitted fields keep their values. */
-export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits" | "limitsTimeZone"> {
+export interface AccountChange extends Controls, Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits" | "limitsTimeZone"> {
   /** The idempotency key of the update. The default is a new id. */
   id?: string;
   frozen?: boolean;
@@ -64,6 +65,13 @@ export interface AccountChange extends Pick<Account, "overdraftLimit" | "name" |
   description?: string;
   /** The new metadata, which replaces all current pairs. An empty object removes them. */
   metadata?: Metadata;
+  /** A balance rule to give the account permanently. The update is refused if the account already breaks the rule. */
+  addBalanceLimit?: BalanceRule;
+  /**
+   * Removes the name, description, metadata and blocks from all reads and searches of accounts. The account must be
+   * closed already, or by this change. The journal, its backups and past events keep those texts.
+   */
+  redact?: boolean;
 }
 
 type LimitsMessage = Record<keyof Limits, Halves | null>;
@@ -72,7 +80,7 @@ type AllowanceMessage = Record<"leftToday" | "leftThisMonth" | "spentToday" | "s
   Record<"nextDayAt" | "nextMonthAt" | "countsFrom", string>;
 
 /** An account to create. Creating it again with the same fields is safe, and is reported as `replayed`. */
-export interface Account extends Texts {
+export interface Account extends Texts, Controls {
   id: string;
   ledger: number;
   code?: number;
@@ -107,7 +115,7 @@ export interface Balance {
 }
 
 /** An account's current settings, as returned by a search. */
-export interface FoundAccount extends Texts {
+export interface FoundAccount extends Texts, Controls {
   id: string;
   ledger: number;
   code: number;
@@ -122,6 +130,8 @@ export interface FoundAccount extends Texts {
   creditLimits?: Limits;
   /** The zone whose calendar days the limits count, or "business". */
   limitsTimeZone?: string;
+  /** Whether the name, description and metadata of this closed account were removed. */
+  redacted?: boolean;
 }
 
 /** An account with its version and balance. Pass it to `updateAccount` to change the account. */
@@ -145,26 +155,31 @@ export interface Ledger {
   scale: number;
 }
 
+/** The protobuf form of an account's settings. */
+export interface AccountMessage extends SidesMessage {
+  id: Uint8Array;
+  ledger: number;
+  code: number;
+  flags: (string | number)[];
+  overdraftLimit: Halves | null;
+  reference: Uint8Array;
+  referenceText: string;
+  description: string;
+  metadata: Metadata;
+  name: string;
+  limitsTimeZone: string;
+  debitBlock: string;
+  creditBlock: string;
+  balanceMax: Halves | null;
+}
+
 /** The protobuf form of one result of an account read. */
 export interface AccountAnswer {
   answer?: string;
   fault: StatusMessage;
   state: {
-    account: {
-      id: Uint8Array;
-      ledger: number;
-      code: number;
-      flags: (string | number)[];
-      overdraftLimit: Halves | null;
-      reference: Uint8Array;
-      referenceText: string;
-      description: string;
-      metadata: Metadata;
-      name: string;
-      debitLimits: LimitsMessage | null;
-      creditLimits: LimitsMessage | null;
-      limitsTimeZone: string;
-    };
+    account: AccountMessage;
+    redacted: boolean;
     version: number;
     balances: Record<"balance" | "available" | "debitsReserved" | "creditsReserved", Halves> &
       Record<"debitAllowance" | "creditAllowance", AllowanceMessage | null>;
@@ -173,7 +188,7 @@ export interface AccountAnswer {
 
 /** Encodes an account to create. Throws an error that names any invalid field. */
 export function accountMessage(account: Account): object {
-  const { id, ledger, code, flags, overdraftLimit, reference, ...rest } = account;
+  const { id, ledger, code, flags, overdraftLimit, reference, debitBlock, creditBlock, balanceMax, ...rest } = account;
   const { name, referenceText, description, metadata, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
   refuse(unknown, "an account");
   return {
@@ -187,18 +202,19 @@ export function accountMessage(account: Account): object {
     name: line(name, "name", 256),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     ...sidesMessage(debitLimits, creditLimits),
+    ...controlsMessage(account),
   };
 }
 
 /** Encodes an update of an account that was read earlier. Throws an error that names any invalid field. */
 export function updateMessage(account: AccountState, change: AccountChange & { id: string }): object {
-  const { id, overdraftLimit, frozen, closed, code, reference, name, ...rest } = change;
-  const { description, metadata, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
+  const { id, overdraftLimit, frozen, closed, code, reference, name, debitBlock, creditBlock, balanceMax, ...rest } = change;
+  const { description, metadata, debitLimits, creditLimits, limitsTimeZone, addBalanceLimit, redact, ...unknown } = rest;
   refuse(unknown, "a change of an account");
   if (account?.version === undefined) {
     throw new TypeError("an update needs the account's version: pass the object that `account(id)` returns");
   }
-  for (const [field, mark] of Object.entries({ frozen, closed })) {
+  for (const [field, mark] of Object.entries({ frozen, closed, redact })) {
     if (mark !== undefined && typeof mark !== "boolean") {
       throw new TypeError(`${field} is a ${typeof mark}; it must be true or false`);
     }
@@ -210,7 +226,7 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
     expectedVersion: whole(account.version, "version", 2 ** 32 - 1),
     overdraftLimit: halvesOf(overdraftLimit ?? account.overdraftLimit, "overdraftLimit"),
     frozen: frozen ?? account.flags.includes("FROZEN"),
-    closed: closed ?? false,
+    closed: closed ?? (redact === true && account.flags.includes("CLOSED")),
     code: whole(code ?? 0, "code", 65535),
     reference: referenceBytes(reference),
     ...(name !== undefined && { name: line(name, "name", 256) }),
@@ -218,7 +234,15 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
     ...(metadata !== undefined && { metadata: metadataMessage(metadata), clearMetadata: Object.keys(metadata).length === 0 }),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
     ...sidesMessage(debitLimits, creditLimits),
+    ...controlsMessage(change),
+    ...(addBalanceLimit !== undefined && { addBalanceLimit: `ACCOUNT_FLAG_${oneOf(BALANCE_RULES, addBalanceLimit, "addBalanceLimit")}` }),
+    redact: redact ?? false,
   };
+}
+
+/** Returns whether an account or change sets any control, which an older engine would ignore. */
+export function setsControls({ debitBlock, creditBlock, balanceMax, addBalanceLimit, redact }: Omit<AccountChange, "id">): boolean {
+  return [debitBlock, creditBlock, balanceMax, addBalanceLimit].some((control) => control !== undefined) || redact === true;
 }
 
 /** Returns whether an account or change sets any velocity limit. */
@@ -309,9 +333,15 @@ export function accountStateOf(response: AccountAnswer): AccountState {
 
 /** Decodes a result of ListAccounts. */
 export function foundEntryOf(response: AccountAnswer): FoundEntry {
-  const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = response.state.account;
-  const { debitLimits, creditLimits, limitsTimeZone, ...texts } = rest;
-  const account = {
+  const account = { ...foundAccountOf(response.state.account), ...(response.state.redacted && { redacted: true }) };
+  return [account.id, balanceOf(response)!, account] as unknown as FoundEntry;
+}
+
+/** Decodes an account's settings. */
+export function foundAccountOf(message: AccountMessage): FoundAccount {
+  const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = message;
+  const { debitLimits, creditLimits, limitsTimeZone, debitBlock, creditBlock, balanceMax, ...texts } = rest;
+  return {
     id: idOf(id),
     ledger,
     code,
@@ -322,6 +352,8 @@ export function foundEntryOf(response: AccountAnswer): FoundEntry {
     ...(name && { name }),
     ...sidesOf({ debitLimits, creditLimits }),
     ...(limitsTimeZone && { limitsTimeZone }),
+    ...(debitBlock && { debitBlock }),
+    ...(creditBlock && { creditBlock }),
+    ...(balanceMax && { balanceMax: unsigned(balanceMax) }),
   };
-  return [account.id, balanceOf(response)!, account] as unknown as FoundEntry;
 }

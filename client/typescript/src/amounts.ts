@@ -66,6 +66,14 @@ export function halvesOf(amount: bigint, field: string): Halves {
   return { low: String(amount & MASK_64), high: String(amount >> 64n) };
 }
 
+/** Encodes a balance, which may be negative, in two's complement. Throws an error that names an invalid field. */
+export function signedHalvesOf(balance: bigint, field: string): Halves {
+  if (typeof balance === "bigint" && (balance < -SIGN_BIT || balance >= SIGN_BIT)) {
+    throw new RangeError(`${field} is ${balance}; it must be from -2^127 to 2^127-1`);
+  }
+  return halvesOf(typeof balance === "bigint" ? BigInt.asUintN(128, balance) : balance, field);
+}
+
 /** Decodes a protobuf `Uint128`. */
 export function unsigned(halves: Halves | null | undefined): bigint {
   return halves ? (BigInt(halves.high) << 64n) | BigInt(halves.low) : 0n;

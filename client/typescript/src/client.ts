@@ -4,6 +4,7 @@ import { inspect } from "node:util";
 
 import { status } from "@grpc/grpc-js";
 
+import { type AccountHistoryOptions, accountHistoryMessage, type AccountRevision, revisionOf, type RevisionsPage } from "./account-history.js";
 import {
   type Account,
   type AccountAnswer,
@@ -19,17 +20,19 @@ import {
   type Left,
   leftOf,
   namesLimits,
+  setsControls,
   updateMessage,
 } from "./accounts.js";
 import { AMOUNT_ALL } from "./amounts.js";
 import { whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
 import type { Event, Following } from "./events.js";
-import { Fault, type StatusMessage, type Told, toldBy } from "./faults.js";
+import { Fault, requireApplied, type StatusMessage, type Told, toldBy } from "./faults.js";
 import {
   type AccountSearch,
   accountSearchMessage,
   consistencyMessage,
+  filtersByState,
   type Found,
   type FoundMessage,
   foundOf,
@@ -67,6 +70,13 @@ const METADATA_IGNORED: Told = {
     " upgrade it, then set them with an account update",
   reason: "METADATA_IGNORED",
 };
+const CONTROLS_IGNORED: Told = {
+  ...LIMITS_IGNORED,
+  message:
+    "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and applied this request" +
+    " without them: upgrade it, then set them with an account update",
+  reason: "CONTROLS_IGNORED",
+};
 
 export interface Options extends TlsOptions {
   /** The time limit of a call in milliseconds, including retries. The default is 10,000. */
@@ -81,13 +91,15 @@ interface ResultMessage extends AmountsMessage {
   knowsLimits?: boolean;
   knowsLimitsTimeZone?: boolean;
   knowsMetadata?: boolean;
+  knowsControls?: boolean;
 }
 
-/** For each item of a call, whether it is a reservation, or sets velocity limits, their time zone or metadata. */
-type ItemTraits = Partial<Record<"holds" | "limited" | "zoned" | "annotated", readonly boolean[]>>;
+/** For each item of a call, whether it is a reservation, or sets velocity limits, their time zone, metadata or controls. */
+type ItemTraits = Partial<Record<"holds" | "limited" | "zoned" | "annotated" | "controlled", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
+  hasOnlyRefusals: boolean;
 }
 
 interface TransferAnswer {
@@ -97,6 +109,7 @@ interface TransferAnswer {
 
 interface AccountsPage extends Page {
   accounts: AccountAnswer[];
+  isFilteredByState: boolean;
 }
 
 interface LedgersPage extends Page {
@@ -271,11 +284,11 @@ export class PostingClient {
     const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
     const traits = { limited: accounts.map(namesLimits), zoned: accounts.map(({ limitsTimeZone }) => Boolean(limitsTimeZone)) };
     const annotated = accounts.map(({ metadata = {} }) => Object.keys(metadata).length > 0);
-    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { ...traits, annotated });
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { ...traits, annotated, controlled: accounts.map(setsControls) });
   }
 
   /**
-   * Changes the limits, name, description or metadata of an account, or freezes, unfreezes or closes it.
+   * Changes the limits, blocks, name, description or metadata of an account, or freezes, unfreezes or closes it.
    *
    * `account` must come from `account(id)`, and the update is refused if the account has changed since. Throws a
    * `Fault` if there is no outcome. A retry with the same `change.id` returns the original outcome.
@@ -285,7 +298,7 @@ export class PostingClient {
     const request = { updates: [updateMessage(account, { ...change, id })] };
     const traits = { limited: [namesLimits(change) || change.name !== undefined], zoned: [Boolean(change.limitsTimeZone)] };
     const annotated = [change.metadata !== undefined || change.description !== undefined];
-    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { ...traits, annotated }));
+    return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { ...traits, annotated, controlled: [setsControls(change)] }));
   }
 
   /** Reads one account with its version and balance. Throws a `Fault` if it does not exist. */
@@ -358,6 +371,7 @@ export class PostingClient {
   /** Iterates over the transfers that match a search, in booking order. Pages are fetched on demand. */
   async *findTransfers(search: Search): AsyncGenerator<Found, void, undefined> {
     for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", searchMessage(search))) {
+      requireApplied("onlyRefusals", search.onlyRefusals, page.hasOnlyRefusals);
       yield* page.transfers.map(foundOf);
     }
   }
@@ -369,6 +383,7 @@ export class PostingClient {
       return fault && toldBy(fault);
     };
     for await (const page of this.#connection.pages("ListAccounts", accountSearchMessage(search), failed)) {
+      requireApplied("the filters by status and balance", filtersByState(search), page.isFilteredByState);
       // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
       yield* page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name);
     }
@@ -376,10 +391,22 @@ export class PostingClient {
 
   /**
    * Adds up the balances of many accounts per ledger. Each transfer counts on both sides or on neither, even while
-   * payments run. Totals for a past time cost one read per account, so a large selection needs a long `timeoutMs`.
+   * payments run. A past time takes longer the more transfers were booked after it, so it may need a long `timeoutMs`.
    */
   async totals(search: TotalsSearch = {}): Promise<Totals> {
-    return totalsOf(await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search)));
+    const response = await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search), { isSlow: true });
+    requireApplied("byCode", search.byCode, response.knowsLines);
+    return totalsOf(response, search);
+  }
+
+  /**
+   * Iterates over an account's creation and updates, each with its caller and time. Throws a `Fault` if the account does
+   * not exist. For its declined payments, call `findTransfers` with `onlyRefusals`.
+   */
+  async *accountHistory(account: string, options: AccountHistoryOptions = {}): AsyncGenerator<AccountRevision, void, undefined> {
+    for await (const page of this.#connection.pages<RevisionsPage>("ListAccountChanges", accountHistoryMessage(account, options))) {
+      yield* page.changes.map(revisionOf);
+    }
   }
 
   /** Iterates over an account's open reservations, oldest first. */
@@ -390,6 +417,7 @@ export class PostingClient {
   /** Iterates over an account's entries with the running balance. Throws a `Fault` if the account does not exist. */
   async *statement(account: string, period: Period = {}): AsyncGenerator<Entry, void, undefined> {
     for await (const page of this.#connection.pages<EntriesPage>("ListEntries", statementMessage(account, period))) {
+      requireApplied("newestFirst", period.newestFirst, page.isNewestFirst);
       yield* page.entries.map(entryOf);
     }
   }
@@ -415,7 +443,7 @@ export class PostingClient {
 
   /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
   async #sendBatch(method: string, request: object, ids: readonly string[], traits: ItemTraits): Promise<(Result | Fault)[]> {
-    const { holds = [], limited = [], zoned = [], annotated = [] } = traits;
+    const { holds = [], limited = [], zoned = [], annotated = [], controlled = [] } = traits;
     // Keep the first outcome, because a retry for other items would report this one as replayed.
     const outcomes: (Result | Fault | undefined)[] = [];
     const inDoubt = new Set<number>(); // Items that an attempt may have logged.
@@ -424,11 +452,14 @@ export class PostingClient {
       hasResponded = true;
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata, ...amounts } = response.results[index] ?? MISSING_RESULT;
+        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata, knowsControls, ...amounts } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
           const result = resultOf(id, outcome, replayed, holds[index] ?? false, amounts);
           const ignoresLimits = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
-          const ignored = ignoresLimits ? LIMITS_IGNORED : annotated[index] && !knowsMetadata ? METADATA_IGNORED : undefined;
+          const ignored =
+            (controlled[index] && !knowsControls && CONTROLS_IGNORED) ||
+            (ignoresLimits && LIMITS_IGNORED) ||
+            (annotated[index] && !knowsMetadata && METADATA_IGNORED);
           outcomes[index] ??= result.posted && ignored ? new Fault(ignored, false, [id]) : result;
         }
         if (outcomes[index] !== undefined) {

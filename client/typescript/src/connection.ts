@@ -38,6 +38,8 @@ interface CallOptions {
   timeoutMs?: number;
   /** Whether the call is still allowed while the client is closing. See `holdOpen`. */
   isLast?: boolean;
+  /** Whether each attempt gets all the remaining time, because a report that is cut off must start again. */
+  isSlow?: boolean;
 }
 
 /** Calls the methods of PostingService by name. */
@@ -125,13 +127,13 @@ export class Connection {
     request: object,
     ids: readonly string[],
     read: (response: Response, mayBeLogged: boolean) => [Value | undefined, Told | undefined],
-    { timeoutMs = this.timeoutMs, isLast = false }: CallOptions = {},
+    { timeoutMs = this.timeoutMs, isLast = false, isSlow = false }: CallOptions = {},
   ): Promise<Value> {
     const untilMs = performance.now() + timeoutMs; // A monotonic clock, which wall-clock changes do not affect.
     let mayBeLogged = false;
     let lastEngineStatus: Told | undefined;
     // An unresponsive router must leave time to try another one.
-    let attemptMs = this.#routers.count > 1 ? Math.min(ATTEMPT_MS_MAX, timeoutMs / 2) : ATTEMPT_MS_MAX;
+    let attemptMs = isSlow ? timeoutMs : this.#routers.count > 1 ? Math.min(ATTEMPT_MS_MAX, timeoutMs / 2) : ATTEMPT_MS_MAX;
     for (let attempt = 1; ; attempt++) {
       if (isLast ? this.#isOver : this.#isClosed) {
         throw new Fault(CLOSED, mayBeLogged && ids.length > 0, ids);

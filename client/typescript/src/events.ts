@@ -4,6 +4,7 @@ import { type Limits, type SidesMessage, sidesOf } from "./accounts.js";
 import { type Halves, signed, unsigned } from "./amounts.js";
 import { line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { nameOf, tookEffect } from "./contract.js";
+import { type ControlChanges, type ControlChangesMessage, controlsOf } from "./controls.js";
 import { bytesOf, idIfAny, idOf } from "./ids.js";
 import { cursorOf, type PlaceMessage, type Places, placesMessage, placesOf } from "./places.js";
 import { dateOf, nanoseconds } from "./times.js";
@@ -74,6 +75,8 @@ export interface Event extends Texts {
   creditLimits?: Limits;
   /** The description that an account update sets. `metadata` is likewise present only if the update replaces it. */
   newDescription?: string;
+  /** The blocks and other controls that an account event sets, if it sets any. */
+  controls?: ControlChanges;
   ledger: number;
   code: number;
   /** The flags of the transfer or account, such as KEEP_REST or FROZEN. */
@@ -106,6 +109,7 @@ export interface SubscribeMessage {
   next: PlaceMessage[];
   texts: ({ event: number; replacesMetadata: boolean; newDescription?: string | null } & Texts)[];
   limits: ({ event: number } & SidesMessage)[];
+  controls: { event: number; changes: ControlChangesMessage }[];
 }
 
 /** Encodes a SubscribeRequest. Throws an error that names any invalid field. */
@@ -146,6 +150,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
   const requested = new Map(answer.requested.map(({ event, amount }) => [event, unsigned(amount)]));
   const changes = new Map(answer.adjusted.map(({ event, change }) => [event, signed(change)]));
   const limits = new Map(answer.limits.map((eventLimits) => [eventLimits.event, sidesOf(eventLimits)]));
+  const controls = new Map(answer.controls.map(({ event, changes }) => [event, controlsOf(changes)]));
   const bookingTimes = bookingTimesOf(answer);
   const callers = ["", ...answer.callers];
   for (let index = 0; index * RECORD_BYTES < answer.packed.length; index++) {
@@ -163,6 +168,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
       ...(requested.has(index) && { requested: requested.get(index)! }),
       ...(changes.has(index) && { adjustedBy: changes.get(index)! }),
       ...limits.get(index),
+      ...(controls.has(index) && { controls: controls.get(index)! }),
       cursor: cursorOf(new Map(before).set(answer.group, place)),
       askedBy: answer.askedBy.length > 0 ? callers[answer.askedBy.readUInt16LE(index * 2)]! : "",
       group: answer.group,

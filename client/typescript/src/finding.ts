@@ -1,11 +1,16 @@
 // Search criteria and results for transfers and accounts.
 
-import { type Halves, halvesOf, unsigned } from "./amounts.js";
+import { type Halves, halvesOf, signedHalvesOf, unsigned } from "./amounts.js";
 import { type Kind, KINDS, line, type Metadata, metadataMessage, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
 import type { TransferFlag } from "./transfers.js";
+
+const STATUSES = ["ACTIVE", "FROZEN", "CLOSED", "DEBITS_BLOCKED", "CREDITS_BLOCKED"] as const;
+
+/** A status by which `findAccounts` selects. An ACTIVE account is not frozen, closed or blocked. */
+export type AccountStatus = (typeof STATUSES)[number];
 
 /** The criteria of `findTransfers`, which all apply. An account, a reference, metadata, codes or a time is required. */
 export interface Search {
@@ -33,6 +38,8 @@ export interface Search {
   amountMax?: bigint;
   /** Whether to include refused transfers. */
   refusals?: boolean;
+  /** Whether to return only refused transfers, such as the declined payments of `account`. */
+  onlyRefusals?: boolean;
   /** Whether to return only the open reservations of `account`. */
   openHolds?: boolean;
   newestFirst?: boolean;
@@ -52,6 +59,14 @@ export interface AccountSearch {
   metadata?: Metadata;
   /** The account name, ignoring case and accents. "zo*" matches a prefix, and "*lee" any word of a name. */
   name?: string;
+  /** Only accounts that have at least one of these statuses. */
+  statuses?: readonly AccountStatus[];
+  /** Whether to return only accounts whose balance is past zero on the side that their balance rule limits. */
+  overdrawn?: boolean;
+  /** The lowest posted balance (credits minus debits) in minor units, inclusive. It may be negative. */
+  balanceMin?: bigint;
+  /** The highest posted balance, inclusive. */
+  balanceMax?: bigint;
   /** Whether possibly outdated data from one replica is acceptable. */
   stale?: boolean;
 }
@@ -130,7 +145,7 @@ export interface FoundMessage {
 /** Encodes a ListTransfersRequest. Throws an error that names any invalid field. */
 export function searchMessage(search: Search): object {
   const { account, reference, ledger, side, kinds, codes, from, to, amountMin, amountMax, ...flags } = search;
-  const { refusals, openHolds, newestFirst, stale, referenceText, metadata, ...unknown } = flags;
+  const { refusals, onlyRefusals, openHolds, newestFirst, stale, referenceText, metadata, ...unknown } = flags;
   refuse(unknown, "a search");
   return {
     account: account === undefined ? undefined : bytesOf(account, "account"),
@@ -146,6 +161,7 @@ export function searchMessage(search: Search): object {
     amountMin: halvesOf(amountMin ?? 0n, "amountMin"),
     amountMax: amountMax === undefined ? undefined : halvesOf(amountMax, "amountMax"),
     withRefusals: refusals ?? false,
+    onlyRefusals: onlyRefusals ?? false,
     openHolds: openHolds ?? false,
     newestFirst: newestFirst ?? false,
     consistency: consistencyMessage(stale),
@@ -154,7 +170,7 @@ export function searchMessage(search: Search): object {
 
 /** Encodes a ListAccountsRequest. Throws an error that names any invalid field. */
 export function accountSearchMessage(search: AccountSearch): object {
-  const { ledger, codes, reference, referenceText, metadata, name, stale, ...unknown } = search;
+  const { ledger, codes, reference, referenceText, metadata, name, stale, statuses, overdrawn, balanceMin, balanceMax, ...unknown } = search;
   refuse(unknown, "a search");
   return {
     ledger: whole(ledger ?? 0, "ledger", 2 ** 32 - 1),
@@ -163,8 +179,17 @@ export function accountSearchMessage(search: AccountSearch): object {
     referenceText: line(referenceText, "referenceText", 64),
     metadata: metadataMessage(metadata),
     name: line(name, "name", 256),
+    statuses: (statuses ?? []).map((status) => `ACCOUNT_STATUS_${oneOf(STATUSES, status, "statuses")}`),
+    overdrawn: overdrawn ?? false,
+    balanceMin: balanceMin === undefined ? undefined : signedHalvesOf(balanceMin, "balanceMin"),
+    balanceMax: balanceMax === undefined ? undefined : signedHalvesOf(balanceMax, "balanceMax"),
     consistency: consistencyMessage(stale),
   };
+}
+
+/** Returns whether a search has a filter by status or balance, which an older server would ignore. */
+export function filtersByState({ statuses = [], overdrawn, balanceMin, balanceMax }: AccountSearch): boolean {
+  return statuses.length > 0 || Boolean(overdrawn) || balanceMin !== undefined || balanceMax !== undefined;
 }
 
 /** Encodes the consistency level of a read: stale, or linearizable by default. */

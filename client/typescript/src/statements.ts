@@ -16,6 +16,7 @@ export interface Period {
   to?: Date;
   /** The time by which entries are ordered and selected: the booking time (default) or the value date. */
   basis?: "BOOKED" | "VALUE";
+  newestFirst?: boolean;
   /** The number of entries to fetch per page, up to 8190. The default is 1000. */
   pageEntries?: number;
   /** Whether possibly outdated data from one replica is acceptable. */
@@ -50,6 +51,7 @@ export interface Entry extends Texts {
 /** The protobuf form of one page of a statement. */
 export interface EntriesPage extends Page {
   entries: EntryMessage[];
+  isNewestFirst: boolean;
 }
 
 interface EntryMessage {
@@ -74,13 +76,14 @@ interface EntryMessage {
 
 /** Encodes a ListEntriesRequest. Throws an error that names any invalid field. */
 export function statementMessage(account: string, period: Period): object {
-  const { from, to, basis, pageEntries, stale, ...unknown } = period;
+  const { from, to, basis, newestFirst, pageEntries, stale, ...unknown } = period;
   refuse(unknown, "a statement");
   return {
     account: bytesOf(account, "account"),
     basis: `BASIS_${oneOf(["BOOKED", "VALUE"], basis ?? "BOOKED", "basis")}`,
     fromTime: nanoseconds(from, "from"),
     toTime: nanoseconds(to, "to"),
+    newestFirst: newestFirst ?? false,
     pageSize: whole(pageEntries ?? 0, "pageEntries", 8190),
     consistency: consistencyMessage(stale),
   };

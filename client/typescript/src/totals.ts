@@ -19,6 +19,8 @@ export interface TotalsSearch {
   from?: Date;
   /** Whether the times are booking times (default) or value dates. */
   basis?: "BOOKED" | "VALUE";
+  /** Whether to also return a total per account code. Without filters, that is the trial balance. */
+  byCode?: boolean;
 }
 
 /** The sums over the selected accounts of one ledger, in minor units. */
@@ -39,23 +41,34 @@ export interface Total {
   balance: bigint;
 }
 
+/** The sums over the selected accounts of one ledger that have the same account code. */
+export interface CodeTotal extends Total {
+  code: number;
+}
+
 /** The posted amounts of the selected accounts at one point in time. */
 export interface Totals {
   /** The time up to which entries are included, truncated to milliseconds. */
   at: Date;
   /** One total per ledger that has selected accounts. */
   ledgers: Total[];
+  /** With `byCode`, one total per ledger and account code, in ascending order of both. */
+  codes?: CodeTotal[];
 }
+
+type TotalMessage = Pick<Total, "ledger" | "accounts"> & Record<(typeof SUMS)[number], string>;
 
 /** The protobuf form of a GetTotalsResponse. */
 export interface TotalsMessage {
   time: string;
-  ledgers: (Pick<Total, "ledger" | "accounts"> & Record<(typeof SUMS)[number], string>)[];
+  ledgers: TotalMessage[];
+  codes: { total: TotalMessage; code: number }[];
+  knowsLines: boolean;
 }
 
 /** Encodes a GetTotalsRequest. Throws an error that names any invalid field. */
 export function totalsMessage(search: TotalsSearch): object {
-  const { name, codes, ledger, at, from, basis, ...unknown } = search;
+  const { name, codes, ledger, at, from, basis, byCode, ...unknown } = search;
   refuse(unknown, "a request for totals");
   const time = nanoseconds(at, "at");
   if (at !== undefined && time === "0") {
@@ -68,15 +81,23 @@ export function totalsMessage(search: TotalsSearch): object {
     time,
     fromTime: nanoseconds(from, "from"),
     basis: `BASIS_${oneOf(["BOOKED", "VALUE"], basis ?? "BOOKED", "basis")}`,
+    byCode: byCode ?? false,
   };
 }
 
-/** Decodes totals. */
-export function totalsOf({ time, ledgers }: TotalsMessage): Totals {
-  const totals = ledgers.map(({ ledger: { ledger, code, scale }, accounts, ...sums }) => ({
+/** Decodes the totals of a search. */
+export function totalsOf({ time, ledgers, codes }: TotalsMessage, { byCode }: TotalsSearch): Totals {
+  return {
+    at: dateOf(time),
+    ledgers: ledgers.map(decodeTotal),
+    ...(byCode && { codes: codes.map(({ total, code }) => ({ ...decodeTotal(total), code })) }),
+  };
+}
+
+function decodeTotal({ ledger: { ledger, code, scale }, accounts, ...sums }: TotalMessage): Total {
+  return {
     ledger: { ledger, code, scale },
     accounts,
     ...(Object.fromEntries(SUMS.map((name) => [name, BigInt(sums[name])])) as Pick<Total, (typeof SUMS)[number]>),
-  }));
-  return { at: dateOf(time), ledgers: totals };
+  };
 }

@@ -12,21 +12,25 @@ import postingengine.v1.AccountFlag;
 
 /** The immutable settings of an account. Methods throw {@link InvalidRequestException} for an invalid argument. */
 public final class Account {
-  /** Holds all fields except the overdraft limit and the ledger, which need the resolved ledger. */
+  /** Holds all fields except the amounts and the ledger, which need the resolved ledger. */
   private final postingengine.v1.Account fields;
   private final BigDecimal overdraftLimit;
+  /** Null if the account has no maximum. */
+  private final BigDecimal balanceMax;
   private final String ledger;
 
-  private Account(postingengine.v1.Account.Builder fields, BigDecimal overdraftLimit, String ledger) {
+  private Account(
+      postingengine.v1.Account.Builder fields, BigDecimal overdraftLimit, BigDecimal balanceMax, String ledger) {
     this.fields = fields.build();
     this.overdraftLimit = overdraftLimit;
+    this.balanceMax = balanceMax;
     this.ledger = ledger;
   }
 
   /** Describes an account without a balance rule, so that its balance may be any number. */
   public static Account of(UUID id, String ledger) {
     postingengine.v1.Account.Builder fields = postingengine.v1.Account.newBuilder().setId(Fields.id("id", id));
-    return new Account(fields, BigDecimal.ZERO, Fields.required("ledger", ledger));
+    return new Account(fields, BigDecimal.ZERO, null, Fields.required("ledger", ledger));
   }
 
   /** Describes an account that has this name and the id {@code Ids.ofName(name)}. */
@@ -41,7 +45,22 @@ public final class Account {
 
   /** Returns a copy whose balance rule lets it go this far below zero. */
   public Account withOverdraftLimit(BigDecimal limit) {
-    return new Account(fields.toBuilder(), Fields.required("overdraft_limit", limit), ledger);
+    return new Account(fields.toBuilder(), Fields.required("overdraft_limit", limit), balanceMax, ledger);
+  }
+
+  /** Returns a copy with a maximum balance, which includes incoming reservations. */
+  public Account withBalanceMax(BigDecimal maximum) {
+    return new Account(fields.toBuilder(), overdraftLimit, Fields.required("balance_max", maximum), ledger);
+  }
+
+  /** Returns a copy whose debits are blocked. Commits of earlier reservations and transfers with FORCE pass. */
+  public Account withDebitBlock(String reason) {
+    return with(fields.toBuilder().setDebitBlock(Fields.blockReason("debit_block", reason)));
+  }
+
+  /** Returns a copy whose credits are blocked, as in {@link #withDebitBlock}. */
+  public Account withCreditBlock(String reason) {
+    return with(fields.toBuilder().setCreditBlock(Fields.blockReason("credit_block", reason)));
   }
 
   /** Returns a copy with a display name of up to 256 bytes. */
@@ -90,6 +109,20 @@ public final class Account {
     return overdraftLimit;
   }
 
+  public Optional<BigDecimal> balanceMax() {
+    return Optional.ofNullable(balanceMax);
+  }
+
+  /** Returns the reason why debits are blocked, or "". */
+  public String debitBlock() {
+    return fields.getDebitBlock();
+  }
+
+  /** Returns the reason why credits are blocked, or "". */
+  public String creditBlock() {
+    return fields.getCreditBlock();
+  }
+
   public String name() {
     return fields.getName();
   }
@@ -118,7 +151,8 @@ public final class Account {
   @Override
   public boolean equals(Object other) {
     return other instanceof Account that && fields.equals(that.fields) && ledger.equals(that.ledger)
-        && overdraftLimit.compareTo(that.overdraftLimit) == 0;
+        && overdraftLimit.compareTo(that.overdraftLimit) == 0
+        && balanceMax().map(BigDecimal::stripTrailingZeros).equals(that.balanceMax().map(BigDecimal::stripTrailingZeros));
   }
 
   @Override
@@ -132,21 +166,24 @@ public final class Account {
   }
 
   postingengine.v1.Account encode(Ledger resolved) {
-    return fields.toBuilder()
+    postingengine.v1.Account.Builder request = fields.toBuilder();
+    balanceMax().ifPresent(maximum -> request.setBalanceMax(resolved.encode("balance_max", maximum)));
+    return request
         .setLedger(resolved.number())
         .setOverdraftLimit(resolved.encode("overdraft_limit", overdraftLimit))
         .build();
   }
 
   static Account decode(postingengine.v1.Account stored, Ledger ledger) {
-    postingengine.v1.Account.Builder fields = stored.toBuilder().clearOverdraftLimit().clearLedger();
+    postingengine.v1.Account.Builder fields = stored.toBuilder().clearOverdraftLimit().clearBalanceMax().clearLedger();
     if (!stored.getReferenceText().isEmpty()) {
       fields.clearReference(); // The bytes are only a digest of the text.
     }
-    return new Account(fields, ledger.decode(stored.getOverdraftLimit()), ledger.code());
+    BigDecimal balanceMax = stored.hasBalanceMax() ? ledger.decode(stored.getBalanceMax()) : null;
+    return new Account(fields, ledger.decode(stored.getOverdraftLimit()), balanceMax, ledger.code());
   }
 
   private Account with(postingengine.v1.Account.Builder changed) {
-    return new Account(changed, overdraftLimit, ledger);
+    return new Account(changed, overdraftLimit, balanceMax, ledger);
   }
 }

@@ -1,14 +1,22 @@
 package postingengine;
 
+import java.math.BigDecimal;
 import java.util.Map;
+import java.util.Objects;
 import java.util.UUID;
 import postingengine.v1.AccountFlag;
 import postingengine.v1.AccountUpdate;
 
-/** A change to an account's texts. Fields that are not set keep their values. Each method returns the same object. */
+/**
+ * A change to an account's texts, status or controls. Fields that are not set keep their values. Each method returns the
+ * same object.
+ */
 public final class AccountChange {
   final UUID id;
   private final AccountUpdate.Builder fields = AccountUpdate.newBuilder();
+  private Boolean frozen;
+  private BigDecimal overdraftLimit;
+  private BigDecimal balanceMax;
 
   /** Starts a change. The id is the change's own id, which makes it safe to send again. */
   public AccountChange(UUID id) {
@@ -28,15 +36,90 @@ public final class AccountChange {
     return this;
   }
 
-  /** Repeats the overdraft limit and the frozen flag, because every update sets both. */
+  /** Freezes or unfreezes the account. */
+  public AccountChange frozen(boolean isFrozen) {
+    frozen = isFrozen;
+    return this;
+  }
+
+  /** Closes the account permanently. Its balance must be zero, with nothing reserved. */
+  public AccountChange close() {
+    fields.setClosed(true);
+    return this;
+  }
+
+  /** Sets how far below zero an account with a balance rule may go. */
+  public AccountChange overdraftLimit(BigDecimal limit) {
+    overdraftLimit = Fields.required("overdraft_limit", limit);
+    return this;
+  }
+
+  /** Blocks new debits. Commits of earlier reservations and transfers with FORCE pass the block. */
+  public AccountChange blockDebits(String reason) {
+    fields.setDebitBlock(Fields.blockReason("debit_block", reason));
+    return this;
+  }
+
+  /** Blocks new credits, as in {@link #blockDebits}. */
+  public AccountChange blockCredits(String reason) {
+    fields.setCreditBlock(Fields.blockReason("credit_block", reason));
+    return this;
+  }
+
+  /** Lifts the block on debits. */
+  public AccountChange unblockDebits() {
+    fields.setDebitBlock("");
+    return this;
+  }
+
+  /** Lifts the block on credits. */
+  public AccountChange unblockCredits() {
+    fields.setCreditBlock("");
+    return this;
+  }
+
+  /** Sets the maximum balance, which includes incoming reservations. It may be below the current balance. */
+  public AccountChange balanceMax(BigDecimal maximum) {
+    balanceMax = Fields.required("balance_max", maximum);
+    return this;
+  }
+
+  /** Removes the maximum balance. */
+  public AccountChange removeBalanceMax() {
+    balanceMax = null;
+    fields.setBalanceMax(Ledger.NO_LIMIT);
+    return this;
+  }
+
+  /** Gives the account one of the two balance rules permanently. It is refused if the account breaks the rule. */
+  public AccountChange addBalanceLimit(AccountFlag rule) {
+    fields.setAddBalanceLimit(Fields.required("add_balance_limit", rule));
+    return this;
+  }
+
+  /**
+   * Removes the name, description, metadata and blocks from all reads and searches of accounts. The account must be
+   * closed already, or by this change. The journal, its backups and past events keep those texts.
+   */
+  public AccountChange redact() {
+    fields.setRedact(true);
+    return this;
+  }
+
+  /** Repeats the overdraft limit and the frozen flag unless they change, because every update sets both. */
   AccountUpdate encode(AccountState state, Ledger ledger) {
     Account account = state.account();
-    return fields.clone()
+    AccountUpdate.Builder update = fields.clone();
+    if (balanceMax != null) {
+      update.setBalanceMax(ledger.encode("balance_max", balanceMax));
+    }
+    return update
         .setAccount(Fields.id("account", account.id()))
         .setLedger(ledger.number())
         .setExpectedVersion((int) state.version())
-        .setOverdraftLimit(ledger.encode("overdraft_limit", account.overdraftLimit()))
-        .setFrozen(account.flags().contains(AccountFlag.ACCOUNT_FLAG_FROZEN))
+        .setOverdraftLimit(ledger.encode("overdraft_limit", Objects.requireNonNullElse(overdraftLimit, account.overdraftLimit())))
+        .setFrozen(Objects.requireNonNullElse(frozen, account.flags().contains(AccountFlag.ACCOUNT_FLAG_FROZEN)))
+        .setClosed(update.getClosed() || update.getRedact() && account.flags().contains(AccountFlag.ACCOUNT_FLAG_CLOSED))
         .build();
   }
 }

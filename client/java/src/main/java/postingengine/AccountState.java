@@ -10,6 +10,7 @@ import postingengine.v1.Balances;
  * @param version increases by one with each update of the account's settings
  * @param balance the posted credits minus the posted debits
  * @param available the amount that can be spent, after reservations and including the overdraft limit
+ * @param redacted whether the name, description and metadata of this closed account were removed
  */
 public record AccountState(
     Account account,
@@ -20,7 +21,15 @@ public record AccountState(
     BigDecimal debitsPosted,
     BigDecimal creditsPosted,
     BigDecimal debitsReserved,
-    BigDecimal creditsReserved) {
+    BigDecimal creditsReserved,
+    boolean redacted) {
+
+  /** Creates the state of an account that is not redacted. */
+  public AccountState(Account account, long version, Instant createdAt, BigDecimal balance, BigDecimal available,
+      BigDecimal debitsPosted, BigDecimal creditsPosted, BigDecimal debitsReserved, BigDecimal creditsReserved) {
+    this(account, version, createdAt, balance, available, debitsPosted, creditsPosted, debitsReserved, creditsReserved,
+        false);
+  }
 
   static AccountState decode(postingengine.v1.AccountState state, Ledger ledger) {
     Balances balances = state.getBalances();
@@ -33,6 +42,7 @@ public record AccountState(
         ledger.decode(balances.getDebitsPosted()),
         ledger.decode(balances.getCreditsPosted()),
         ledger.decode(balances.getDebitsReserved()),
-        ledger.decode(balances.getCreditsReserved()));
+        ledger.decode(balances.getCreditsReserved()),
+        state.getRedacted());
   }
 }

@@ -33,6 +33,7 @@ import postingengine.v1.Uint128;
  * @param replacesMetadata whether an account update replaces the account's metadata with this event's
  * @param newDescription the description that an account update sets, or null if it keeps the description
  * @param adjustedBy the change that an adjustment made to its reservation, whose new total is the amount, or null
+ * @param controls the blocks and other controls that an account event sets
  */
 public record Event(
     UUID id,
@@ -56,7 +57,8 @@ public record Event(
     Map<String, String> metadata,
     boolean replacesMetadata,
     String newDescription,
-    BigDecimal adjustedBy) {
+    BigDecimal adjustedBy,
+    ControlChanges controls) {
 
   private static final int RECORD_BYTES = 128;
 
@@ -66,6 +68,16 @@ public record Event(
       UUID referenceId, String description, int group, long position, String cursor) {
     this(id, kind, debit, credit, amount, ledger, outcome, tookEffect, original, bookedAt, effectiveAt, code, reference,
         referenceId, description, group, position, cursor, Map.of(), false, null, null);
+  }
+
+  /** Creates an event that sets no controls. */
+  public Event(UUID id, EventKind kind, UUID debit, UUID credit, BigDecimal amount, String ledger, Outcome outcome,
+      boolean tookEffect, UUID original, Instant bookedAt, Instant effectiveAt, int code, String reference,
+      UUID referenceId, String description, int group, long position, String cursor, Map<String, String> metadata,
+      boolean replacesMetadata, String newDescription, BigDecimal adjustedBy) {
+    this(id, kind, debit, credit, amount, ledger, outcome, tookEffect, original, bookedAt, effectiveAt, code, reference,
+        referenceId, description, group, position, cursor, metadata, replacesMetadata, newDescription, adjustedBy,
+        ControlChanges.NONE);
   }
 
   /** Unpacks the records of a response. SubscribeResponse in event.proto gives the layout. */
@@ -79,6 +91,8 @@ public record Event(
     response.getTextsList().forEach(texts -> textsByEvent.put(texts.getEvent(), texts));
     Map<Integer, Int128> changes = new HashMap<>();
     response.getAdjustedList().forEach(adjusted -> changes.put(adjusted.getEvent(), adjusted.getChange()));
+    Map<Integer, postingengine.v1.ControlChanges> controls = new HashMap<>();
+    response.getControlsList().forEach(control -> controls.put(control.getEvent(), control.getChanges()));
     Map<Integer, Long> bookingTimes = new HashMap<>();
     response.getBookedList().forEach(booked -> bookingTimes.put(booked.getEvent(), booked.getTime()));
     ByteBuffer positions = littleEndian(response.getPositions());
@@ -115,7 +129,8 @@ public record Event(
           texts.getMetadataMap(),
           texts.getReplacesMetadata(),
           texts.hasNewDescription() ? texts.getNewDescription() : null,
-          changes.containsKey(index) ? ledger.decode(changes.get(index)) : null));
+          changes.containsKey(index) ? ledger.decode(changes.get(index)) : null,
+          controls.containsKey(index) ? ControlChanges.decode(controls.get(index), ledger) : ControlChanges.NONE));
     }
     return events;
   }

@@ -49,6 +49,27 @@ final class Fault extends Exception {
     return new Fault(Code.UNKNOWN, "the server's response " + problem, null);
   }
 
+  /** Describes a request that an older engine applied without its controls. */
+  static Fault ofIgnoredControls() {
+    return ofOlderServer("CONTROLS_IGNORED", "the engine runs a version without blocks, maximum balances, added balance "
+        + "limits and redaction, and applied this request without them: upgrade it, then set them with an account update");
+  }
+
+  /** Throws the caller's exception if an older server has ignored an option, so that the result would mislead. */
+  static void requireApplied(String option, boolean isRequested, boolean isApplied) {
+    if (isRequested && !isApplied) {
+      String advice = ": upgrade it, or connect to an upgraded router";
+      throw ofOlderServer("OPTION_IGNORED", "the server runs an older version that ignores " + option + advice)
+          .toException(List.of());
+    }
+  }
+
+  private static Fault ofOlderServer(String reason, String message) {
+    Fault fault = new Fault(Code.UNIMPLEMENTED, message, null);
+    fault.reason = reason;
+    return fault;
+  }
+
   /** Parses a failed call. Without the engine's details it failed in gRPC or a proxy, and may have taken effect. */
   static Fault ofCall(Status status, Metadata trailers) {
     byte[] details = trailers == null ? null : trailers.get(DETAILS_KEY);

@@ -45,6 +45,14 @@ final class Fields {
     return text;
   }
 
+  /** Rejects an empty reason, which the engine would read as "no block". */
+  static String blockReason(String field, String reason) {
+    if (text(field, reason).isEmpty()) {
+      throw invalid(field, "must give a reason for the block", "an empty text");
+    }
+    return reason;
+  }
+
   static Map<String, String> metadata(Map<String, String> pairs) {
     required("metadata", pairs).forEach((key, value) -> {
       text("metadata", key);

@@ -14,6 +14,9 @@ import postingengine.v1.Uint128;
  * @param scale the number of decimal places
  */
 public record Ledger(int number, String code, int scale) {
+  /** Removes a limit in an account update. */
+  static final Uint128 NO_LIMIT = Uint128.newBuilder().setLow(-1).setHigh(-1).build();
+
   private static final BigDecimal TWO_POWER_128 = new BigDecimal(BigInteger.ONE.shiftLeft(128));
 
   /** Converts major units to minor units. It never rounds. */
@@ -28,6 +31,16 @@ public record Ledger(int number, String code, int scale) {
     }
     BigInteger units = stripped.setScale(scale).unscaledValue();
     return Uint128.newBuilder().setLow(units.longValue()).setHigh(units.shiftRight(64).longValue()).build();
+  }
+
+  /** Converts a balance, which may be negative, to minor units. It never rounds. */
+  Int128 encodeBalance(String field, BigDecimal balance) {
+    Uint128 magnitude = encode(field, balance.abs());
+    if (magnitude.getHigh() < 0) {
+      throw Fields.invalid(field, "must be between -2^127 and 2^127 minor units", balance);
+    }
+    BigInteger units = new BigInteger(balance.signum(), toBytes(magnitude.getHigh(), magnitude.getLow()));
+    return Int128.newBuilder().setLow(units.longValue()).setHigh(units.shiftRight(64).longValue()).build();
   }
 
   BigDecimal decode(Uint128 amount) {

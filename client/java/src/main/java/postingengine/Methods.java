@@ -15,6 +15,8 @@ import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTotalsResponse;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.GetTransfersResponse;
+import postingengine.v1.ListAccountChangesRequest;
+import postingengine.v1.ListAccountChangesResponse;
 import postingengine.v1.ListAccountsRequest;
 import postingengine.v1.ListAccountsResponse;
 import postingengine.v1.ListEntriesRequest;
@@ -53,6 +55,8 @@ final class Methods {
       describe("ListTransfers", ListTransfersRequest.getDefaultInstance(), ListTransfersResponse.getDefaultInstance());
   static final MethodDescriptor<ListAccountsRequest, ListAccountsResponse> LIST_ACCOUNTS =
       describe("ListAccounts", ListAccountsRequest.getDefaultInstance(), ListAccountsResponse.getDefaultInstance());
+  static final MethodDescriptor<ListAccountChangesRequest, ListAccountChangesResponse> LIST_ACCOUNT_CHANGES = describe(
+      "ListAccountChanges", ListAccountChangesRequest.getDefaultInstance(), ListAccountChangesResponse.getDefaultInstance());
   static final MethodDescriptor<ListLedgersRequest, ListLedgersResponse> LIST_LEDGERS =
       describe("ListLedgers", ListLedgersRequest.getDefaultInstance(), ListLedgersResponse.getDefaultInstance());
   static final MethodDescriptor<SubscribeRequest, SubscribeResponse> SUBSCRIBE =

@@ -222,7 +222,7 @@ public final class PostingClient implements AutoCloseable {
     return reads.getChain(id, routers.newDeadline());
   }
 
-  /** Reads an account's entries, oldest first. The stream fetches pages as needed, each with its own timeout. */
+  /** Reads an account's entries. The stream fetches pages as needed, each with its own timeout. */
   public Stream<Entry> statement(StatementQuery query) {
     return reads.statement(query);
   }
@@ -238,8 +238,16 @@ public final class PostingClient implements AutoCloseable {
   }
 
   /**
+   * Reads who changed an account and when. The stream fetches pages as needed, each with its own timeout. For the
+   * account's declined payments, see {@link TransferQuery#onlyRefusals}.
+   */
+  public Stream<AccountRevision> accountHistory(UUID account, boolean newestFirst) {
+    return reads.accountHistory(account, newestFirst);
+  }
+
+  /**
    * Adds up the balances of many accounts. Each transfer counts on both sides or on neither, even while payments run.
-   * Totals for a past time cost one read per account, so a large selection needs a long timeout.
+   * A past time takes longer the more transfers were booked after it, so it may need a long timeout.
    */
   public Totals totals(TotalsQuery query) {
     return reads.totals(query, routers.newDeadline());

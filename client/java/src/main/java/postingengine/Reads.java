@@ -11,7 +11,10 @@ import postingengine.v1.AccountAnswer;
 import postingengine.v1.GetAccountsRequest;
 import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetTotalsRequest;
+import postingengine.v1.GetTotalsResponse;
 import postingengine.v1.GetTransfersRequest;
+import postingengine.v1.ListAccountChangesRequest;
+import postingengine.v1.ListAccountChangesResponse;
 import postingengine.v1.ListAccountsRequest;
 import postingengine.v1.ListAccountsResponse;
 import postingengine.v1.ListEntriesRequest;
@@ -59,7 +62,24 @@ record Reads(Routers routers, LedgerCache ledgers) {
     if (query.ledger != null) {
       request.setLedger(ledgers.byCode(query.ledger, deadline).number());
     }
-    return Totals.decode(routers.read(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build())));
+    GetTotalsResponse response = routers.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
+    Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
+    return Totals.decode(response);
+  }
+
+  Stream<AccountRevision> accountHistory(UUID account, boolean newestFirst) {
+    ListAccountChangesRequest.Builder request =
+        ListAccountChangesRequest.newBuilder().setAccount(Fields.id("account", account)).setNewestFirst(newestFirst);
+    return Pages.stream(token -> {
+      Deadline deadline = routers.newDeadline();
+      ListAccountChangesResponse page = routers.read(
+          deadline, attempt -> attempt.call(Methods.LIST_ACCOUNT_CHANGES, request.setPageToken(token).build()));
+      List<AccountRevision> revisions = page.getChangesList().stream().map(change -> {
+        int ledger = change.hasCreated() ? change.getCreated().getLedger() : change.getUpdate().getLedger();
+        return AccountRevision.decode(change, ledgers.byNumber(ledger, false, deadline));
+      }).toList();
+      return new Page<>(revisions, page.getNextPageToken());
+    });
   }
 
   Stream<Entry> statement(StatementQuery query) {
@@ -68,6 +88,7 @@ record Reads(Routers routers, LedgerCache ledgers) {
       Deadline deadline = routers.newDeadline();
       ListEntriesResponse page =
           routers.read(deadline, attempt -> attempt.call(Methods.LIST_ENTRIES, request.setPageToken(token).build()));
+      Fault.requireApplied("newestFirst", request.getNewestFirst(), page.getIsNewestFirst());
       List<Entry> entries = page.getEntriesList().stream()
           .map(entry -> Entry.decode(entry, ledgers.byNumber(entry.getLedger(), false, deadline)))
           .toList();
@@ -89,6 +110,7 @@ record Reads(Routers routers, LedgerCache ledgers) {
       Deadline deadline = routers.newDeadline();
       ListTransfersResponse page =
           routers.read(deadline, attempt -> attempt.call(Methods.LIST_TRANSFERS, request.setPageToken(token).build()));
+      Fault.requireApplied("onlyRefusals", request.getOnlyRefusals(), page.getHasOnlyRefusals());
       return new Page<>(decodeAll(page.getTransfersList(), deadline), page.getNextPageToken());
     });
   }
@@ -96,8 +118,15 @@ record Reads(Routers routers, LedgerCache ledgers) {
   Stream<AccountState> findAccounts(AccountQuery query) {
     ListAccountsRequest.Builder request = query.request.clone();
     if (query.ledger != null) {
-      request.setLedger(ledgers.byCode(query.ledger, routers.newDeadline()).number());
+      Ledger ledger = ledgers.byCode(query.ledger, routers.newDeadline());
+      request.setLedger(ledger.number());
+      Optional.ofNullable(query.balanceMin).ifPresent(min -> request.setBalanceMin(ledger.encodeBalance("balance_min", min)));
+      Optional.ofNullable(query.balanceMax).ifPresent(max -> request.setBalanceMax(ledger.encodeBalance("balance_max", max)));
+    } else if (query.balanceMin != null || query.balanceMax != null) {
+      throw Fields.invalid("ledger", "is required in a search by balance, because it gives the decimal places", null);
     }
+    boolean filtersByState =
+        request.getStatusesCount() > 0 || request.getOverdrawn() || request.hasBalanceMin() || request.hasBalanceMax();
     return Pages.stream(token -> {
       Deadline deadline = routers.newDeadline();
       ListAccountsResponse page = routers.read(deadline, attempt -> {
@@ -109,6 +138,7 @@ record Reads(Routers routers, LedgerCache ledgers) {
         }
         return response;
       });
+      Fault.requireApplied("the filters by status and balance", filtersByState, page.getIsFilteredByState());
       List<AccountState> accounts = page.getAccountsList().stream().map(lookup -> decode(lookup, deadline)).toList();
       return new Page<>(accounts, page.getNextPageToken());
     });

@@ -88,12 +88,25 @@ final class Routers implements AutoCloseable {
     }
   }
 
+  /** Like read, but an attempt gets all the remaining time, because a report that is cut off must start again. */
+  <T> T readReport(Deadline deadline, Operation<T> operation) {
+    try {
+      return retry(deadline, Math.max(ATTEMPT_TIMEOUT_FIRST_MS, deadline.timeRemaining(MILLISECONDS)), operation);
+    } catch (Fault fault) {
+      throw fault.toException(List.of());
+    }
+  }
+
   /** Repeats an operation until it succeeds. Throws the last fault if it is permanent or the deadline is near. */
   <T> T retry(Deadline deadline, Operation<T> operation) throws Fault {
+    return retry(deadline, ATTEMPT_TIMEOUT_FIRST_MS, operation);
+  }
+
+  private <T> T retry(Deadline deadline, long firstAttemptTimeoutMs, Operation<T> operation) throws Fault {
     if (isAborted()) {
       throw new Fault(Code.CANCELLED, "the client is closed, or the call was interrupted or cancelled", null);
     }
-    long attemptTimeoutMs = ATTEMPT_TIMEOUT_FIRST_MS;
+    long attemptTimeoutMs = firstAttemptTimeoutMs;
     for (int number = 1; ; number++) {
       int router = preferredRouter();
       Deadline attemptDeadline = Deadline.after(attemptTimeoutMs, MILLISECONDS);

@@ -32,6 +32,12 @@ public final class StatementQuery {
     return this;
   }
 
+  /** Returns the newest entries first. Each entry keeps its running balance. */
+  public StatementQuery newestFirst() {
+    request.setNewestFirst(true);
+    return this;
+  }
+
   /** Sets the number of entries per request. The default is 1000. */
   public StatementQuery pageSize(int size) {
     request.setPageSize(size);

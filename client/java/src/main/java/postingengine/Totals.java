@@ -3,6 +3,7 @@ package postingengine;
 import java.math.BigDecimal;
 import java.math.BigInteger;
 import java.time.Instant;
+import java.util.List;
 import java.util.Map;
 import java.util.function.Function;
 import java.util.stream.Collectors;
@@ -14,8 +15,17 @@ import postingengine.v1.LedgerTotal;
  *
  * @param at the time up to which entries are included
  * @param ledgers the total per ledger code. A ledger is absent if none of its accounts is selected.
+ * @param codes one total per ledger and account code, in ascending order of both, if the query had {@code byCode}
  */
-public record Totals(Instant at, Map<String, Total> ledgers) {
+public record Totals(Instant at, Map<String, Total> ledgers, List<CodeTotal> codes) {
+  /** Creates totals without a total per account code. */
+  public Totals(Instant at, Map<String, Total> ledgers) {
+    this(at, ledgers, List.of());
+  }
+
+  /** The sums over the selected accounts of one ledger that have the same account code. */
+  public record CodeTotal(String ledger, int code, Total total) {}
+
   /**
    * The sums over the selected accounts of one ledger.
    *
@@ -35,8 +45,11 @@ public record Totals(Instant at, Map<String, Total> ledgers) {
       BigDecimal balance) {}
 
   static Totals decode(GetTotalsResponse response) {
+    List<CodeTotal> codes = response.getCodesList().stream()
+        .map(line -> new CodeTotal(line.getTotal().getLedger().getCode(), line.getCode(), decodeTotal(line.getTotal())))
+        .toList();
     return new Totals(Fields.decodeTime(response.getTime()), response.getLedgersList().stream()
-        .collect(Collectors.toUnmodifiableMap(total -> total.getLedger().getCode(), Totals::decodeTotal)));
+        .collect(Collectors.toUnmodifiableMap(total -> total.getLedger().getCode(), Totals::decodeTotal)), codes);
   }
 
   private static Total decodeTotal(LedgerTotal total) {

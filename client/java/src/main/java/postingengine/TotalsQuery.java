@@ -42,6 +42,12 @@ public final class TotalsQuery {
     return this;
   }
 
+  /** Also returns a total per account code. Without filters, that is the trial balance. */
+  public TotalsQuery byCode() {
+    request.setByCode(true);
+    return this;
+  }
+
   /** Compares the times with value dates instead of booking times. */
   public TotalsQuery byValueDate() {
     request.setBasis(Basis.BASIS_VALUE);

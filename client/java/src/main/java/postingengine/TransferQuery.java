@@ -85,6 +85,12 @@ public final class TransferQuery {
     return this;
   }
 
+  /** Selects only refused transfers, such as the declined payments of the account. */
+  public TransferQuery onlyRefusals() {
+    request.setOnlyRefusals(true);
+    return this;
+  }
+
   /** Selects only the open reservations of the account. */
   public TransferQuery openReservations() {
     request.setOpenHolds(true);

@@ -21,8 +21,13 @@ final class WriteCall<Q> {
   private List<Item> pending = items;
   private boolean hasResponse;
 
-  /** The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts. */
-  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts) {}
+  /**
+   * The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts.
+   *
+   * @param ignoresControls whether the request has controls that the engine does not know
+   */
+  record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts,
+      boolean ignoresControls) {}
 
   /** Sends requests once, and returns one response per request. */
   interface Sender<Q> {
@@ -66,6 +71,10 @@ final class WriteCall<Q> {
     Result toResult() {
       if (response == null) {
         PostingException error = fault.toException(mayHaveTakenEffect ? List.of(id) : List.of()).atItem(index);
+        return new Result(id, Outcome.OUTCOME_UNSPECIFIED, false, null, error);
+      }
+      if (response.ignoresControls() && Outcomes.tookEffect(response.outcome())) {
+        PostingException error = Fault.ofIgnoredControls().toException(List.of()).atItem(index);
         return new Result(id, Outcome.OUTCOME_UNSPECIFIED, false, null, error);
       }
       Outcome outcome = Outcomes.decode(response.outcome());

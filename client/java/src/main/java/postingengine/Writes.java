@@ -7,6 +7,8 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
+import java.util.function.IntPredicate;
+import java.util.stream.IntStream;
 import postingengine.WriteCall.Response;
 import postingengine.v1.AccountResult;
 import postingengine.v1.AccountUpdate;
@@ -23,7 +25,8 @@ record Writes(Routers routers, LedgerCache ledgers) {
     WriteCall<postingengine.v1.Account> call = new WriteCall<>((attempt, requests, number) -> {
       CreateAccountsRequest request =
           CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build();
-      return toResponses(attempt.call(Methods.CREATE_ACCOUNTS, request).getResultsList());
+      return toResponses(attempt.call(Methods.CREATE_ACCOUNTS, request).getResultsList(),
+          row -> row < requests.size() && setsControls(requests.get(row)));
     });
     int index = 0;
     for (Account account : accounts) {
@@ -39,12 +42,14 @@ record Writes(Routers routers, LedgerCache ledgers) {
   }
 
   Result updateAccount(AccountState state, AccountChange change, Deadline deadline) {
+    Ledger ledger = ledgers.byCode(state.account().ledger(), deadline);
+    AccountUpdate update = change.encode(state, ledger);
+    boolean setsControls = !ControlChanges.decode(update, ledger).equals(ControlChanges.NONE);
     WriteCall<AccountUpdate> call = new WriteCall<>((attempt, updates, number) -> {
       UpdateAccountsRequest request = UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build();
-      return toResponses(attempt.call(Methods.UPDATE_ACCOUNTS, request).getResultsList());
+      return toResponses(attempt.call(Methods.UPDATE_ACCOUNTS, request).getResultsList(), row -> setsControls);
     });
-    Ledger ledger = ledgers.byCode(state.account().ledger(), deadline);
-    call.add(change.id, change.encode(state, ledger), ledger, 0);
+    call.add(change.id, update, ledger, 0);
     return requireSuccess(call.run(routers, deadline)).get(0);
   }
 
@@ -59,7 +64,7 @@ record Writes(Routers routers, LedgerCache ledgers) {
       PostTransfersRequest request = PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number)
           .setWithBalances(transfers.stream().anyMatch(transfer -> transfer.wantsBalances)).build();
       return attempt.call(Methods.POST_TRANSFERS, request).getResultsList().stream()
-          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row))
+          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row, false))
           .toList();
     });
     int index = 0;
@@ -114,11 +119,17 @@ record Writes(Routers routers, LedgerCache ledgers) {
     return error.field().isEmpty() ? 1 : 2;
   }
 
-  private static List<Response> toResponses(List<AccountResult> results) {
-    return results.stream()
-        .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(),
-            TransferResult.getDefaultInstance()))
-        .toList();
+  private static boolean setsControls(postingengine.v1.Account account) {
+    return !account.getDebitBlock().isEmpty() || !account.getCreditBlock().isEmpty() || account.hasBalanceMax();
+  }
+
+  /** Converts the results of accounts. The predicate tells whether the request with an index sets any control. */
+  private static List<Response> toResponses(List<AccountResult> results, IntPredicate setsControls) {
+    return IntStream.range(0, results.size()).mapToObj(index -> {
+      AccountResult row = results.get(index);
+      return new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(),
+          TransferResult.getDefaultInstance(), !row.getKnowsControls() && setsControls.test(index));
+    }).toList();
   }
 
   private static void checkSize(String field, List<?> items) {
