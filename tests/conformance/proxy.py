@@ -1,4 +1,4 @@
-"""A gRPC proxy that loses the responses to posts after the router has sent them."""
+"""A gRPC proxy that loses the responses to posts after the router has sent them, or imitates an earlier release."""
 
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -7,9 +7,21 @@ from typing import Final
 import grpc
 
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY
+from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
+from postingengine.v1.posting_service_pb2 import CreateAccountsResponse, ListEntriesResponse, UpdateAccountsResponse
+from postingengine.v1.totals_pb2 import GetTotalsResponse
 from tests.support.ports import free_address
 
 POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers")
+NEWER_RESPONSE_FIELDS: Final = {
+    "CreateAccounts": (CreateAccountsResponse, ["knows_controls"]),
+    "UpdateAccounts": (UpdateAccountsResponse, ["knows_controls"]),
+    "ListAccounts": (ListAccountsResponse, ["is_filtered_by_state"]),
+    "ListTransfers": (ListTransfersResponse, ["has_only_refusals"]),
+    "ListEntries": (ListEntriesResponse, ["is_newest_first"]),
+    "GetTotals": (GetTotalsResponse, ["knows_lines", "codes", "levels"]),
+}
+"""The fields of each response, or of each of its results, that release 59b1e38d does not send."""
 CALLS_MAX: Final = 32
 NO_HTTP_PROXY: Final = [("grpc.enable_http_proxy", 0)]
 
@@ -21,6 +33,8 @@ class LossyProxy(grpc.GenericRpcHandler):
         self.address = free_address()
         self.losses_left: float = 0
         """The number of responses to posts that the proxy will still lose. It may be infinite."""
+        self.is_older_release = False
+        """Whether the responses are missing `NEWER_RESPONSE_FIELDS`."""
         self._channel = grpc.insecure_channel(router, NO_HTTP_PROXY)
         self._server = grpc.server(ThreadPoolExecutor(CALLS_MAX), handlers=[self])
         self._server.add_insecure_port(self.address)
@@ -35,6 +49,9 @@ class LossyProxy(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(lambda requests, context: self._forward(method, requests, context))
 
     def _forward(self, method: str, requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        name = method.rpartition("/")[2]
+        if self.is_older_release and name == "StreamReads":
+            context.abort(grpc.StatusCode.UNIMPLEMENTED, "the proxy cannot change the responses in frames of reads")
         call = self._channel.stream_stream(method)(_until_cancelled(requests))
         context.add_callback(call.cancel)
         # Without these announcements, a client cannot bypass the proxy over the binary transport.
@@ -45,10 +62,21 @@ class LossyProxy(grpc.GenericRpcHandler):
                 if self.losses_left and method.endswith(POSTING_METHODS):
                     self.losses_left -= 1
                     context.abort(grpc.StatusCode.UNAVAILABLE, "the connection to the router was reset")
-                yield response
+                yield _remove_newer_fields(name, response) if self.is_older_release else response
         except grpc.RpcError:
             context.set_trailing_metadata(call.trailing_metadata() or ())
             context.abort(call.code(), call.details())
+
+
+def _remove_newer_fields(method: str, data: bytes) -> bytes:
+    if method not in NEWER_RESPONSE_FIELDS:
+        return data
+    response_type, fields = NEWER_RESPONSE_FIELDS[method]
+    response = response_type.FromString(data)
+    for message in getattr(response, "results", [response]):
+        for field in fields:
+            message.ClearField(field)
+    return response.SerializeToString()
 
 
 def _until_cancelled(requests: Iterable[bytes]) -> Iterator[bytes]:

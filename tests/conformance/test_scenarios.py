@@ -262,6 +262,7 @@ def test_a_statement_has_running_balances_and_value_dates(driver: Driver, accoun
         {"id": payout["id"], "side": "DEBIT", "amount": "4.25", "balance": "-1.25"},
     ]
     check(driver.call("statement", account=accounts.shop), {"entries": expected})
+    check(driver.call("statement", account=accounts.shop, newest_first=True), {"entries": expected[::-1]})
 
 
 def test_a_search_finds_transfers_by_reference_or_account(driver: Driver, accounts: Accounts) -> None:
@@ -373,6 +374,154 @@ def test_totals_add_up_accounts_by_name_or_code(driver: Driver, accounts: Accoun
     for criteria in ({"name": f"Sellers {accounts.bank}:*"}, {"code": code}):
         check(driver.call("totals", **criteria), {"ledgers": [{"ledger": "EUR", "accounts": 2, **sums}]})
     check(driver.call("totals", code=code, at="2020-01-01T00:00:00Z"), {"ledgers": []})
+
+
+def test_totals_can_have_a_line_per_account_code(driver: Driver, accounts: Accounts, observer: Client) -> None:
+    prefix, cash, ann, ben = f"Books {accounts.bank}:", new_id(), new_id(), new_id()
+    codes = {ann: 210, cash: 100, ben: 210}
+    observer.create_accounts(
+        Account(id, "EUR", name=f"{prefix}{id}", code=code) for id, code in codes.items()
+    ).results()
+    post(driver, str(cash), str(ann), "9.00")
+    post(driver, str(ben), str(cash), "2.00")
+    expected = [
+        {"ledger": "EUR", "code": 100, "accounts": 1, "debit_balance": "7.00", "balance": "-7.00"},
+        {"ledger": "EUR", "code": 210, "accounts": 2, "debit_balance": "2.00", "credit_balance": "9.00"},
+    ]
+    check(driver.call("totals", name=f"{prefix}*", by_code=True), {"codes": expected, "ledgers": [{"accounts": 3}]})
+
+
+def update(driver: Driver, account: str, outcome: str = "ACCOUNT_UPDATED", **changes: object) -> None:
+    check(driver.call("update_account", id=str(new_id()), account=account, **changes), {"outcome": outcome})
+
+
+def check_refused(driver: Driver, debit: str, credit: str, amount: str, outcome: str) -> Json:
+    """Post a new transfer that must be refused with this outcome, and return it."""
+    payment = transfer(debit, credit, amount)
+    check(driver.call("post", transfer=payment), result(payment, outcome))
+    return payment
+
+
+def test_a_block_stops_one_direction_but_not_the_capture_of_an_earlier_hold(driver: Driver, accounts: Accounts) -> None:
+    hold = transfer(accounts.shop, accounts.bank, "4.00")
+    check(driver.call("reserve", transfer=hold), result(hold))
+    update(driver, accounts.shop, debit_block="Pf\u00e4ndung 17")
+    update(driver, accounts.shop, description="An update keeps a block that it does not name")
+    check_refused(driver, accounts.shop, accounts.bank, "1.00", "DEBITS_BLOCKED")
+    post(driver, accounts.bank, accounts.shop, "1.00")
+    check(driver.call("commit", **dependent(hold)), {"outcome": "POSTED"})
+
+    update(driver, accounts.shop, debit_block="", credit_block="Sanctions check")
+    check_refused(driver, accounts.bank, accounts.shop, "1.00", "CREDITS_BLOCKED")
+    post(driver, accounts.shop, accounts.bank, "1.00")
+    blocks = [("Pf\u00e4ndung 17", None), (None, None), ("", "Sanctions check")]
+    events = [{"controls": {"debit_block": debits, "credit_block": credits}} for debits, credits in blocks]
+    check(driver.call("events", account=accounts.shop, count=3, kind="UPDATE_ACCOUNT"), {"events": events})
+
+
+def test_a_maximum_balance_and_a_balance_limit_can_be_set_on_an_account(driver: Driver, accounts: Accounts) -> None:
+    wallet = str(new_id())
+    fields = {"id": wallet, "ledger": "EUR", "no_overdraft": False, "metadata": {"customer": wallet}}
+    check(driver.call("create_account", **fields, balance_max="150.00"), {"outcome": "ACCOUNT_CREATED"})
+    check(driver.call("find_accounts", metadata={"customer": wallet}), {"accounts": [{"balance_max": "150.00"}]})
+    check_refused(driver, accounts.bank, wallet, "150.01", "CREDIT_LIMIT_EXCEEDED")
+    update(driver, wallet, balance_max="0.00")
+    check_refused(driver, accounts.bank, wallet, "0.01", "CREDIT_LIMIT_EXCEEDED")
+    post(driver, wallet, accounts.bank, "1.00")
+    update(driver, wallet, "LIMIT_BELOW_USE", no_overdraft=True)
+
+    update(driver, wallet, balance_max="none")
+    post(driver, accounts.bank, wallet, "201.00")
+    update(driver, wallet, no_overdraft=True)
+    check_refused(driver, wallet, accounts.bank, "200.01", "INSUFFICIENT_FUNDS")
+    changes = [("0.00", False), ("none", False), (None, True)]
+    events = [{"controls": {"balance_max": maximum, "no_overdraft": is_added}} for maximum, is_added in changes]
+    check(driver.call("events", account=wallet, count=3, kind="UPDATE_ACCOUNT"), {"events": events})
+
+
+def test_a_closed_account_is_redacted_from_searches(driver: Driver, observer: Client) -> None:
+    id, code = new_id(), next(UNUSED_CODES)
+    observer.create_account(Account(id, "EUR", code=code, name=f"Ann {id}", metadata={"customer": str(id)}))
+    check(driver.call("update_account", id=str(new_id()), account=str(id), redact=True), {"error": "invalid"})
+    update(driver, str(id), closed=True)
+    update(driver, str(id), redact=True)
+    for criteria in ({"name": f"Ann {id}"}, {"metadata": {"customer": str(id)}}):
+        check(driver.call("find_accounts", **criteria), {"accounts": []})
+    closed = [
+        account for account in driver.call("find_accounts", statuses=["CLOSED"])["accounts"] if account["id"] == str(id)
+    ]
+    check({"accounts": closed}, {"accounts": [{"name": "", "metadata": {}, "redacted": True}]})
+    events = [{"controls": {"redacted": is_redacted}} for is_redacted in (False, True)]
+    check(driver.call("events", account=str(id), count=2, kind="UPDATE_ACCOUNT"), {"events": events})
+
+
+def test_a_search_finds_accounts_by_status_and_balance(driver: Driver, accounts: Accounts, observer: Client) -> None:
+    ids, team = {name: str(new_id()) for name in ("rich", "overdrawn", "frozen", "blocked")}, {"team": accounts.bank}
+    observer.create_accounts(Account(uuid.UUID(id), "EUR", overdraft_limit=500, metadata=team) for id in ids.values())
+    post(driver, accounts.bank, ids["rich"], "100.00")
+    post(driver, ids["overdrawn"], accounts.bank, "2.50")
+    update(driver, ids["frozen"], frozen=True)
+    update(driver, ids["blocked"], credit_block="Sanctions check")
+    for criteria, names in (
+        ({"statuses": ["FROZEN", "CREDITS_BLOCKED"]}, ["frozen", "blocked"]),
+        ({"statuses": ["DEBITS_BLOCKED"]}, []),
+        ({"statuses": ["ACTIVE"]}, ["rich", "overdrawn"]),
+        ({"overdrawn": True}, ["overdrawn"]),
+        ({"ledger": "EUR", "balance_min": "100.00"}, ["rich"]),
+        ({"ledger": "EUR", "balance_max": "-2.50"}, ["overdrawn"]),
+        ({"ledger": "EUR", "balance_min": "-2.49", "balance_max": "0.00"}, ["frozen", "blocked"]),
+    ):
+        found = driver.call("find_accounts", metadata=team, **criteria)["accounts"]
+        assert {account["id"] for account in found} == {ids[name] for name in names}, criteria
+
+
+def test_the_history_of_an_account_has_its_changes_and_declined_payments(driver: Driver, accounts: Accounts) -> None:
+    wallet = str(new_id())
+    driver.call("create_account", id=wallet, ledger="EUR", no_overdraft=True, debit_block="Identity check")
+    blocked = check_refused(driver, wallet, accounts.shop, "1.00", "DEBITS_BLOCKED")
+    update(driver, wallet, debit_block="")
+    post(driver, accounts.bank, wallet, "1.00")
+    too_large = check_refused(driver, wallet, accounts.bank, "1.01", "INSUFFICIENT_FUNDS")
+    update(driver, wallet, frozen=True)
+    expected = [
+        {"version": 1, "changed": [], "debit_block": "Identity check"},
+        {"version": 2, "changed": ["debit_block"], "debit_block": ""},
+        {"version": 3, "changed": ["frozen"], "debit_block": None},
+    ]
+    response = driver.call("account_history", account=wallet)
+    check(response, {"revisions": expected})
+    assert all("127.0.0.1" in revision["caller"] for revision in response["revisions"])
+    check(driver.call("account_history", account=wallet, newest_first=True), {"revisions": expected[::-1]})
+    declined = [{"id": blocked["id"], "outcome": "DEBITS_BLOCKED"}, {"id": too_large["id"]}]
+    check(driver.call("search", account=wallet, only_refusals=True), {"transfers": declined})
+
+
+def test_a_client_reports_an_earlier_release_that_ignored_a_field(
+    driver: Driver, accounts: Accounts, proxy: LossyProxy, request: pytest.FixtureRequest
+) -> None:
+    proxy.is_older_release = True
+    driver.connect(proxy.address)
+    new_account = {"id": str(new_id()), "ledger": "EUR", "no_overdraft": False, "balance_max": "1.00"}
+    calls = [
+        ("create_account", new_account),
+        ("update_account", {"id": str(new_id()), "account": accounts.shop, "debit_block": "Court order"}),
+        ("update_account", {"id": str(new_id()), "account": accounts.shop, "debit_block": ""}),
+        ("update_account", {"id": str(new_id()), "account": accounts.shop, "no_overdraft": True}),
+        ("find_accounts", {"overdrawn": True}),
+        ("search", {"account": accounts.shop, "only_refusals": True}),
+        ("statement", {"account": accounts.shop, "newest_first": True}),
+    ]
+    totals = {"name": new_account["id"], "by_code": True}
+    if request.node.callspec.params["running_driver"] in ("python", "http"):  # They add up the accounts themselves.
+        check(driver.call("totals", **totals), {"codes": []})
+    else:
+        calls.append(("totals", totals))
+    for op, fields in calls:
+        response = driver.call(op, **fields)
+        assert "error" in response, (op, fields)
+        assert "upgrade it" in response["message"], response
+    update(driver, accounts.shop, frozen=True)
+    check(driver.call("statement", account=accounts.shop), {"entries": []})
 
 
 def list_legs(observer: Client, response: Json) -> list[tuple[str, str]]:

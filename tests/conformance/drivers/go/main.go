@@ -40,29 +40,43 @@ type command struct {
 		Credit pe.ID
 		Share  pe.Decimal
 	}
-	RemainderTo        *pe.ID     `json:"remainder_to"`
-	RefundedBefore     pe.Decimal `json:"refunded_before"`
-	FindsAttempt       bool       `json:"finds_attempt"`
-	OtherChains        []pe.ID    `json:"other_chains"`
-	Servers            []string
-	Transfer, Original transferFields
-	Transfers          []transferFields
-	Count              int
-	Code               uint16
-	Since, At          time.Time
-	Refusals, Balances bool
-	Description        *string
-	Metadata           *pe.Metadata
-	AmountMin          string `json:"amount_min"`
-	TimeoutMs          int64  `json:"timeout_ms"`
-	ExpiresAfterS      int64  `json:"expires_after_s"`
-	CancelAfterMs      int64  `json:"cancel_after_ms"`
-	NoOverdraft        bool   `json:"no_overdraft"`
+	RemainderTo               *pe.ID     `json:"remainder_to"`
+	RefundedBefore            pe.Decimal `json:"refunded_before"`
+	FindsAttempt              bool       `json:"finds_attempt"`
+	OtherChains               []pe.ID    `json:"other_chains"`
+	Servers                   []string
+	Transfer, Original        transferFields
+	Transfers                 []transferFields
+	Count                     int
+	Code                      uint16
+	Since, At                 time.Time
+	Refusals, Balances        bool
+	Description               *string
+	Metadata                  *pe.Metadata
+	AmountMin                 string `json:"amount_min"`
+	TimeoutMs                 int64  `json:"timeout_ms"`
+	ExpiresAfterS             int64  `json:"expires_after_s"`
+	CancelAfterMs             int64  `json:"cancel_after_ms"`
+	NoOverdraft               bool   `json:"no_overdraft"`
+	Frozen                    *bool
+	Closed, Redact, Overdrawn bool
+	Statuses                  []string
+	DebitBlock                *string `json:"debit_block"`
+	CreditBlock               *string `json:"credit_block"`
+	BalanceMin                string  `json:"balance_min"`
+	BalanceMax                string  `json:"balance_max"`
+	OnlyRefusals              bool    `json:"only_refusals"`
+	NewestFirst               bool    `json:"newest_first"`
+	ByCode                    bool    `json:"by_code"`
 }
 
 var (
 	client          *pe.Client
 	errEnoughEvents = errors.New("enough events")
+	statuses        = map[string]pe.AccountStatus{
+		"ACTIVE": pe.StatusActive, "FROZEN": pe.StatusFrozen, "CLOSED": pe.StatusClosed,
+		"DEBITS_BLOCKED": pe.StatusDebitsBlocked, "CREDITS_BLOCKED": pe.StatusCreditsBlocked,
+	}
 )
 
 func main() {
@@ -102,6 +116,13 @@ func (c command) run(ctx context.Context) (object, error) {
 		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return pe.NewID() })}, nil
 	case "create_account":
 		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata()}
+		account.BalanceMax = parseLimit(c.BalanceMax)
+		if c.DebitBlock != nil {
+			account.DebitBlock = *c.DebitBlock
+		}
+		if c.CreditBlock != nil {
+			account.CreditBlock = *c.CreditBlock
+		}
 		if c.NoOverdraft {
 			account.Flags = pe.DebitsMustNotExceedCredits
 		}
@@ -111,7 +132,13 @@ func (c command) run(ctx context.Context) (object, error) {
 		if err != nil {
 			return nil, err
 		}
-		change := pe.AccountChange{ID: c.ID, Description: c.Description, Metadata: c.Metadata}
+		change := pe.AccountChange{
+			ID: c.ID, Description: c.Description, Metadata: c.Metadata, Frozen: c.Frozen, Close: c.Closed, Redact: c.Redact,
+			DebitBlock: c.DebitBlock, CreditBlock: c.CreditBlock, BalanceMax: parseLimit(c.BalanceMax),
+		}
+		if c.NoOverdraft {
+			change.AddBalanceLimit = pe.DebitsMustNotExceedCredits
+		}
 		return formatCall(client.UpdateAccount(ctx, state, change))
 	case "post":
 		return formatCall(client.Post(ctx, c.Transfer.parse()))
@@ -229,7 +256,7 @@ func (c command) read(ctx context.Context) (object, error) {
 		return object{"transfers": convert(legs, formatStored)}, nil
 	case "search":
 		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
-		query.Metadata = c.metadata()
+		query.Metadata, query.OnlyRefusals = c.metadata(), c.OnlyRefusals
 		if c.Code != 0 {
 			query.Codes, query.From = []uint16{c.Code}, c.Since
 		}
@@ -240,17 +267,24 @@ func (c command) read(ctx context.Context) (object, error) {
 		return object{"transfers": convert(transfers, formatStored)}, err
 	case "find_accounts":
 		query := pe.AccountQuery{Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata(), PageSize: 1}
+		query.Statuses = convert(c.Statuses, func(name string) pe.AccountStatus { return statuses[name] })
+		query.Overdrawn, query.BalanceMin, query.BalanceMax = c.Overdrawn, parseLimit(c.BalanceMin), parseLimit(c.BalanceMax)
 		states, err := client.FindAccounts(ctx, query).Collect()
 		return object{"accounts": convert(states, func(state *pe.AccountState) object {
 			return object{
 				"id": state.ID, "name": state.Name, "ledger": state.Ledger, "posted": state.Balance,
-				"description": state.Description, "metadata": state.Metadata,
+				"description": state.Description, "metadata": state.Metadata, "redacted": state.Redacted,
+				"debit_block": state.DebitBlock, "credit_block": state.CreditBlock, "balance_max": state.BalanceMax,
 			}
 		})}, err
+	case "account_history":
+		query := pe.AccountHistoryQuery{Account: c.Account, NewestFirst: c.NewestFirst, PageSize: 1}
+		revisions, err := client.AccountHistory(ctx, query).Collect()
+		return object{"revisions": convert(revisions, formatRevision)}, err
 	case "totals":
 		return c.totals(ctx)
 	case "statement":
-		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account}).Collect()
+		entries, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account, NewestFirst: c.NewestFirst}).Collect()
 		return object{"entries": convert(entries, formatEntry)}, err
 	case "events":
 		return c.events(ctx)
@@ -276,7 +310,7 @@ func (c command) connect() (err error) {
 }
 
 func (c command) totals(ctx context.Context) (object, error) {
-	query := pe.TotalsQuery{Name: c.Name, At: c.At}
+	query := pe.TotalsQuery{Name: c.Name, At: c.At, ByCode: c.ByCode}
 	if c.Code != 0 {
 		query.Codes = []uint16{c.Code}
 	}
@@ -286,12 +320,9 @@ func (c command) totals(ctx context.Context) (object, error) {
 	}
 	ledgers := []object{}
 	for code, total := range totals.Ledgers {
-		ledgers = append(ledgers, object{
-			"ledger": code, "accounts": total.Accounts, "debit_balance": total.DebitBalance,
-			"credit_balance": total.CreditBalance, "balance": total.Balance,
-		})
+		ledgers = append(ledgers, formatTotal(pe.CodeTotal{Ledger: code, Total: total}))
 	}
-	return object{"ledgers": ledgers}, nil
+	return object{"ledgers": ledgers, "codes": convert(totals.Codes, formatTotal)}, nil
 }
 
 func (c command) events(ctx context.Context) (object, error) {
@@ -306,6 +337,7 @@ func (c command) events(ctx context.Context) (object, error) {
 			"debit": event.Debit, "credit": event.Credit, "ledger": event.Ledger, "code": event.Code,
 			"reference": event.Reference, "description": event.Description, "effective_at": formatTime(event.EffectiveAt),
 			"metadata": event.Metadata, "new_description": event.NewDescription, "adjusted_by": event.AdjustedBy,
+			"controls": formatControls(event.Controls),
 		})
 		if event.Kind == pe.KindUpdateAccount && !event.ReplacesMetadata {
 			events[len(events)-1]["metadata"] = nil
@@ -409,6 +441,45 @@ func formatStored(stored *pe.StoredTransfer) object {
 		"remaining": stored.Remaining, "ledger": stored.Ledger, "code": stored.Code, "reference": stored.Reference,
 		"description": stored.Description, "expires_after_ms": stored.ExpiresAfter.Milliseconds(), "metadata": stored.Metadata,
 		"total": stored.AdjustedAmount, "expires_at": formatTime(stored.AdjustedDeadline),
+	}
+}
+
+func parseLimit(text string) pe.Amount {
+	switch text {
+	case "":
+		return nil
+	case "none":
+		return pe.NoLimit
+	}
+	return pe.Decimal(text)
+}
+
+func formatControls(controls pe.ControlChanges) object {
+	response := object{
+		"debit_block": controls.DebitBlock, "credit_block": controls.CreditBlock, "balance_max": controls.BalanceMax,
+		"no_overdraft": controls.AddedBalanceLimit == pe.DebitsMustNotExceedCredits, "redacted": controls.Redacted,
+	}
+	if controls.BalanceMax == pe.NoLimit {
+		response["balance_max"] = "none"
+	}
+	return response
+}
+
+func formatRevision(revision pe.AccountRevision) object {
+	response := object{
+		"version": revision.Version, "caller": revision.Caller, "changed": append([]string{}, revision.ChangedFields...),
+		"debit_block": revision.Controls.DebitBlock,
+	}
+	if revision.Created != nil {
+		response["debit_block"] = revision.Created.DebitBlock
+	}
+	return response
+}
+
+func formatTotal(line pe.CodeTotal) object {
+	return object{
+		"ledger": line.Ledger, "code": line.Code, "accounts": line.Accounts, "debit_balance": line.DebitBalance,
+		"credit_balance": line.CreditBalance, "balance": line.Balance,
 	}
 }
 

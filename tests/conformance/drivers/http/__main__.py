@@ -67,6 +67,13 @@ def format_entry(entry: Json) -> Json:
     }
 
 
+def format_controls(event: Json) -> Json:
+    """Convert an event's controls. The gateway omits an unchanged control, and gives a removed control as null."""
+    controls, removed = event["controls"] or {}, {"debit_block": "", "credit_block": "", "balance_max": "none"}
+    changes = {name: (controls[name] or text) if name in controls else None for name, text in removed.items()}
+    return changes | {"no_overdraft": event["limit"] == "debits", "redacted": controls.get("redacted", False)}
+
+
 def parse_events(stream: HTTPResponse) -> Iterator[Json]:
     """Yield the data of each server-sent event, with the event's `id` line as its cursor."""
     fields: dict[str, str] = {}
@@ -77,7 +84,7 @@ def parse_events(stream: HTTPResponse) -> Iterator[Json]:
             continue
         if "data" in fields:
             event = json.loads(fields["data"])
-            yield event | {"kind": event["kind"].upper(), "cursor": fields["id"]}
+            yield event | {"kind": event["kind"].upper(), "cursor": fields["id"], "controls": format_controls(event)}
         fields = {}
 
 
@@ -112,7 +119,10 @@ class Commands:
     def update_account(self, account: str, **fields: object) -> Json:
         path = f"/v1/accounts/{quote(account, safe='')}"
         state = self._call(path)
-        unchanged = {name: state[name] for name in ("frozen", "overdraft_limit")}
+        unchanged = {name: state[name] for name in ("frozen", "overdraft_limit", "closed")}
+        fields |= {name: None for name in ("debit_block", "credit_block") if fields.get(name) == ""}
+        fields |= {"balance_max": None} if fields.get("balance_max") == "none" else {}
+        fields |= {"limit": "debits"} if fields.pop("no_overdraft", False) else {}
         return self._call(f"{path}/updates", {"expected_version": state["version"], **unchanged, **fields})
 
     def post(self, transfer: Json) -> Json:
@@ -185,13 +195,24 @@ class Commands:
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
 
     def find_accounts(self, **criteria: object) -> Json:
-        return {"accounts": list(self._list("/v1/accounts", criteria))}
+        criteria["status"] = [name.lower() for name in criteria.pop("statuses", ())]
+        texts = ("name", "debit_block", "credit_block")
+        accounts = self._list("/v1/accounts", criteria)
+        return {"accounts": [account | {name: account[name] or "" for name in texts} for account in accounts]}
 
-    def totals(self, **criteria: object) -> Json:
-        return self._call(f"/v1/totals?{urlencode(criteria)}")
+    def account_history(self, account: str, **options: bool) -> Json:
+        revisions = list(self._list(f"/v1/accounts/{quote(account, safe='')}/history", options))
+        for revision in revisions:
+            changes = revision["changes"]
+            revision["changed"] = list(changes) if revision["kind"] == "update_account" else []
+            revision["debit_block"] = (changes["debit_block"] or "") if "debit_block" in changes else None
+        return {"revisions": revisions}
 
-    def statement(self, account: str) -> Json:
-        entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", {})
+    def totals(self, *, by_code: bool = False, **criteria: object) -> Json:
+        return self._call(f"/v1/totals?{urlencode(criteria | {'by': 'code' if by_code else 'ledger'})}")
+
+    def statement(self, account: str, **options: bool) -> Json:
+        entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", options)
         return {"entries": [format_entry(entry) for entry in entries]}
 
     def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST") -> Json:

@@ -25,6 +25,7 @@ import java.util.stream.Stream;
 import java.util.stream.StreamSupport;
 import postingengine.*;
 import postingengine.v1.AccountFlag;
+import postingengine.v1.AccountStatus;
 import postingengine.v1.EventKind;
 import postingengine.v1.TransferFlag;
 
@@ -81,6 +82,16 @@ public class Driver {
     @SerializedName("timeout_ms") long timeoutMs;
     @SerializedName("cancel_after_ms") long cancelAfterMs;
     @SerializedName("no_overdraft") boolean noOverdraft;
+    Boolean frozen;
+    boolean closed, redact, overdrawn;
+    List<String> statuses = List.of();
+    @SerializedName("debit_block") String debitBlock;
+    @SerializedName("credit_block") String creditBlock;
+    @SerializedName("balance_min") BigDecimal balanceMin;
+    @SerializedName("balance_max") String balanceMax;
+    @SerializedName("only_refusals") boolean onlyRefusals;
+    @SerializedName("newest_first") boolean newestFirst;
+    @SerializedName("by_code") boolean byCode;
 
     Map<String, Object> run() throws IOException {
       if (cancelAfterMs > 0) {
@@ -124,8 +135,13 @@ public class Driver {
         case "lookup_chain" -> lookUpChain();
         case "search" -> object("transfers", search().map(Driver::formatStored).toList());
         case "find_accounts" -> object("accounts", findAccounts().map(Driver::formatAccount).toList());
-        case "statement" -> object("entries",
-            client.statement(new StatementQuery(Ids.parse(account))).map(Driver::formatEntry).toList());
+        case "account_history" -> object("revisions",
+            client.accountHistory(Ids.parse(account), newestFirst).map(Driver::formatRevision).toList());
+        case "statement" -> {
+          StatementQuery query = new StatementQuery(Ids.parse(account));
+          yield object("entries",
+              client.statement(newestFirst ? query.newestFirst() : query).map(Driver::formatEntry).toList());
+        }
         case "totals" -> totals();
         case "events" -> events();
         default -> throw new IllegalArgumentException("unknown command " + op);
@@ -150,6 +166,9 @@ public class Driver {
       Account settings = id == null ? Account.named(name, ledger) : Account.of(Ids.parse(id), ledger);
       AccountFlag rule = AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS;
       settings = metadata == null ? settings : settings.withMetadata(metadata);
+      settings = debitBlock == null ? settings : settings.withDebitBlock(debitBlock);
+      settings = creditBlock == null ? settings : settings.withCreditBlock(creditBlock);
+      settings = balanceMax == null ? settings : settings.withBalanceMax(new BigDecimal(balanceMax));
       return client.createAccount(noOverdraft ? settings.withFlag(rule) : settings);
     }
 
@@ -157,6 +176,19 @@ public class Driver {
       AccountChange change = new AccountChange(Ids.parse(id));
       change = description == null ? change : change.description(description);
       change = metadata == null ? change : change.metadata(metadata);
+      change = frozen == null ? change : change.frozen(frozen);
+      change = closed ? change.close() : change;
+      change = redact ? change.redact() : change;
+      change = noOverdraft ? change.addBalanceLimit(AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS) : change;
+      if (debitBlock != null) {
+        change = debitBlock.isEmpty() ? change.unblockDebits() : change.blockDebits(debitBlock);
+      }
+      if (creditBlock != null) {
+        change = creditBlock.isEmpty() ? change.unblockCredits() : change.blockCredits(creditBlock);
+      }
+      if (balanceMax != null) {
+        change = balanceMax.equals("none") ? change.removeBalanceMax() : change.balanceMax(new BigDecimal(balanceMax));
+      }
       return client.updateAccount(client.getAccount(Ids.parse(account)).orElseThrow(), change);
     }
 
@@ -226,6 +258,7 @@ public class Driver {
       query = metadata == null ? query : query.metadata(metadata);
       query = code == 0 ? query : query.code(code).from(Instant.parse(since));
       query = ledger == null ? query : query.ledger(ledger);
+      query = onlyRefusals ? query.onlyRefusals() : query;
       return client.findTransfers(refusals ? query.withRefusals() : query);
     }
 
@@ -233,16 +266,21 @@ public class Driver {
       AccountQuery query = new AccountQuery().pageSize(1);
       query = name == null ? query : query.name(name);
       query = metadata == null ? query : query.metadata(metadata);
+      query = overdrawn ? query.overdrawn() : query;
+      query.balanceBetween(balanceMin, balanceMax == null ? null : new BigDecimal(balanceMax));
+      for (String status : statuses) {
+        query.status(AccountStatus.valueOf("ACCOUNT_STATUS_" + status));
+      }
       return client.findAccounts(ledger == null ? query : query.ledger(ledger));
     }
 
     Map<String, Object> totals() {
       TotalsQuery query = name == null ? new TotalsQuery().code(code) : new TotalsQuery().name(name);
-      List<Map<String, Object>> ledgers = new ArrayList<>();
-      client.totals(at == null ? query : query.at(Instant.parse(at))).ledgers().forEach((ledgerCode, total) ->
-          ledgers.add(object("ledger", ledgerCode, "accounts", total.accounts(), "debit_balance", total.debitBalance(),
-              "credit_balance", total.creditBalance(), "balance", total.balance())));
-      return object("ledgers", ledgers);
+      query = byCode ? query.byCode() : query;
+      Totals totals = client.totals(at == null ? query : query.at(Instant.parse(at)));
+      return object(
+          "ledgers", totals.ledgers().entrySet().stream().map(line -> formatTotal(line.getKey(), null, line.getValue())).toList(),
+          "codes", totals.codes().stream().map(line -> formatTotal(line.ledger(), line.code(), line.total())).toList());
     }
 
     Map<String, Object> events() {
@@ -311,7 +349,25 @@ public class Driver {
   static Map<String, Object> formatAccount(AccountState state) {
     Account account = state.account();
     return object("id", account.id(), "name", account.name(), "ledger", account.ledger(), "posted", state.balance(),
-        "description", account.description(), "metadata", account.metadata());
+        "description", account.description(), "metadata", account.metadata(), "redacted", state.redacted(),
+        "debit_block", account.debitBlock(), "credit_block", account.creditBlock(),
+        "balance_max", account.balanceMax().orElse(null));
+  }
+
+  static Map<String, Object> formatControls(ControlChanges controls) {
+    return object("debit_block", controls.debitBlock(), "credit_block", controls.creditBlock(),
+        "balance_max", controls.removesBalanceMax() ? "none" : controls.balanceMax(), "redacted", controls.redacted(),
+        "no_overdraft", controls.addedBalanceLimit() == AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS);
+  }
+
+  static Map<String, Object> formatRevision(AccountRevision revision) {
+    return object("version", revision.version(), "caller", revision.caller(), "changed", revision.changedFields(),
+        "debit_block", revision.created() == null ? revision.controls().debitBlock() : revision.created().debitBlock());
+  }
+
+  static Map<String, Object> formatTotal(String ledger, Integer code, Totals.Total total) {
+    return object("ledger", ledger, "code", code, "accounts", total.accounts(), "debit_balance", total.debitBalance(),
+        "credit_balance", total.creditBalance(), "balance", total.balance());
   }
 
   static Map<String, Object> formatStored(StoredTransfer stored) {
@@ -336,7 +392,7 @@ public class Driver {
         "debit", event.debit(), "credit", event.credit(), "ledger", event.ledger(), "code", event.code(),
         "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt(),
         "metadata", keepsMetadata ? null : event.metadata(), "new_description", event.newDescription(),
-        "adjusted_by", event.adjustedBy());
+        "adjusted_by", event.adjustedBy(), "controls", formatControls(event.controls()));
   }
 
   /** Builds a JSON object from alternating names and values, with the values in the protocol's forms. */

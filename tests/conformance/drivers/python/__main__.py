@@ -12,9 +12,12 @@ from typing import Any
 
 from postingengine import (
     AMOUNT_ALL,
+    NO_LIMIT,
     Account,
     AccountFlag,
+    AccountStatus,
     Client,
+    ControlChanges,
     EventKind,
     Fault,
     InvalidRequest,
@@ -22,6 +25,7 @@ from postingengine import (
     NotFound,
     Result,
     StoredTransfer,
+    Total,
     Transfer,
     id_of_name,
     leg_id,
@@ -52,6 +56,29 @@ def format_amount(minor: int) -> str:
 
 def format_time(time_ns: int) -> str:
     return f"{datetime.fromtimestamp(time_ns // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def parse_controls(fields: Json) -> Json:
+    """Convert the controls of `create_account` and `update_account` to the client's arguments."""
+    if "balance_max" in fields:
+        fields["balance_max"] = NO_LIMIT if fields["balance_max"] == "none" else Decimal(fields["balance_max"])
+    if fields.pop("no_overdraft", False):
+        fields["add_balance_limit"] = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    return fields
+
+
+def format_maximum(minor: int | None) -> str | None:
+    return None if minor is None else "none" if minor == NO_LIMIT else format_amount(minor)
+
+
+def format_controls(controls: ControlChanges) -> Json:
+    changes = {"balance_max": format_maximum(controls.balance_max), "no_overdraft": bool(controls.added_balance_limit)}
+    return controls._asdict() | changes
+
+
+def format_total(total: Total) -> Json:
+    amounts = {name: format_amount(getattr(total, name)) for name in ("debit_balance", "credit_balance", "balance")}
+    return {"ledger": total.ledger.code, "accounts": total.accounts, **amounts}
 
 
 def format_result(result: Result) -> Json:
@@ -93,10 +120,12 @@ class Commands:
 
     def create_account(self, id: str, ledger: str, *, no_overdraft: bool, **fields: Any) -> Json:
         flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS if no_overdraft else AccountFlag.NONE
-        return format_result(self.client.create_account(Account(parse_id(id), ledger, flags=flags, **fields)))
+        return format_result(
+            self.client.create_account(Account(parse_id(id), ledger, flags=flags, **parse_controls(fields)))
+        )
 
     def update_account(self, id: str, account: str, **changes: Any) -> Json:
-        update = self.client.account(parse_id(account)).changed(id=parse_id(id), **changes)
+        update = self.client.account(parse_id(account)).changed(id=parse_id(id), **parse_controls(changes))
         return format_result(self.client.update_account(update))
 
     def post(self, transfer: Json) -> Json:
@@ -197,30 +226,38 @@ class Commands:
         return {"transfers": [format_stored(stored) for stored in self.client.find_transfers(**criteria)]}
 
     def find_accounts(self, **criteria: Any) -> Json:
+        criteria["statuses"] = [AccountStatus[name] for name in criteria.get("statuses", ())]
+        for bound in criteria.keys() & {"balance_min", "balance_max"}:
+            criteria[bound] = int(Decimal(criteria[bound]).scaleb(SCALE))
         accounts = [
             {
                 "id": str(state.id),
                 "name": state.name,
                 "description": state.description,
                 "metadata": dict(state.metadata),
+                "debit_block": state.debit_block,
+                "credit_block": state.credit_block,
+                "balance_max": format_maximum(state.balance_max),
+                "redacted": state.redacted,
             }
             for state in self.client.find_accounts(**criteria)
         ]
         return {"accounts": accounts}
 
-    def totals(self, name: str = "", code: int = 0, at: str = "") -> Json:
-        totals = self.client.totals(
-            name=name, codes=[code] if code else [], at=datetime.fromisoformat(at) if at else None
-        )
-        names = ("debit_balance", "credit_balance", "balance")
-        ledgers = [
-            {"ledger": ledger, "accounts": total.accounts}
-            | {name: format_amount(getattr(total, name)) for name in names}
-            for ledger, total in totals.ledgers.items()
+    def account_history(self, account: str, **options: bool) -> Json:
+        revisions = [
+            {"version": version, "caller": caller, "changed": changed, "debit_block": request.debit_block}
+            for version, _, caller, request, changed in self.client.account_history(parse_id(account), **options)
         ]
-        return {"ledgers": ledgers}
+        return {"revisions": revisions}
 
-    def statement(self, account: str) -> Json:
+    def totals(self, name: str = "", code: int = 0, at: str = "", *, by_code: bool = False) -> Json:
+        time, by = datetime.fromisoformat(at) if at else None, "code" if by_code else "ledger"
+        totals = self.client.totals(name=name, codes=[code] if code else [], at=time, by=by)
+        codes = [format_total(line.total) | {"code": line.code} for line in totals.codes]
+        return {"ledgers": [format_total(total) for total in totals.ledgers.values()], "codes": codes}
+
+    def statement(self, account: str, **options: bool) -> Json:
         entries = [
             {
                 "id": str(entry.transfer_id),
@@ -231,7 +268,7 @@ class Commands:
                 "balance": format_amount(entry.running_balance),
                 "effective_at": format_time(entry.effective_at),
             }
-            for entry in self.client.statement(parse_id(account))
+            for entry in self.client.statement(parse_id(account), **options)
         ]
         return {"entries": entries}
 
@@ -246,6 +283,7 @@ class Commands:
                     "metadata": dict(event.metadata) if kind == "POST" or event.replaces_metadata else None,
                     "new_description": event.new_description,
                     "adjusted_by": format_amount(event.adjusted_by),
+                    "controls": format_controls(event.controls or ControlChanges()),
                 }
                 for event in islice(stream, count)
             ]

@@ -3,7 +3,7 @@
 import { createInterface } from "node:readline";
 
 import { status } from "@grpc/grpc-js";
-import { Fault, formatAmount, idOfName, legId, minorUnits, PostingClient } from "posting-engine-client";
+import { Fault, formatAmount, idOfName, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
 import { refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
@@ -14,6 +14,22 @@ let client;
 const parseId = (text) => (text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text);
 const format = (minor) => formatAmount(minor, SCALE);
 const formatTime = (date) => date?.toISOString().replace(/\.\d+/, "");
+const parseBalance = (text) => text && (text.startsWith("-") ? -minorUnits(text.slice(1), SCALE) : minorUnits(text, SCALE));
+const formatMaximum = (minor) => (minor === undefined ? null : minor === NO_LIMIT ? "none" : format(minor));
+
+function parseControls({ debit_block, credit_block, balance_max }) {
+  return { debitBlock: debit_block, creditBlock: credit_block, balanceMax: balance_max === "none" ? NO_LIMIT : parseBalance(balance_max) };
+}
+
+function formatControls({ debitBlock = null, creditBlock = null, balanceMax, addedBalanceLimit, redacted = false } = {}) {
+  const no_overdraft = addedBalanceLimit === "DEBITS_MUST_NOT_EXCEED_CREDITS";
+  return { debit_block: debitBlock, credit_block: creditBlock, balance_max: formatMaximum(balanceMax), no_overdraft, redacted };
+}
+
+function formatRevision({ version, askedBy, created, change: { id, ...settings } = {} }) {
+  const changed = Object.keys(settings).map((name) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`));
+  return { version, caller: askedBy, changed, debit_block: (created ?? settings).debitBlock ?? null };
+}
 
 function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at, balances }) {
   return {
@@ -76,12 +92,14 @@ const commands = {
     client = new PostingClient(servers, { timeoutMs: timeout_ms });
     return {};
   },
-  create_account({ id, ledger, no_overdraft, metadata }) {
+  create_account({ id, ledger, no_overdraft, metadata, ...controls }) {
     const flags = no_overdraft ? ["DEBITS_MUST_NOT_EXCEED_CREDITS"] : [];
-    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags, metadata });
+    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags, metadata, ...parseControls(controls) });
   },
-  async update_account({ id, account, description, metadata }) {
-    return client.updateAccount(await client.account(account), { id, description, metadata });
+  async update_account({ id, account, description, metadata, frozen, closed, redact, no_overdraft, ...controls }) {
+    const addBalanceLimit = no_overdraft ? "DEBITS_MUST_NOT_EXCEED_CREDITS" : undefined;
+    const change = { id, description, metadata, frozen, closed, redact, addBalanceLimit, ...parseControls(controls) };
+    return client.updateAccount(await client.account(account), change);
   },
   post: ({ transfer }) => client.post(parseTransfer(transfer)),
   reserve: ({ transfer }) => client.reserve(parseTransfer(transfer)),
@@ -127,27 +145,35 @@ const commands = {
     const legs = await client.chain(parseId(id)).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
     return { transfers: legs && legs.map(formatStored) };
   },
-  async search({ account, reference, metadata, code, since }) {
-    const byKey = account ? { account: parseId(account) } : { referenceText: reference, metadata };
+  async search({ account, reference, metadata, code, since, only_refusals }) {
+    const byKey = account ? { account: parseId(account), onlyRefusals: only_refusals } : { referenceText: reference, metadata };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
     return { transfers: await collect(client.findTransfers(criteria), formatStored) };
   },
-  async find_accounts({ name, metadata }) {
-    const formatAccount = ([id, , { name, description, metadata = {} }]) => ({ id, name, description, metadata });
-    return { accounts: await collect(client.findAccounts({ name, metadata }), formatAccount) };
-  },
-  async totals({ name, code, at }) {
-    const { ledgers } = await client.totals({ name, codes: code && [code], at: at && new Date(at) });
-    const formatTotal = ({ ledger, accounts, debitBalance, creditBalance, balance }) => {
-      return { ledger: ledger.code, accounts, debit_balance: format(debitBalance), credit_balance: format(creditBalance), balance: format(balance) };
+  async find_accounts({ name, metadata, ledger, statuses, overdrawn, balance_min, balance_max }) {
+    const formatAccount = ([id, , { name = "", description, metadata = {}, debitBlock = "", creditBlock = "", balanceMax, redacted }]) => {
+      return { id, name, description, metadata, ...formatControls({ debitBlock, creditBlock, balanceMax, redacted }) };
     };
-    return { ledgers: ledgers.map(formatTotal) };
+    const bounds = { ledger: LEDGERS[ledger], balanceMin: parseBalance(balance_min), balanceMax: parseBalance(balance_max) };
+    return { accounts: await collect(client.findAccounts({ name, metadata, statuses, overdrawn, ...bounds }), formatAccount) };
   },
-  statement: async ({ account }) => ({ entries: await collect(client.statement(parseId(account)), formatEntry) }),
+  async account_history({ account, newest_first }) {
+    return { revisions: await collect(client.accountHistory(account, { newestFirst: newest_first }), formatRevision) };
+  },
+  async totals({ name, code, at, by_code }) {
+    const { ledgers, codes } = await client.totals({ name, codes: code && [code], at: at && new Date(at), byCode: by_code });
+    const formatTotal = ({ ledger, code, accounts, debitBalance, creditBalance, balance }) => {
+      return { ledger: ledger.code, code, accounts, debit_balance: format(debitBalance), credit_balance: format(creditBalance), balance: format(balance) };
+    };
+    return { ledgers: ledgers.map(formatTotal), codes: codes?.map(formatTotal) };
+  },
+  async statement({ account, newest_first }) {
+    return { entries: await collect(client.statement(parseId(account), { newestFirst: newest_first }), formatEntry) };
+  },
   async events({ account, count, cursor, kind = "POST" }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind] });
-    const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, adjustedBy, cursor }) => {
-      return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, cursor };
+    const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, adjustedBy, controls, cursor }) => {
+      return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, controls: formatControls(controls), cursor };
     };
     return { events: await collect(events, formatEvent, count) };
   },
