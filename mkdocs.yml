@@ -54,6 +54,7 @@ nav:
       - recipes/opening-balances.md
       - recipes/events-to-database.md
       - recipes/month-end.md
+      - recipes/back-office.md
   - Operating:
       - operating/sizing.md
       - performance.md
