@@ -27,13 +27,18 @@ def _seen(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield name, {member: repr(one.value) for member, one in value.__members__.items()}
         return
     yield f"{name} is a", [base.__name__ for base in value.__mro__ if not base.__name__.startswith("_")]
-    yield name, list(value.__annotations__) if is_typeddict(value) else _parameters(value)
+    yield name, _list_keys(value) if is_typeddict(value) else _parameters(value)
     if issubclass(value, tuple):
         yield f"{name} as a tuple", list(value._fields)  # type: ignore[attr-defined]
     for member in dir(value):
         if not member.startswith("_"):
             found = inspect.getattr_static(value, member)
             yield f"{name}.{member}", _parameters(found) if inspect.isfunction(found) else "attribute"
+
+
+def _list_keys(dictionary: Any) -> list[str]:
+    """Return the keys of a `TypedDict` as parameters. An optional key has a default, so that it can be added."""
+    return [key if key in dictionary.__required_keys__ else f"{key}=omitted" for key in dictionary.__annotations__]
 
 
 def _parameters(function: Any) -> list[str]:
