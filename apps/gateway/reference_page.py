@@ -26,10 +26,11 @@ def render_reference_page(document: Json) -> str:
                     navigation.append(f'<a href="#{operation["operationId"]}">{escape(operation["summary"])}</a>')
                     sections.append(_render_operation(method.upper(), path, operation, schemas))
     bodies = {_body_name(operation) for methods in document["paths"].values() for operation in methods.values()}
+    nested = set(re.findall(rf"{SCHEMA_PREFIX}(\w+)", json.dumps(schemas)))
     objects = (
         f'<section id="{name}"><h3>{name}</h3><p>{_text(schema["description"])}</p>{_render_fields(schema)}</section>'
         for name, schema in sorted(schemas.items())
-        if name not in bodies
+        if name not in bodies or name in nested
     )
     errors = (
         f'<tr id="status-{status}"><td><code>{status}</code> {title}</td><td>{_text(advice)}</td></tr>'
