@@ -153,7 +153,10 @@ def _describe_operation(operation: Operation) -> Json:
     }
     if is_write:
         content = {"schema": _reference_to(operation.input_type), "example": _EXAMPLES[name]}
-        described["requestBody"] = {"required": True, "content": {JSON_MEDIA_TYPE: content}}
+        is_required = any(
+            field.required or field.name == "id" for field in msgspec.structs.fields(operation.input_type)
+        )
+        described["requestBody"] = {"required": is_required, "content": {JSON_MEDIA_TYPE: content}}
     return described
 
 
