@@ -33,6 +33,7 @@ from engine.core.formats.record_objects import Event
 from engine.core.formats.records import EFFECTIVE_AT, FLAGS_WORD, AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.velocity_limits import (
+    NO_LIMIT,
     SETS_CONTROLS_BIT,
     ZONE_BIT,
     decode_limit,
@@ -91,6 +92,16 @@ class ControlChanges(NamedTuple):
     added_limit: int = 0
     """The `AccountFlag` of the balance limit that an update adds, or 0."""
     redacts: bool = False
+
+    def apply_to(self, controls: Controls) -> Controls:
+        """Return an account's blocks and maximum balance after this command."""
+        blocks = sum(
+            block_bit
+            for block_bit, is_blocked in zip(BLOCK_BITS, self.blocks, strict=True)
+            if (controls.blocks & block_bit if is_blocked is None else is_blocked)
+        )
+        balance_max = controls.balance_max if self.balance_max is None else self.balance_max
+        return Controls(blocks, None if balance_max == NO_LIMIT else balance_max)
 
 
 NO_CONTROLS: Final = Controls()

@@ -17,10 +17,12 @@ from engine.core.cross_group.step_fields import (
 )
 from engine.core.cross_group.step_record import Sides, StepRecord, has_resolved_legs, step_words
 from engine.core.formats import versions
-from engine.core.formats.records import Flag, Kind, Words
+from engine.core.formats.records import EFFECTIVE_AT, Flag, Kind, Words
+from engine.core.velocity_limits import SETS_CONTROLS_BIT, SETS_LIMITS_FLAG
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _LINKED, _LIMIT_EXEMPT = int(Flag.LINKED), int(Flag.LIMIT_EXEMPT)
+_SETS_CONTROLS: Final = np.uint64(SETS_CONTROLS_BIT)
 
 
 class StepScan(NamedTuple):
@@ -47,6 +49,8 @@ def _read_row_features(rows: Words, row: int) -> int:
         is_leg = flags & _LINKED != 0 or (previous_flags & _LINKED != 0 and previous_kind < Kind.CREATE_ACCOUNT)
         if flags & _BALANCING and (kind == Kind.RESERVE or (kind == Kind.POST and is_leg)):
             features |= versions.VARIABLE_LEG
+    elif flags & SETS_LIMITS_FLAG and rows[row, EFFECTIVE_AT] >= _SETS_CONTROLS:
+        features |= versions.SETS_CONTROLS
     return features
 
 

@@ -39,9 +39,9 @@ An open transaction is prepared in this group and awaits its coordinator's decis
 
 Word 11 lets the kernel verify a COMMIT step without reading the journal.
 
-A checkpoint consists of `LedgerScalars`, the settings, and the rows of accounts, velocity limits, open reservations and
-open transactions. `LedgerState.restore` rebuilds the hash tables, the deadline heaps and the in-doubt amounts
-(`engine.core.kernel.in_doubt`) from these.
+A checkpoint consists of `LedgerScalars`, the settings, and the rows of accounts, velocity limits, controls, open
+reservations and open transactions. `LedgerState.restore` rebuilds the hash tables, the deadline heaps and the in-doubt
+amounts (`engine.core.kernel.in_doubt`) from these.
 """
 
 from collections.abc import Iterable, Iterator
@@ -50,6 +50,7 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import CONTROL_WORDS, find_controlled_accounts
 from engine.core.bounds import (
     ACCOUNTS_MAX,
     EXPIRIES_PER_RECORD_MAX,
@@ -128,6 +129,7 @@ def allocate_tables(accounts: int, reservations: int, transactions: int, counter
         remote_deadlines=_allocate_deadline_heap(reservations),
         deadline_moves=np.zeros(reservations, np.uint64),
         velocity_rows=_allocate_aligned_rows(0),
+        controls=_allocate_controls(accounts),
     )
 
 
@@ -139,7 +141,10 @@ def grow_account_table(tables: LedgerTables, rows: int) -> LedgerTables:
         account_slots=_allocate_hash_table(capacity),
         dirty_accounts=_grow_array(tables.dirty_accounts, _count_chunks(capacity)),
         in_doubt=_allocate_in_doubt(capacity),
+        controls=_allocate_controls(capacity),
     )
+    controlled_rows = find_controlled_accounts(tables.accounts[: int(tables.counters[ACCOUNT_COUNT])])
+    grown_tables.controls[controlled_rows] = tables.controls[controlled_rows]
     index_accounts(
         grown_tables.account_slots, grown_tables.accounts, int(tables.counters[ACCOUNT_COUNT]), _read_hash_seed(tables)
     )
@@ -212,6 +217,11 @@ def _count_chunks(rows: int) -> int:
 def _allocate_hash_table(rows: int) -> U64Array:
     """Allocate a hash table that is at most half full when it holds `rows` entries."""
     return np.zeros(1 << (2 * rows - 1).bit_length(), np.uint64)
+
+
+def _allocate_controls(accounts: int) -> Words:
+    """Allocate zeroed per-account controls. Pages that are never written use no memory."""
+    return np.zeros((accounts, CONTROL_WORDS), np.uint64)
 
 
 def _allocate_in_doubt(accounts: int) -> Words:
@@ -316,12 +326,14 @@ class LedgerState:
         future_groups: tuple[int, ...] = (),
         cutover_positions: tuple[int, ...] = (),
         velocity_rows: Words = _NO_ROWS,
+        control_rows: Words = _NO_ROWS,
     ) -> "LedgerState":
         """Rebuild the ledger state from a checkpoint. No chunk is dirty afterwards.
 
         `account_chunks` yields the account rows in order, in chunks of any length. Free rows in `reservation_rows` and
         `transaction_rows` are skipped. `cutover_positions` holds the journal position at which the group logged each
-        cutover. Raises `EngineStopped(DATA_DAMAGED)` if the number of account rows differs from `scalars`.
+        cutover. `control_rows` is the result of the method of that name. Raises `EngineStopped(DATA_DAMAGED)` if the
+        number of account rows differs from `scalars`.
         """
         open_rows, transactions = (
             reservation_rows[reservation_rows[:, OPEN] != 0],
@@ -345,6 +357,8 @@ class LedgerState:
             ledger_state.tables.accounts[account_count : account_count + len(chunk)] = chunk
             account_count += len(chunk)
         require(account_count == scalars.account_count, ExitCode.DATA_DAMAGED, _ROW_COUNT_MESSAGE)
+        controlled_rows = find_controlled_accounts(ledger_state.tables.accounts[:account_count])
+        ledger_state.tables.controls[controlled_rows] = control_rows.reshape(len(controlled_rows), CONTROL_WORDS)
         ledger_state.tables.reservations[: len(open_rows)] = open_rows
         ledger_state.tables.transactions[: len(transactions)] = transactions
         ledger_state.ensure_velocity_capacity(len(velocity_rows))
@@ -409,6 +423,10 @@ class LedgerState:
     def velocity_row_count(self) -> int:
         """The number of rows in the velocity limit table: two for each account that has ever had a velocity limit."""
         return self.counter_words[VELOCITY_ROW_COUNT]
+
+    def control_rows(self) -> Words:
+        """Return a copy of the controls of the accounts that have any, in table order. Shape (n, `CONTROL_WORDS`)."""
+        return self.tables.controls[find_controlled_accounts(self.account_rows())]
 
     def velocity_rows(self) -> Words:
         """Return a view of the velocity limit rows, shape (n, 16). It is valid until the next record is applied."""

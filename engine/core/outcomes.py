@@ -66,7 +66,7 @@ class Outcome(IntEnum):
     INSUFFICIENT_FUNDS = 70
     """The amount exceeds the available balance of the debit account."""
     CREDIT_LIMIT_EXCEEDED = 71
-    """The credit account's credits would exceed its debits plus its overdraft limit."""
+    """The credit account's credits would exceed its debits plus its overdraft limit or its maximum balance."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
     """The amount exceeds the debit account's limit per payment. The next five outcomes are also velocity limits."""
     DEBIT_DAY_MAX_EXCEEDED = 73
@@ -74,6 +74,9 @@ class Outcome(IntEnum):
     CREDIT_PAYMENT_MAX_EXCEEDED = 75
     CREDIT_DAY_MAX_EXCEEDED = 76
     CREDIT_MONTH_MAX_EXCEEDED = 77
+    DEBITS_BLOCKED = 78
+    """The account that would be debited has a block on debits. For a REVERSE, that is the record's credit account."""
+    CREDITS_BLOCKED = 79
 
     FOLLOWED_MISSING = 100
     """No reservation or transfer with the `followed` id took effect in this group."""
@@ -108,9 +111,11 @@ class Outcome(IntEnum):
     ACCOUNT_IS_INTERNAL = 156
     """Internal accounts, such as transit and share accounts, cannot be split."""
     ACCOUNT_IS_SPLIT = 157
-    """A split account cannot have velocity limits, because no single group sees all its payments."""
+    """A split account cannot get velocity limits or controls, because no single group sees all its payments."""
     ACCOUNT_HAS_LIMITS = 158
-    """An account that has velocity limits cannot be split."""
+    """An account that has velocity limits, a block or a maximum balance cannot be split."""
+    ACCOUNT_LIMITS_CONFLICT = 159
+    """The account would have a limit on credits together with a limit on debits or a maximum balance."""
 
 
 class ResultFlag(IntFlag):
@@ -182,6 +187,8 @@ PRECEDENCE: Final = (
     Outcome.CREDIT_ACCOUNT_CLOSED,
     Outcome.DEBIT_ACCOUNT_FROZEN,
     Outcome.CREDIT_ACCOUNT_FROZEN,
+    Outcome.DEBITS_BLOCKED,
+    Outcome.CREDITS_BLOCKED,
     Outcome.DEBIT_PAYMENT_MAX_EXCEEDED,
     Outcome.DEBIT_MONTH_MAX_EXCEEDED,
     Outcome.DEBIT_DAY_MAX_EXCEEDED,
@@ -194,6 +201,7 @@ PRECEDENCE: Final = (
     Outcome.CREDIT_LIMIT_EXCEEDED,
     Outcome.ACCOUNT_VERSION_DIFFERS,
     Outcome.ACCOUNT_CLOSED,
+    Outcome.ACCOUNT_LIMITS_CONFLICT,
     Outcome.ACCOUNT_NOT_EMPTY,
     Outcome.LIMIT_BELOW_USE,
     Outcome.ACCOUNT_IS_SPLIT,

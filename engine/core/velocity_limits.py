@@ -263,6 +263,12 @@ def find_limit_commands(rows: Words) -> npt.NDArray[np.int64]:
     return flagged_indices[extract_kinds(last_words[flagged_indices]) >= Kind.CREATE_ACCOUNT]
 
 
+def names_velocity_limits(rows: Words) -> bool:
+    """Return whether any of the rows, shape (n, 16), is an account command that sets velocity limits or their zone."""
+    words = rows[find_limit_commands(rows)][:, LIMIT_WORDS]
+    return bool(words[:, :SHORT_WORD_COUNT].any() or (words[:, -1] < np.uint64(SETS_CONTROLS_BIT)).any())
+
+
 def without_limits(rows: Words) -> Words:
     """Return journal rows, shape (n, 16), with the velocity limits and controls in account commands zeroed.
 

@@ -4,18 +4,28 @@ It handles one item at a time, so it suits interactive use and low rates.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar, cast
 
 import numpy as np
 
+from engine.core.account_controls import NO_CHANGES, ControlChanges, decode_control_changes, with_controls
 from engine.core.account_metadata import normalize_account_name
-from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, pack, unpack
+from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, Event, pack, unpack
 from engine.core.formats.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
-from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_encodable_limit, with_limits
+from engine.core.formats.texts import NO_BLOCK_REASONS, BlockReasons
+from engine.core.velocity_limits import (
+    DIGITS_MAX,
+    NO_LIMIT,
+    SHORT_DIGITS_MAX,
+    is_encodable_limit,
+    sets_controls,
+    with_limits,
+)
 from engine.rpc.faults import Fault, Reason, invalid
-from engine.rpc.texts import TextRefused, Texts, register_item_texts, register_update_texts
-from postingengine.amounts import int128, unsigned
+from engine.rpc.texts import BLOCK_FIELDS, TextRefused, Texts, register_item_texts, register_update_texts
+from postingengine.amounts import int128, uint128, unsigned
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
+from postingengine.v1 import account_pb2
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Int128
@@ -25,6 +35,9 @@ CODE_MAX: Final = 0xFFFF
 KIND_MAX: Final = 0xFF
 LIMIT_FIELDS: Final = ("payment_max", "day_max", "month_max")
 ZONE_FIELD: Final = "limits_time_zone"
+_BALANCE_LIMITS: Final = (AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+_EMPTY_IN_REDACTION: Final = ("name", "description", "metadata", *BLOCK_FIELDS, "add_balance_limit", ZONE_FIELD)
+_OMITTED_IN_REDACTION: Final = ("debit_limits", "credit_limits", "balance_max")
 
 ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
 """Maps each time zone name in a batch of account commands to the number under which the group stores that zone.
@@ -78,6 +91,25 @@ def encode_available(amount: int) -> Int128:
     return int128(min(amount, (1 << 127) - 1))
 
 
+def build_control_changes(command: Event, block_reasons: BlockReasons) -> account_pb2.ControlChanges | None:
+    """Describe the controls that a stored account command sets, or return None if it sets none.
+
+    `block_reasons` comes from the command's text.
+    """
+    if (changes := decode_control_changes(command)) == NO_CHANGES:
+        return None
+    debit_block, credit_block = (
+        None if is_blocked is None else reason for is_blocked, reason in zip(changes.blocks, block_reasons, strict=True)
+    )
+    return account_pb2.ControlChanges(
+        debit_block=debit_block,
+        credit_block=credit_block,
+        balance_max=None if changes.balance_max is None else uint128(changes.balance_max),
+        added_balance_limit=cast("account_pb2.AccountFlag", changes.added_limit),
+        redacted=changes.redacts,
+    )
+
+
 def id_or_empty(identity: bytes) -> bytes:
     """Return an id as a protobuf field value, which is empty for the all-zero id."""
     return b"" if identity == NO_ID else identity
@@ -125,6 +157,7 @@ def _encode_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes
     overdraft = account.overdraft_limit
     _check_name(account.name)
     _check_text(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX)
+    changes = _parse_new_controls(account)
     record = RECORD_STRUCT.pack(
         _require_id(account.id, "id"),
         NO_ID,
@@ -132,7 +165,7 @@ def _encode_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes
         overdraft.low,
         overdraft.high,
         NO_ID,
-        _encode_reference(account, texts),
+        _encode_reference(account, texts, (account.debit_block, account.credit_block)),
         0,
         0,
         account.ledger,
@@ -143,12 +176,13 @@ def _encode_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes
         0,
         0,
     )
-    return _with_limits(record, account, zones)
+    return _with_limits(_with_controls(record, changes), account, zones)
 
 
 def _encode_update(update: AccountUpdate, texts: Texts, zones: ZoneNumbers) -> bytes:
     overdraft = update.overdraft_limit
     _check_name(update.name)
+    changes = _parse_changed_controls(update)
     try:
         reference = register_update_texts(_optional_id(update.reference, "reference"), update, texts)
     except TextRefused as error:
@@ -172,7 +206,70 @@ def _encode_update(update: AccountUpdate, texts: Texts, zones: ZoneNumbers) -> b
         0,
         0,
     )
-    return _with_limits(record, update, zones)
+    return _with_limits(_with_controls(record, changes), update, zones)
+
+
+def _parse_new_controls(account: Account) -> ControlChanges:
+    """Validate and return the blocks and the maximum balance of a new account."""
+    if not (account.debit_block or account.credit_block or account.HasField("balance_max")):
+        return NO_CHANGES
+    balance_max = None if (amount := _parse_balance_max(account)) == NO_LIMIT else amount
+    if balance_max is not None and account_pb2.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS in account.flags:
+        message = (
+            "an account with CREDITS_MUST_NOT_EXCEED_DEBITS cannot have balance_max, because its overdraft limit is "
+            "its maximum balance: omit one of them"
+        )
+        raise _UnencodableField(Reason.REQUEST_INVALID, "balance_max", message)
+    return ControlChanges((bool(account.debit_block) or None, bool(account.credit_block) or None), balance_max)
+
+
+def _parse_changed_controls(update: AccountUpdate) -> ControlChanges:
+    """Validate and return the controls that an update sets."""
+    if update.redact:
+        _check_redaction(update)
+        return ControlChanges(blocks=(False, False), redacts=True)
+    if update.add_balance_limit and update.add_balance_limit not in _BALANCE_LIMITS:
+        names = " or ".join(str(flag.name) for flag in _BALANCE_LIMITS)
+        message = f"add_balance_limit is {update.add_balance_limit}; it must be {names}"
+        raise _UnencodableField(Reason.FLAGS_INVALID, "add_balance_limit", message)
+    blocks = (
+        bool(update.debit_block) if update.HasField("debit_block") else None,
+        bool(update.credit_block) if update.HasField("credit_block") else None,
+    )
+    return ControlChanges(blocks, _parse_balance_max(update), update.add_balance_limit)
+
+
+def _parse_balance_max(command: Account | AccountUpdate) -> int | None:
+    if not command.HasField("balance_max"):
+        return None
+    return _require_encodable(unsigned(command.balance_max), "balance_max", DIGITS_MAX)
+
+
+def _check_redaction(update: AccountUpdate) -> None:
+    if not update.closed:
+        message = "only a closed account can be redacted: set `closed` too, which closes the account if it is empty"
+        raise _UnencodableField(Reason.REQUEST_INVALID, "redact", message)
+    for field, value in update.ListFields():
+        if field.name in _OMITTED_IN_REDACTION or (field.name in _EMPTY_IN_REDACTION and value):
+            message = f"a redaction cannot also set {field.name}: omit it"
+            raise _UnencodableField(Reason.REQUEST_INVALID, field.name, message)
+
+
+def _with_controls(record: bytes, changes: ControlChanges) -> bytes:
+    return record if changes == NO_CHANGES else pack(with_controls(next(unpack(record)), changes))
+
+
+def _require_encodable(limit: int, field: str, digits_max: int) -> int:
+    """Return a velocity limit or a maximum balance, if an account command can hold it."""
+    if is_encodable_limit(limit, digits_max):
+        return limit
+    advice = f"a limit must be below 2^127 and have at most {DIGITS_MAX} significant digits: round it"
+    if is_encodable_limit(limit):
+        advice = (
+            f"together with a block, a maximum balance or a new balance limit, it can have at most {digits_max} "
+            "significant digits: round it, or set it in a separate update"
+        )
+    raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, field, f"{field.rpartition('.')[2]} is {limit}; {advice}")
 
 
 def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNumbers) -> bytes:
@@ -182,18 +279,18 @@ def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNum
     zone = zones[command.limits_time_zone] if command.limits_time_zone else 0
     if isinstance(zone, Fault):
         raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, ZONE_FIELD, zone.message)
-    limits = list[int | None]()
+    event, limits = next(unpack(record)), list[int | None]()
+    digits_max = SHORT_DIGITS_MAX if sets_controls(event) else DIGITS_MAX
     for side, side_limits in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
         for field in LIMIT_FIELDS:
             limit = unsigned(getattr(side_limits, field)) if side_limits.HasField(field) else None
-            if limit is not None and not is_encodable_limit(limit):
-                advice = f"a limit must be below 2^127 and have at most {DIGITS_MAX} significant digits: round it"
-                raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {advice}")
+            if limit is not None:
+                _require_encodable(limit, f"{side}.{field}", digits_max)
             limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
     if zone and isinstance(command, Account) and all(limit is None for limit in limits):
         message = f"{ZONE_FIELD} is {command.limits_time_zone!r}, but there is no limit: set one, or omit the zone"
         raise _UnencodableField(Reason.REQUEST_INVALID, ZONE_FIELD, message)
-    return pack(with_limits(next(unpack(record)), limits, zone))
+    return pack(with_limits(event, limits, zone))
 
 
 def _linked_flag(transfer: Transfer) -> int:
@@ -204,12 +301,12 @@ def _linked_flag(transfer: Transfer) -> int:
     return int(Flag.LINKED) if TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags else 0
 
 
-def _encode_reference(item: Transfer | Account, texts: Texts) -> bytes:
+def _encode_reference(item: Transfer | Account, texts: Texts, reasons: BlockReasons = NO_BLOCK_REASONS) -> bytes:
     reference = _optional_id(item.reference, "reference")
-    if not (item.reference_text or item.description or item.metadata):
+    if not (item.reference_text or item.description or item.metadata or reasons[0] or reasons[1]):
         return reference
     try:
-        return register_item_texts(reference, item, texts)
+        return register_item_texts(reference, item, texts, reasons)
     except TextRefused as error:
         raise _UnencodableField(Reason.TEXT_INVALID, error.field, str(error)) from error
 
@@ -255,6 +352,7 @@ def _encode_flags(flags: Iterable[int], flag_type: type[Flag] | type[AccountFlag
     bits = 0
     for flag in flags:
         if flag and (flag not in flag_type._value2member_map_ or flag & bits):
-            raise _UnencodableField(Reason.FLAGS_INVALID, "flags", f"flag {flag} is unknown, or set twice")
+            message = f"flag {flag} is unknown, or set twice: list each known flag at most once"
+            raise _UnencodableField(Reason.FLAGS_INVALID, "flags", message)
         bits |= flag
     return bits

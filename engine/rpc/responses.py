@@ -157,6 +157,7 @@ def account_results(batch_result: BatchResponse) -> list[AccountResult]:
             knows_limits=True,
             knows_limits_time_zone=True,
             knows_metadata=True,
+            knows_controls=True,
         )
         for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result)
     ]

@@ -14,9 +14,13 @@ import numpy as np
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import REFERENCE, Words
 from engine.core.formats.texts import (
+    BLOCK_REASONS_KIND,
     FIRST_METADATA_KIND,
+    NO_BLOCK_REASONS,
+    BlockReasons,
     ResolvedReference,
     TextKind,
+    add_block_reasons,
     decode_pairs,
     decode_texts,
     encode_description,
@@ -50,6 +54,8 @@ See `engine.core.formats.texts` for the encoding.
 """
 NO_TEXTS: Final[Texts] = {}
 ID_BYTES: Final = 16
+BLOCK_FIELDS: Final = ("debit_block", "credit_block")
+BLOCK_REASON_BYTES_MAX: Final = 256
 UNICODE_FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
 
@@ -80,18 +86,20 @@ class TextRefused(Exception):
         self.field = field
 
 
-def register_item_texts(raw_reference: bytes, item: MessageWithTexts, texts: Texts) -> bytes:
+def register_item_texts(
+    raw_reference: bytes, item: MessageWithTexts, texts: Texts, reasons: BlockReasons = NO_BLOCK_REASONS
+) -> bytes:
     """Return the 16-byte key that stands for a transfer's or account's reference and texts in its stored row.
 
-    The texts are added to `texts`. `raw_reference` is the item's binary reference, or zeros.
-    Raises `TextRefused`.
+    The texts are added to `texts`. `raw_reference` is the item's binary reference, or zeros. `reasons` are those of a
+    new account's blocks. Raises `TextRefused`.
     """
     reference, text, description = raw_reference, item.reference_text, item.description
     if text:
         reference = _reference_text_key(raw_reference, text)
         texts[reference] = encode_reference_text(text)
-    if item.metadata:
-        return _register_metadata(TextKind.METADATA, reference, description, item.metadata, texts)
+    if item.metadata or reasons != NO_BLOCK_REASONS:
+        return _register_metadata(TextKind.METADATA, reference, description, item.metadata, texts, reasons)
     if description:
         _check_text(description, "description", DESCRIPTION_BYTES_MAX)
         inner_reference, reference = reference, described(reference, description)
@@ -100,19 +108,28 @@ def register_item_texts(raw_reference: bytes, item: MessageWithTexts, texts: Tex
 
 
 def register_update_texts(raw_reference: bytes, update: AccountUpdate, texts: Texts) -> bytes:
-    """Do the work of `register_item_texts` for the description and the metadata that an account update sets."""
-    sets_description, sets_metadata = update.HasField("description"), bool(update.metadata) or update.clear_metadata
+    """Do the work of `register_item_texts` for the description, metadata and block reasons of an account update."""
+    sets_description = update.HasField("description") or update.redact
+    sets_metadata = bool(update.metadata) or update.clear_metadata or update.redact
+    reasons = (update.debit_block, update.credit_block)
     if sets_metadata:
         kind = TextKind.NEW_DESCRIPTION_AND_METADATA if sets_description else TextKind.NEW_METADATA
     elif sets_description:
         kind = TextKind.NEW_DESCRIPTION
+    elif reasons != NO_BLOCK_REASONS:
+        kind = TextKind.BLOCK_REASONS
     else:
         return raw_reference
-    return _register_metadata(kind, raw_reference, update.description, update.metadata, texts)
+    return _register_metadata(kind, raw_reference, update.description, update.metadata, texts, reasons)
 
 
 def _register_metadata(
-    kind: TextKind, reference: bytes, description: str, protobuf_map: Mapping[str, str], texts: Texts
+    kind: TextKind,
+    reference: bytes,
+    description: str,
+    protobuf_map: Mapping[str, str],
+    texts: Texts,
+    reasons: BlockReasons,
 ) -> bytes:
     metadata = {key: protobuf_map[key] for key in protobuf_map}  # Each pass over a protobuf map is slow.
     if description:
@@ -120,6 +137,11 @@ def _register_metadata(
     if (fault := metadata_fault(metadata)) is not None:
         raise TextRefused("metadata", fault)
     value = encode_metadata_text(kind, reference, description, metadata)
+    if reasons != NO_BLOCK_REASONS:
+        for field, reason in zip(BLOCK_FIELDS, reasons, strict=True):
+            if reason:
+                _check_text(reason, field, BLOCK_REASON_BYTES_MAX)
+        value = add_block_reasons(value, reasons)
     key = compute_metadata_key(value)
     texts[key] = value
     return key
@@ -128,6 +150,11 @@ def _register_metadata(
 def has_metadata(texts: Texts) -> bool:
     """Return whether any of the texts has a kind that engines without metadata cannot read."""
     return any(value[0] >= FIRST_METADATA_KIND for value in texts.values())
+
+
+def has_block_reasons(texts: Texts) -> bool:
+    """Return whether any of the texts has a kind that engines without account controls cannot read."""
+    return any(value[0] == BLOCK_REASONS_KIND for value in texts.values())
 
 
 def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:

@@ -68,11 +68,11 @@ async def log_updated_names(
     identity: str,
     deadline_s: float,
 ) -> None:
-    """Log the new names of accounts; raises `CallFailed`."""
+    """Log the new names of accounts, which are empty after a redaction. Raises `CallFailed`."""
     renames = [
         update
         for update, result in zip(updates, results, strict=True)
-        if update.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
+        if (update.HasField("name") or update.redact) and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
     ]
     if renames:
         stored_metadata = await _load_metadata(replica, {update.account for update in renames}, deadline_s)

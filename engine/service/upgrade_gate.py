@@ -10,9 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from engine.core.format_pin import NamedCursor, find_pinned_level
-from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, ReplicatedLog
+from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, LEVEL_8, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Reason, refused
-from engine.rpc.texts import Texts, has_metadata
+from engine.rpc.texts import Texts, has_block_reasons, has_metadata
 
 LOG: Final = logging.getLogger(__name__)
 OUTDATED_BACKUP_S: Final = 300.0
@@ -83,9 +83,15 @@ class UpgradeGate:
             raise CallFailed(fault)
 
     def require_texts(self, texts: Texts) -> None:
-        """Raise `CallFailed` if `texts` holds metadata that may not be logged yet."""
+        """Raise `CallFailed` if `texts` holds metadata or block reasons that may not be logged yet."""
         if has_metadata(texts):
             self.require("metadata and updates of descriptions", LEVEL_7)
+            if has_block_reasons(texts):
+                self.require_controls()
+
+    def require_controls(self) -> None:
+        """Raise `CallFailed` unless account controls (`engine.core.account_controls`) may be logged."""
+        self.require("blocks, maximum balances, added balance limits and redaction", LEVEL_8)
 
     def note_backup(self, level: int) -> None:
         """Record that a backup process of a release with this format level is copying the journal."""

@@ -1,4 +1,4 @@
-"""Stores the current description and metadata of accounts, and an index of the metadata.
+"""Stores the current description, metadata and block reasons of accounts, and an index of the metadata.
 
 The row of an account creation or update holds the key of its texts (`engine.core.formats.texts`). This store is updated
 while that row is applied. An account's texts therefore change atomically with its version, and a caller who reads the
@@ -7,7 +7,7 @@ metadata, changes a pair and sends it back with that version cannot overwrite a 
 ==============  ==================================================================================================
 key             value
 ==============  ==================================================================================================
-`t` id          msgpack of `AccountTexts`, for an account that has had metadata or a new description
+`t` id          msgpack of `AccountTexts`, for an account that has had metadata, a block or a new description
 `p` digest id   empty: the account's metadata now contains the pair whose `key=value` has this 16-byte digest
 ==============  ==================================================================================================
 
@@ -24,9 +24,19 @@ import msgspec
 import numpy as np
 import xxhash
 
+from engine.core.account_controls import NO_CHANGES, ControlChanges, decode_control_changes, find_control_commands
 from engine.core.code_sets import is_one_of
+from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import DEBIT, ID, KIND_BYTE, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
-from engine.core.formats.texts import FIRST_METADATA_KIND, TextKind, extract_encoded_pairs, extract_text
+from engine.core.formats.texts import (
+    FIRST_METADATA_KIND,
+    NO_BLOCK_REASONS,
+    BlockReasons,
+    TextKind,
+    extract_encoded_pairs,
+    extract_text,
+    split_block_reasons,
+)
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
@@ -41,13 +51,16 @@ _COMMAND_KINDS: Final = (Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT)
 _FIRST_COMMAND_KIND: Final = int(min(_COMMAND_KINDS))
 
 
-class AccountTexts(msgspec.Struct, frozen=True, array_like=True):
+class AccountTexts(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The current texts of one account."""
 
     description: str | None = None
     """The description that the latest update set, or None if the account keeps the description of its creation."""
     pairs: tuple[bytes, ...] = ()
     """The metadata, each pair as `key=value` in UTF-8."""
+    block_reasons: BlockReasons = NO_BLOCK_REASONS
+    is_redacted: bool = False
+    """Whether an update has removed the texts and the name of this closed account."""
 
 
 NO_ACCOUNT_TEXTS: Final = AccountTexts()
@@ -82,7 +95,7 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
                     transaction.put(_index_prefix(pair) + account, b"", db=database)
 
     def read(self, accounts: Collection[bytes]) -> dict[bytes, AccountTexts]:
-        """Return the texts of `accounts` by id. Accounts that never had metadata or a new description are omitted."""
+        """Return the texts of `accounts` by id. Accounts whose texts were never stored here are omitted."""
         if not self.has_any:
             return {}
         unsaved_texts, saved_items = self._look_up(accounts, _BY_ID)
@@ -150,22 +163,43 @@ def compute_account_texts(
     took_effect = extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME
     commands = rows[is_one_of(extract_kinds(last_words), _COMMAND_KINDS) & took_effect]
     is_update = (extract_kinds(commands[:, LAST_WORD]) == Kind.UPDATE_ACCOUNT).tolist()
-    changes = [
-        (commands[index, DEBIT : DEBIT + 2] if is_update[index] else commands[index, ID : ID + 2], value)
+    values = {
+        index: value
         for index, value in texts.read_row_values(commands).items()
-        if (value[0] > FIRST_METADATA_KIND if is_update[index] else value[0] == FIRST_METADATA_KIND)
-    ]
-    current_texts = read_current({id_words.tobytes() for id_words, _ in changes})
-    new_texts = dict[bytes, AccountTexts]()
-    for id_words, value in changes:
-        account = id_words.tobytes()
+        if value[0] == TextKind.BLOCK_REASONS
+        or (value[0] > FIRST_METADATA_KIND if is_update[index] else value[0] == FIRST_METADATA_KIND)
+    }
+    control_indexes = find_control_commands(commands)
+    control_changes = {
+        index: changes
+        for index, command in zip(control_indexes.tolist(), unpack(commands[control_indexes].tobytes()), strict=True)
+        if (changes := decode_control_changes(command)).blocks != NO_CHANGES.blocks
+    }
+    accounts = {
+        index: (commands[index, DEBIT : DEBIT + 2] if is_update[index] else commands[index, ID : ID + 2]).tobytes()
+        for index in sorted(values.keys() | control_changes.keys())
+    }
+    current_texts, new_texts = read_current(set(accounts.values())), dict[bytes, AccountTexts]()
+    for index, account in accounts.items():
         before = new_texts.get(account) or current_texts.get(account, NO_ACCOUNT_TEXTS)
-        keeps_description = value[0] in (TextKind.METADATA, TextKind.NEW_METADATA)
-        new_texts[account] = AccountTexts(
-            before.description if keeps_description else extract_text(value),
-            before.pairs if value[0] == TextKind.NEW_DESCRIPTION else tuple(extract_encoded_pairs(value)),
-        )
+        new_texts[account] = _apply_command(before, values.get(index), control_changes.get(index, NO_CHANGES))
     return new_texts
+
+
+def _apply_command(before: AccountTexts, value: bytes | None, changes: ControlChanges) -> AccountTexts:
+    """Return an account's texts after a command. `value` is the command's encoded text, if it has one."""
+    description, pairs, new_reasons = before.description, before.pairs, NO_BLOCK_REASONS
+    if value is not None:
+        value, new_reasons = split_block_reasons(value)
+        if value[0] in (TextKind.NEW_DESCRIPTION, TextKind.NEW_DESCRIPTION_AND_METADATA):
+            description = extract_text(value)
+        if value[0] not in (TextKind.NEW_DESCRIPTION, TextKind.BLOCK_REASONS):
+            pairs = tuple(extract_encoded_pairs(value))
+    debit_reason, credit_reason = (
+        before.block_reasons[side] if is_blocked is None else new_reasons[side]
+        for side, is_blocked in enumerate(changes.blocks)
+    )
+    return AccountTexts(description, pairs, (debit_reason, credit_reason), before.is_redacted or changes.redacts)
 
 
 def _seek_visible(index: lmdb.Cursor, prefix: bytes, start: bytes, is_visible: Callable[[bytes], bool]) -> bytes | None:

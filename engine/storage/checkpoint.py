@@ -7,7 +7,8 @@
    that leaves the previous checkpoint in effect.
 
 Startup loads the checkpoint and replays the journal from its position. A chunk of accounts is followed by the velocity
-limits of those accounts (`engine.core.velocity_limits`), if there are any.
+limits of those accounts (`engine.core.velocity_limits`), and then by their controls (`engine.core.account_controls`),
+if there are any. The controls are padded with zeros to whole rows of sixteen words.
 """
 
 import struct
@@ -18,6 +19,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import CONTROL_WORDS, find_controlled_accounts
 from engine.core.business_days import DayEnds
 from engine.core.formats.records import OPEN, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
@@ -60,8 +62,8 @@ class CopiedRows(NamedTuple):
     """The rows of each chunk of the account table that changed since the previous checkpoint, by chunk number."""
     reservations: list[Words]
     """All open reservations, in table order."""
-    velocity_limits: dict[int, Words]
-    """The velocity limit rows of the copied accounts, by chunk number."""
+    limits: dict[int, Words]
+    """The velocity limit rows of the copied accounts, followed by their controls, by chunk number."""
 
 
 class LedgerStateCopy:
@@ -73,7 +75,7 @@ class LedgerStateCopy:
     def __init__(self, ledger_state: LedgerState) -> None:
         """Start an empty copy, and mark all reservation chunks as needing to be copied."""
         self._accounts: dict[int, Words] = {}
-        self._velocity_limits: dict[int, Words] = {}
+        self._limits: dict[int, Words] = {}
         self._reservations: dict[int, Words] = {}
         self._open_counts: dict[int, int] = {}
         """The number of open reservations in each chunk of `_reservations`."""
@@ -121,7 +123,7 @@ class LedgerStateCopy:
             for chunk in range(reservation_chunk_count)
             if self._open_counts[chunk]
         ]
-        return CopiedRows(accounts, reservations, self._velocity_limits)
+        return CopiedRows(accounts, reservations, self._limits)
 
     def _spend_incremental_step(self, dirty_count: int, chunks: int) -> bool:
         """Count one round of copying against the checkpoint's budget, and return whether copying may stay
@@ -137,8 +139,7 @@ class LedgerStateCopy:
         for chunk in accounts:
             rows = ledger_state.account_chunk(chunk)
             _ensure_chunk_buffer(self._accounts, chunk)[: len(rows)] = rows
-            if ledger_state.velocity_row_count:
-                self._velocity_limits[chunk] = tables.velocity_rows[find_velocity_rows(rows)]
+            self._limits[chunk] = _copy_limits(ledger_state, rows, chunk * CHUNK_ROWS)
             tables.dirty_accounts[chunk] = 0
         high_water_mark = int(tables.counters[RESERVATION_HIGH_WATER])
         for chunk in reservations:
@@ -157,6 +158,17 @@ def _count_reservation_chunks(ledger_state: LedgerState) -> int:
 def _dirty_reservation_chunks(ledger_state: LedgerState) -> list[int]:
     marks: npt.NDArray[np.uint8] = ledger_state.tables.dirty_reservations[: _count_reservation_chunks(ledger_state)]
     return np.flatnonzero(marks).tolist()
+
+
+def _copy_limits(ledger_state: LedgerState, accounts: Words, first_row: int) -> Words:
+    """Return the rows that follow a chunk of accounts in a checkpoint. The chunk starts at table index `first_row`."""
+    tables = ledger_state.tables
+    controls = tables.controls[first_row + find_controlled_accounts(accounts)].reshape(-1)
+    control_rows = np.zeros((-(-len(controls) // RECORD_WORDS), RECORD_WORDS), np.uint64)
+    control_rows.reshape(-1)[: len(controls)] = controls
+    if not ledger_state.velocity_row_count:
+        return control_rows
+    return np.concatenate((tables.velocity_rows[find_velocity_rows(accounts)], control_rows))
 
 
 def _ensure_chunk_buffer(chunk_buffers: dict[int, Words], chunk: int) -> Words:
@@ -214,7 +226,7 @@ class _Chunk(NamedTuple):
     section: bytes
     number: int
     rows: Words
-    velocity_limits: Words | None = None
+    limits: Words = np.empty((0, RECORD_WORDS), np.uint64)
 
 
 class _CopiedCheckpoint(NamedTuple):
@@ -253,9 +265,14 @@ class Checkpoints:
             for chunk_index, generation in enumerate(manifest.account_chunks)
         ]
         velocity_rows = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
-        for chunk_index, chunk in enumerate(chunks if len(velocity_rows) else ()):
+        control_words = [np.empty(0, np.uint64)]
+        for chunk_index, chunk in enumerate(chunks):
             count = min(CHUNK_ROWS, manifest.account_count - chunk_index * CHUNK_ROWS)
-            chunks[chunk_index], velocity_rows[find_velocity_rows(chunk[:count])] = chunk[:count], chunk[count:]
+            if len(chunk) > count:
+                accounts = chunks[chunk_index] = chunk[:count]
+                indexes = find_velocity_rows(accounts)
+                velocity_rows[indexes], controls = chunk[count : count + len(indexes)], chunk[count + len(indexes) :]
+                control_words.append(controls.reshape(-1)[: CONTROL_WORDS * len(find_controlled_accounts(accounts))])
         reservation_chunks = [
             self._read_chunk(RESERVATIONS_SECTION, chunk_index, manifest.generation)
             for chunk_index in range(manifest.reservation_chunks)
@@ -275,6 +292,7 @@ class Checkpoints:
             future_groups=role.becomes,
             cutover_positions=cutover_positions,
             velocity_rows=velocity_rows,
+            control_rows=np.concatenate(control_words),
         )
         ledger_state.cursors, ledger_state.pending_cutover, ledger_state.day_ends = (
             manifest.places,
@@ -337,7 +355,7 @@ class Checkpoints:
             chunk_generations[chunk] = generation
         transaction_chunks = _split_into_chunks(ledger_state.open_transactions())
         chunks = [
-            _Chunk(ACCOUNTS_SECTION, chunk_index, chunk_rows, rows.velocity_limits.get(chunk_index))
+            _Chunk(ACCOUNTS_SECTION, chunk_index, chunk_rows, rows.limits[chunk_index])
             for chunk_index, chunk_rows in rows.accounts.items()
         ]
         chunks += [
@@ -374,7 +392,7 @@ class Checkpoints:
         for _ in range(min(chunks, len(self._unwritten_chunks))):
             chunk = self._unwritten_chunks.pop()
             key = KEY.pack(chunk.section, chunk.number, self._next_manifest.generation)
-            rows = chunk.rows if chunk.velocity_limits is None else np.concatenate((chunk.rows, chunk.velocity_limits))
+            rows = np.concatenate((chunk.rows, chunk.limits)) if len(chunk.limits) else chunk.rows
             transaction.put(key, with_checksum(rows.tobytes()), db=self._database)
         if not self._unwritten_chunks:
             self._switch_manifest(transaction, self._next_manifest)

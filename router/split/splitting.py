@@ -51,7 +51,8 @@ _SPLIT_REFUSALS: Final = {
     ),
     Outcome.ACCOUNT_HAS_LIMITS: faults.refused(
         Reason.BUCKETS_INVALID,
-        "the account has velocity limits, which a single group must enforce; remove them before splitting it",
+        "the account has velocity limits, a block or a maximum balance, which a single group must enforce; remove "
+        "them before splitting it",
     ),
 }
 

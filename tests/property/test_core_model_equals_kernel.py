@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, Kind
 from engine.core.outcomes import Outcome
 from engine.core.validation import Fault
-from tests.support.core.histories import OF_LIMITS
+from tests.support.core.histories import CONTROL_OUTCOMES, OF_LIMITS
 from tests.support.core.model_and_kernel import run_history
 from tests.support.seeds import at_length, extra_seed_ranges, play, require_all
 
@@ -26,6 +26,7 @@ NOT_YET = {
     Outcome.WITHDRAWN,
     Outcome.AMOUNT_ALREADY_COMMITTED,
     *OF_LIMITS,
+    *CONTROL_OUTCOMES,
 }
 EFFECTIVE = (*KINDS, Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE)
 HAPPENINGS = (

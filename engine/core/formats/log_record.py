@@ -66,6 +66,8 @@ The format version also selects the rules, so that a record has the same outcome
 17. Used only for STEPS records with a step of a chain. An ABORT or RELEASE that names an attempt withdraws it, and
     lets the chain run again. A plan that may be out of date is reported as in doubt instead of being refused
     (`engine.core.cross_group.withdrawal`).
+18. Used only for records with an account command that sets controls. The rules need not test the version, because
+    earlier leaders never log such a command (`engine.core.account_controls`).
 """
 
 import struct
@@ -97,9 +99,10 @@ VARIABLE_LEG_RULES: Final = 14
 ADJUSTMENT_RULES: Final = 15
 COLD_HISTORY_RULES: Final = 16
 WITHDRAWAL_RULES: Final = 17
+CONTROL_RULES: Final = 18
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
-READABLE_VERSIONS: Final = range(1, WITHDRAWAL_RULES + 1)
+READABLE_VERSIONS: Final = range(1, CONTROL_RULES + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

@@ -22,7 +22,8 @@ In the journal, the amount is the amount that moved, or the requested amount if 
 holds the returned amount, and a RELEASE row holds 0. An ADJUST row holds the signed change, modulo 2^128. `leg` is the
 record's index in its chain, and is 0 on the wire.
 
-Account commands encode velocity limits in words 4, 5, 8, 9 and 12 (`engine.core.velocity_limits`).
+Account commands encode velocity limits and controls in words 4, 5, 8, 9 and 12 (`engine.core.velocity_limits`,
+`engine.core.account_controls`).
 
 This layout is version 1 of the journal and wire formats, and must never change.
 """

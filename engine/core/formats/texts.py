@@ -19,6 +19,9 @@ Log records and journal blocks store texts one after another, little-endian::
 
 From METADATA on, the text is the description, followed by a zero byte and `key=value` for each pair, in sorted order.
 This is unambiguous, because no text contains a zero byte and no key contains "=".
+
+An account command that blocks debits or credits has a text of the kind BLOCK_REASONS. Three pairs precede its metadata:
+`kind=` with the number of the kind that the text would have without reasons, `debits=reason` and `credits=reason`.
 """
 
 import struct
@@ -54,15 +57,22 @@ class TextKind(IntEnum):
     NEW_METADATA = 6
     """The metadata that an account update sets. It may be empty."""
     NEW_DESCRIPTION_AND_METADATA = 7
+    BLOCK_REASONS = 8
+    """The reasons for the blocks that an account command sets, together with the command's other texts, if any."""
 
 
 _FIRST_KIND_WITH_REFERENCE: Final = int(TextKind.DESCRIPTION_WITH_REFERENCE)
 FIRST_METADATA_KIND: Final = int(TextKind.METADATA)
+BLOCK_REASONS_KIND: Final = int(TextKind.BLOCK_REASONS)
+_BLOCK_PAIR_COUNT: Final = 3
 _UPDATE_KINDS_WITH_DESCRIPTION: Final = frozenset((TextKind.NEW_DESCRIPTION, TextKind.NEW_DESCRIPTION_AND_METADATA))
 _UPDATE_KINDS_WITH_METADATA: Final = frozenset((TextKind.NEW_METADATA, TextKind.NEW_DESCRIPTION_AND_METADATA))
 
 Pairs: TypeAlias = tuple[tuple[str, str], ...]
 """Metadata as pairs of key and value."""
+BlockReasons: TypeAlias = tuple[str, str]
+"""The reasons for the blocks on an account's debits and on its credits. A side without a block has an empty string."""
+NO_BLOCK_REASONS: Final[BlockReasons] = ("", "")
 
 
 class ResolvedReference(NamedTuple):
@@ -77,6 +87,8 @@ class ResolvedReference(NamedTuple):
     """Whether an account update replaces the account's metadata with `metadata`."""
     new_description: str | None = None
     """The description that an account update sets, if any."""
+    block_reasons: BlockReasons = NO_BLOCK_REASONS
+    """The reasons for the blocks that an account command sets."""
 
 
 class TextsDamaged(ValueError):
@@ -93,6 +105,23 @@ def encode_description(reference: bytes, text: str) -> bytes:
     if reference == NO_ID:
         return bytes((TextKind.DESCRIPTION,)) + text.encode()
     return bytes((TextKind.DESCRIPTION_WITH_REFERENCE,)) + reference + text.encode()
+
+
+def add_block_reasons(value: bytes, reasons: BlockReasons) -> bytes:
+    """Add the reasons for an account command's blocks to its encoded text, which has a kind from METADATA on."""
+    description, *pairs = value[1 + ID_BYTES :].split(b"\0")
+    block_pairs = (pair.encode() for pair in (f"kind={value[0]}", f"debits={reasons[0]}", f"credits={reasons[1]}"))
+    return bytes((BLOCK_REASONS_KIND,)) + extract_reference(value) + b"\0".join((description, *block_pairs, *pairs))
+
+
+def split_block_reasons(value: bytes) -> tuple[bytes, BlockReasons]:
+    """Return the arguments that `add_block_reasons` was given. Any other text is returned with empty reasons."""
+    if value[0] != BLOCK_REASONS_KIND:
+        return value, NO_BLOCK_REASONS
+    description, *pairs = value[1 + ID_BYTES :].split(b"\0")
+    (_, kind), (_, debit_reason), (_, credit_reason) = decode_pairs(pairs[:_BLOCK_PAIR_COUNT])
+    text = b"\0".join((description, *pairs[_BLOCK_PAIR_COUNT:]))
+    return bytes((int(kind),)) + extract_reference(value) + text, (debit_reason, credit_reason)
 
 
 def encode_texts(texts: Iterable[tuple[bytes, bytes]]) -> bytes:
@@ -181,7 +210,7 @@ def resolve_reference(key: bytes, values: Mapping[bytes, bytes]) -> ResolvedRefe
 
     `values` maps keys to the encoded descriptions and reference texts.
     """
-    value = values[key]
+    value, block_reasons = split_block_reasons(values[key])
     kind, text = value[0], extract_text(value)
     if kind == TextKind.REFERENCE:
         return ResolvedReference(key, text, "")
@@ -199,4 +228,5 @@ def resolve_reference(key: bytes, values: Mapping[bytes, bytes]) -> ResolvedRefe
         decode_pairs(extract_encoded_pairs(value)),
         kind in _UPDATE_KINDS_WITH_METADATA,
         text if kind in _UPDATE_KINDS_WITH_DESCRIPTION else None,
+        block_reasons,
     )

@@ -16,6 +16,7 @@ LIMIT_EXEMPT: Final = 1 << 1
 VARIABLE_LEG: Final = 1 << 2
 ADJUSTMENT: Final = 1 << 3
 BUCKET_PAUSE: Final = 1 << 4
+SETS_CONTROLS: Final = 1 << 16
 
 # Features of calls.
 CALL_ORDER: Final = 1 << 5
@@ -38,6 +39,7 @@ BUCKETS: Final = 1 << 15
 """The group is upgraded, and has a bucket of a split account."""
 
 VERSION_TABLE: Final = (
+    (log_record.CONTROL_RULES, SETS_CONTROLS),
     (log_record.WITHDRAWAL_RULES, CHAIN_STEP | UPGRADED),
     (log_record.ADJUSTMENT_RULES, ADJUSTMENT),
     (log_record.VARIABLE_LEG_RULES, VARIABLE_LEG),

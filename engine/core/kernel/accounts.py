@@ -49,12 +49,23 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_ID_RESERVED,
     OUTCOME_ACCOUNT_IN_ANOTHER_GROUP,
     OUTCOME_ACCOUNT_IS_SPLIT,
+    OUTCOME_ACCOUNT_LIMITS_CONFLICT,
     OUTCOME_ACCOUNT_NOT_EMPTY,
     OUTCOME_ACCOUNT_UNKNOWN,
     OUTCOME_ACCOUNT_VERSION_DIFFERS,
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_LEDGER_UNKNOWN,
     OUTCOME_LIMIT_BELOW_USE,
+)
+from engine.core.kernel.controls import (
+    REDACTS,
+    SETS_LIMITS_BIT,
+    adds_controls,
+    decode_limit,
+    extract_added_limit,
+    read_control_word,
+    set_controls,
+    will_have_balance_max,
 )
 from engine.core.kernel.tables import insert_entry, is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
@@ -70,10 +81,13 @@ from engine.core.velocity_limits import (
     PERIOD_END,
     PERIOD_START,
     SETS_LIMITS_FLAG,
+    SHORT_LIMIT_BITS,
+    SHORT_SPILL_BITS,
+    SHORT_WORD_COUNT,
+    SHORT_ZONE_BIT,
     SPILL_BITS,
     UNDECIDED_USAGE,
     VELOCITY_FLAGS,
-    ZEROS_BITS,
     ZONE_BIT,
     ZONE_FLAGS,
     ZONE_SHIFT,
@@ -388,15 +402,46 @@ def check_account_update(tables: LedgerTables, work: WorkArrays, record_index: I
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
     if accounts[account_row, LEDGER_WORD] >> SHIFT_32 != work.batch[record_index, LEDGER] >> SHIFT_32:
         return OUTCOME_ACCOUNT_VERSION_DIFFERS
-    if accounts[account_row, FLAGS_WORD] & CLOSED != ZERO:
+    flags, control_word = accounts[account_row, FLAGS_WORD], read_control_word(work.batch, record_index)
+    closes = (work.batch[record_index, LAST_WORD] >> SHIFT_8) & CLOSED != ZERO
+    if flags & CLOSED != ZERO and not (closes and control_word & REDACTS != ZERO):
         return OUTCOME_ACCOUNT_CLOSED
-    if (work.batch[record_index, LAST_WORD] >> SHIFT_8) & CLOSED != ZERO and _has_funds(accounts, account_row):
+    new_flags = flags | extract_added_limit(control_word)
+    if (
+        control_word != ZERO
+        and new_flags & CREDIT_LIMITED != ZERO
+        and (new_flags & DEBIT_LIMITED != ZERO or will_have_balance_max(tables, account_row, control_word))
+    ):
+        return OUTCOME_ACCOUNT_LIMITS_CONFLICT
+    if closes and flags & CLOSED == ZERO and _has_funds(accounts, account_row):
         return OUTCOME_ACCOUNT_NOT_EMPTY
     is_lowered = is_less(low, high, accounts[account_row, OVERDRAFT], accounts[account_row, OVERDRAFT + 1])
-    if is_lowered and _is_limit_below_use(accounts, account_row, low, high):
+    if is_lowered and flags & CLOSED == ZERO and _is_limit_below_use(accounts, account_row, low, high):
         return OUTCOME_LIMIT_BELOW_USE
-    is_split = accounts[account_row, FLAGS_WORD] & BUCKET != ZERO
-    return OUTCOME_ACCOUNT_IS_SPLIT if is_split and sets_velocity_limits(work.batch, record_index) else ACCEPTED
+    if flags & BUCKET != ZERO:
+        return check_split_settings(accounts, work.batch, record_index, account_row)
+    if new_flags != flags and _breaks_new_limit(accounts, account_row, new_flags ^ flags, low, high):
+        return OUTCOME_LIMIT_BELOW_USE
+    return ACCEPTED
+
+
+@outlined
+def check_split_settings(accounts: Words, rows: Words, row_index: I64, head: I64) -> U64:
+    """Refuse an update that would give a split account a rule that a single group must enforce."""
+    if sets_velocity_limits(rows, row_index) or adds_controls(accounts, head, read_control_word(rows, row_index)):
+        return OUTCOME_ACCOUNT_IS_SPLIT
+    return ACCEPTED
+
+
+@outlined
+def _breaks_new_limit(accounts: Words, account_row: I64, limit_flag: U64, low: U64, high: U64) -> bool:
+    """Return whether an account already breaks a balance limit that has the overdraft limit (low, high)."""
+    posted, reserved, opposite_word = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED
+    if limit_flag == CREDIT_LIMITED:
+        posted, reserved, opposite_word = CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED
+    cap_low, cap_high = add(accounts[account_row, opposite_word], accounts[account_row, opposite_word + 1], low, high)
+    used_low, used_high = sum_used(accounts, account_row, posted, reserved)
+    return is_less(cap_low, cap_high, used_low, used_high)
 
 
 @outlined
@@ -480,14 +525,14 @@ def update_account(tables: LedgerTables, rows: Words, row_index: I64, account_ro
 
 HAS_DEBIT_VELOCITY: Final = np.uint64(VELOCITY_FLAGS[0] << 16)
 HAS_CREDIT_VELOCITY: Final = np.uint64(VELOCITY_FLAGS[1] << 16)
-SETS_LIMITS_BIT: Final = np.uint64(SETS_LIMITS_FLAG << 24)
-"""The bit that marks an account command as carrying velocity limits, within the final 64-bit word of its row."""
 _LIMIT_BITS: Final = np.uint64(LIMIT_BITS)
 _LIMIT_MASK: Final = np.uint64((1 << LIMIT_BITS) - 1)
-_ZEROS_BITS: Final = np.uint64(ZEROS_BITS)
+_SHORT_LIMIT_BITS: Final = np.uint64(SHORT_LIMIT_BITS)
+_SHORT_SPILL_BITS: Final = np.uint64(SHORT_SPILL_BITS)
+_SHORT_ZONE_BIT: Final = np.uint64(SHORT_ZONE_BIT)
+_BELOW_SHORT_ZONE_BIT: Final = np.uint64((1 << SHORT_ZONE_BIT) - 1)
 _NO_LIMIT_CODE: Final = np.uint64(NO_LIMIT_CODE)
 _ZONE_BIT: Final = np.uint64(ZONE_BIT)
-_BELOW_ZONE_BIT: Final = np.uint64((1 << ZONE_BIT) - 1)
 _ZONE_FLAGS: Final = np.uint64(ZONE_FLAGS << 16)
 _ZONE_SHIFT: Final = np.uint64(ZONE_SHIFT + 16)
 _SELECT_BUSINESS_DAYS: Final = np.uint64(SELECT_BUSINESS_DAYS)
@@ -635,11 +680,25 @@ def detach_velocity_rows(tables: LedgerTables, account_row: I64) -> None:
     tables.accounts[account_row, FLAGS_WORD] &= LOW_32_MASK ^ HAS_DEBIT_VELOCITY ^ HAS_CREDIT_VELOCITY ^ _ZONE_FLAGS
 
 
+@helper
+def _read_short_limit_bits(rows: Words, row_index: I64, limit_index: I64) -> U64:
+    """Do the work of `_read_limit_bits` for a command that also sets controls."""
+    if limit_index < SHORT_WORD_COUNT:
+        bits = rows[row_index, LIMIT_WORDS[limit_index]]
+    else:
+        word = LIMIT_WORDS[2 * (limit_index - SHORT_WORD_COUNT)]
+        low_half, high_half = rows[row_index, word] >> _SHORT_LIMIT_BITS, rows[row_index, word + 1] >> _SHORT_LIMIT_BITS
+        bits = low_half | (high_half << _SHORT_SPILL_BITS)
+    return (bits & _BELOW_SHORT_ZONE_BIT) | (((bits >> _SHORT_ZONE_BIT) & ONE) << _ZONE_BIT)
+
+
 @outlined
 def _read_limit_bits(rows: Words, row_index: I64, limit_index: I64) -> U64:
     """Return the encoded bits of one of the six velocity limits that an account command can carry."""
     if rows[row_index, LAST_WORD] & SETS_LIMITS_BIT == ZERO:
         return ZERO
+    if read_control_word(rows, row_index) != ZERO:
+        return _read_short_limit_bits(rows, row_index, limit_index)
     if limit_index < len(LIMIT_WORDS):
         return rows[row_index, LIMIT_WORDS[limit_index]] & _LIMIT_MASK
     bits = ZERO
@@ -697,13 +756,14 @@ def _set_zone(tables: LedgerTables, rows: Words, row_index: I64, account_row: I6
 
 @outlined
 def _set_limits(tables: LedgerTables, rows: Words, row_index: I64, account_row: I64) -> None:
-    """Set an account's velocity limits from a stored account command.
+    """Set an account's velocity limits and controls from a stored account command.
 
     After the debit or credit side gets its first limit, the usage of that side is always counted.
     """
     accounts, velocity_rows, counters = tables.accounts, tables.velocity_rows, tables.counters
     if rows[row_index, LAST_WORD] & SETS_LIMITS_BIT == ZERO:
         return
+    set_controls(tables, account_row, read_control_word(rows, row_index))
     _set_zone(tables, rows, row_index, account_row)
     zone_offset = _zone_offset(accounts, account_row)
     for side in range(2):
@@ -727,17 +787,4 @@ def _set_limits(tables: LedgerTables, rows: Words, row_index: I64, account_row: 
         for limit in range(3):
             bits = _read_limit_bits(rows, row_index, 3 * side + limit)
             if bits & _NO_LIMIT_CODE != ZERO:
-                velocity_row[2 * limit], velocity_row[2 * limit + 1] = _decode_limit(bits)
-
-
-@helper
-def _decode_limit(bits: U64) -> tuple[U64, U64]:
-    """Decode a velocity limit from its compact form in an account command into a 128-bit amount."""
-    if bits & _NO_LIMIT_CODE == _NO_LIMIT_CODE:
-        return ALL_ONES, ALL_ONES
-    low, high = (bits & _BELOW_ZONE_BIT) >> _ZEROS_BITS, ZERO
-    for _ in range(np.int64(bits & _NO_LIMIT_CODE) - 1):
-        once_low, once_high = low, high
-        for _ in range(9):
-            low, high = add(low, high, once_low, once_high)
-    return low, high
+                velocity_row[2 * limit], velocity_row[2 * limit + 1] = decode_limit(bits)

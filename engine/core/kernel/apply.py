@@ -8,7 +8,6 @@ from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.formats.records import CREATION_POSITION, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, Words
 from engine.core.kernel.accounts import (
     ACCEPTED,
-    SETS_LIMITS_BIT,
     check_account_creation,
     create_account,
     find_velocity_row,
@@ -46,6 +45,7 @@ from engine.core.kernel.constants import (
     KIND_RESERVE,
     OUTCOME_ACCOUNT_CREATED,
 )
+from engine.core.kernel.controls import SETS_LIMITS_BIT
 from engine.core.kernel.in_doubt import defer_if_dependent
 from engine.core.kernel.stored_records import (
     extract_flag_bits,

@@ -136,6 +136,8 @@ class LedgerTables(NamedTuple):
     velocity_rows: Words
     deadline_moves: U64Array
     """For each row of `reservations`, how often a deadline in `remote_deadlines` has moved. It is not saved."""
+    controls: Words
+    """For each row of `accounts`, its blocks and maximum balance (`engine.core.account_controls`)."""
 
 
 class WorkArrays(NamedTuple):
@@ -311,7 +313,7 @@ I64_NUMBER: Final = types.int64
 TABLES_TYPE: Final = TupleByAddress(
     [
         *(_U64_2, _U64_1, _U64_2, _U64_1, _U64_1, _U64_2, _BOOL_1, _U64_1, _U8_1, _U8_1, _U64_1),
-        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2, _U64_1),
+        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2, _U64_1, _U64_2),
     ],
     LedgerTables,
 )

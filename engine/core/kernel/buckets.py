@@ -43,6 +43,7 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_LEDGER_UNKNOWN,
 )
+from engine.core.kernel.controls import has_controls, remove_controls
 from engine.core.kernel.stored_records import extract_flag_bits, store_row, write_result, write_unstored_result
 from engine.core.kernel.tables import delete_entry, find_account_anywhere, insert_entry, is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
@@ -98,7 +99,8 @@ def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, acc
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
     if tables.accounts[account_row, FLAGS_WORD] & (CLOSED | BUCKET) == CLOSED:
         return OUTCOME_ACCOUNT_CLOSED
-    return OUTCOME_ACCOUNT_HAS_LIMITS if has_velocity_limits(tables, account_row) else ACCEPTED
+    has_limits = has_velocity_limits(tables, account_row) or has_controls(tables.accounts, account_row)
+    return OUTCOME_ACCOUNT_HAS_LIMITS if has_limits else ACCEPTED
 
 
 @outlined
@@ -145,6 +147,11 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     if head < 0:
         head = _append_account(tables, low, high, timestamp_ns, position)
         tables.accounts[head, LEDGER_WORD], tables.accounts[head, FLAGS_WORD] = rows[row_index, LEDGER], code | flags
+    elif tables.accounts[head, LEDGER_WORD] >> SHIFT_32 == ZERO:
+        # Resharding left this copy behind. Since then, the account may have lost its controls and gained a limit.
+        remove_controls(tables, head)
+        if tables.accounts[head, FLAGS_WORD] & _LIMITS == ZERO:
+            tables.accounts[head, FLAGS_WORD] |= flags & _LIMITS
     detach_velocity_rows(tables, head)
     group, share_row = tables.counters[GROUP], tables.counters[ACCOUNT_COUNT]
     share = _append_account(

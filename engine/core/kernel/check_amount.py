@@ -1,4 +1,4 @@
-"""Checks a transfer's amount against balance limits, counter overflow and velocity limits.
+"""Checks a transfer's amount against balance limits, maximum balances, counter overflow and velocity limits.
 
 This module also determines the amount of a balancing transfer and of a full reversal.
 """
@@ -54,10 +54,12 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED,
     OUTCOME_INSUFFICIENT_FUNDS,
 )
+from engine.core.kernel.controls import CONTROLLED, compute_room_below_max, has_balance_max
 from engine.core.kernel.in_doubt import (
     IN_DOUBT_BIT,
     build_limit_refusal,
     build_overflow_refusal,
+    check_balance_max,
     has_undecided,
     sum_overdue,
 )
@@ -75,6 +77,7 @@ from engine.core.velocity_limits import (
 )
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_CREDIT_LIMITED_OR_CONTROLLED: Final = CREDIT_LIMITED | CONTROLLED
 _PREPARED_MAX_HIGH: Final = np.uint64(1 << 46)
 """The upper 64 bits of 2^110, the fallback amount that two-phase commit reserves on an account without a balance limit.
 
@@ -207,7 +210,7 @@ def check_bucket_covers(
         return ACCEPTED
     if work.counts[RULES_VERSION] >= BUCKET_RULES and extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         return ACCEPTED  # `_check_buckets_can_prepare` has checked it.
-    available_low, available_high = _cap_at_available(accounts, account_row, np.int64(by_credit), low, high)
+    available_low, available_high = _cap_at_available(tables, account_row, np.int64(by_credit), low, high)
     return reason | UNDERFUNDED_BIT if is_less(available_low, available_high, low, high) else ACCEPTED
 
 
@@ -230,7 +233,7 @@ def _check_buckets_can_prepare(
         limited_bucket = BUCKET | (CREDIT_LIMITED if side else DEBIT_LIMITED)
         if tables.accounts[account_row, FLAGS_WORD] & limited_bucket == limited_bucket:
             low, high = cap_at_whole_available(tables, work, account_row, side, low, high)
-            available_low, available_high = _cap_at_available(tables.accounts, account_row, side, low, high)
+            available_low, available_high = _cap_at_available(tables, account_row, side, low, high)
             if is_less(available_low, available_high, low, high):
                 reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
                 return reason | UNDERFUNDED_BIT, low, high
@@ -264,10 +267,11 @@ def _check_prepare_in_doubt(tables: LedgerTables, work: WorkArrays, record_index
         )
         if is_less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_INSUFFICIENT_FUNDS | IN_DOUBT_BIT
-    if accounts[credited_row, FLAGS_WORD] & CREDIT_LIMITED != ZERO and has_undecided(tables, work, credited_row):
-        available_amount = compute_available(
-            accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
-        )
+    limits_credits = accounts[credited_row, FLAGS_WORD] & CREDIT_LIMITED != ZERO or has_balance_max(
+        tables, credited_row
+    )
+    if limits_credits and has_undecided(tables, work, credited_row):
+        available_amount = _cap_at_available(tables, credited_row, np.int64(1), low, high)
         if is_less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT_BIT
     return ACCEPTED
@@ -288,6 +292,9 @@ def _compute_preparable_amount(
     low, high = _compute_preparable_on_side(
         accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, is_forced, low, high
     )
+    if has_balance_max(tables, credited_row) and not is_forced:
+        low, high = _cap_at_available(tables, credited_row, np.int64(1), low, high)
+        return _cap_at_overflow(accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, low, high)
     return _compute_preparable_on_side(
         accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, is_forced, low, high
     )
@@ -357,20 +364,22 @@ def check_balance_limits(tables: LedgerTables, work: WorkArrays, record_index: I
         return ACCEPTED
     if len(work.marks) != 0:
         refusal = check_marked_limit(tables, work, debited_row, np.int64(0), low, high)
-        return (
-            refusal if refusal != ACCEPTED else check_marked_limit(tables, work, credited_row, np.int64(1), low, high)
-        )
+        if refusal == ACCEPTED:
+            refusal = check_marked_limit(tables, work, credited_row, np.int64(1), low, high)
+        return refusal if refusal != ACCEPTED else check_balance_max(tables, work, credited_row, low, high)
     if exceeds_limit(accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, low, high):
         limit = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
         refusal = build_limit_refusal(tables, work, debited_row, *limit, low, high, OUTCOME_INSUFFICIENT_FUNDS)
         return _mark_underfunded_if_bucket(accounts, debited_row, refusal)
+    if accounts[credited_row, FLAGS_WORD] & _CREDIT_LIMITED_OR_CONTROLLED == ZERO:
+        return ACCEPTED
     if exceeds_limit(
         accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, low, high
     ):
         limit = CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
         refusal = build_limit_refusal(tables, work, credited_row, *limit, low, high, OUTCOME_CREDIT_LIMIT_EXCEEDED)
         return _mark_underfunded_if_bucket(accounts, credited_row, refusal)
-    return ACCEPTED
+    return check_balance_max(tables, work, credited_row, low, high)
 
 
 @outlined
@@ -454,7 +463,7 @@ def check_velocity_in_full(
             continue
         low, high = read_requested_amount(work, record_index)
         if flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO:
-            low, high = _cap_at_available(accounts, account_row, side, low, high)
+            low, high = _cap_at_available(tables, account_row, side, low, high)
         # A side's outcomes are numbered consecutively: payment, day, month.
         reason = OUTCOME_CREDIT_PAYMENT_MAX_EXCEEDED if side else OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED
         if is_less(
@@ -477,8 +486,11 @@ def check_velocity_in_full(
 
 
 @outlined
-def _cap_at_available(accounts: Words, account_row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
-    if side:
+def _cap_at_available(tables: LedgerTables, account_row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
+    accounts = tables.accounts
+    if side and has_balance_max(tables, account_row):
+        available_amount = compute_room_below_max(tables, account_row)
+    elif side:
         available_amount = compute_available(
             accounts, account_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
         )

@@ -25,6 +25,7 @@ from engine.core.formats.records import (
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.kernel.accounts import (
     ACCEPTED,
+    BUCKET,
     CLOSED,
     FROZEN,
     PAUSED,
@@ -57,6 +58,7 @@ from engine.core.kernel.check_amount import (
     read_requested_amount,
 )
 from engine.core.kernel.constants import (
+    FLAG_FORCE,
     FLAG_LATE,
     KIND_ADJUST,
     OUTCOME_ACCOUNT_ID_RESERVED,
@@ -68,12 +70,14 @@ from engine.core.kernel.constants import (
     OUTCOME_CREDIT_ACCOUNT_FROZEN,
     OUTCOME_CREDIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_CREDIT_ACCOUNT_UNKNOWN,
+    OUTCOME_CREDITS_BLOCKED,
     OUTCOME_DAY_CLOSED,
     OUTCOME_DEBIT_ACCOUNT_CLOSED,
     OUTCOME_DEBIT_ACCOUNT_FROZEN,
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_DEBIT_ACCOUNT_OVERFLOW,
     OUTCOME_DEBIT_ACCOUNT_UNKNOWN,
+    OUTCOME_DEBITS_BLOCKED,
     OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS,
     OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS,
     OUTCOME_FOLLOWED_MISSING,
@@ -86,6 +90,7 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
     STATE_RESERVED,
 )
+from engine.core.kernel.controls import CONTROLLED, CREDITS_BLOCKED, DEBITS_BLOCKED, read_control_status
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, mark_update_in_doubt
 from engine.core.kernel.marks import UNDERFUNDED_BIT, check_split_update
 from engine.core.kernel.open_transactions import is_reservation_in_use
@@ -119,6 +124,7 @@ from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U8, U64, ZERO, 
 from engine.core.placement import hash_id
 
 _EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
+_PAUSED_BUCKET: Final = PAUSED | BUCKET
 LOCKED: Final = np.uint8(ReservationEnd.LOCKED)
 _ORIGINAL_LOCKED: Final = OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT_BIT
 """The provisional refusal of a transfer whose original is locked (`engine.core.kernel.resolved_legs`)."""
@@ -556,16 +562,35 @@ def _compute_reversible_amount(work: WorkArrays, stored_index: I64, is_coordinat
 
 @helper
 def _check_account_status(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
-    """Check that neither account is closed or frozen. A paused bucket cannot tell, so the transfer must wait."""
+    """Check that neither account is closed, frozen or blocked."""
     debit_flags = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
     credit_flags = tables.accounts[work.credit_rows[record_index], FLAGS_WORD]
-    if (debit_flags | credit_flags) & (CLOSED | FROZEN | PAUSED) == ZERO:
+    if (debit_flags | credit_flags) & (CLOSED | FROZEN | PAUSED | CONTROLLED) == ZERO:
         return ACCEPTED
-    if (debit_flags | credit_flags) & PAUSED != ZERO:
-        is_debit = debit_flags & PAUSED != ZERO
-        return (OUTCOME_DEBIT_ACCOUNT_FROZEN if is_debit else OUTCOME_CREDIT_ACCOUNT_FROZEN) | UNDERFUNDED_BIT
+    return _check_flagged_accounts(tables, work, record_index, debit_flags, credit_flags)
+
+
+@outlined
+def _check_flagged_accounts(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, debit_flags: U64, credit_flags: U64
+) -> U64:
+    """Finish `_check_account_status`. A paused bucket does not know its status, so the transfer must wait."""
+    if debit_flags & _PAUSED_BUCKET == _PAUSED_BUCKET:
+        return OUTCOME_DEBIT_ACCOUNT_FROZEN | UNDERFUNDED_BIT
+    if credit_flags & _PAUSED_BUCKET == _PAUSED_BUCKET:
+        return OUTCOME_CREDIT_ACCOUNT_FROZEN | UNDERFUNDED_BIT
     if debit_flags & CLOSED != ZERO:
         return OUTCOME_DEBIT_ACCOUNT_CLOSED
     if credit_flags & CLOSED != ZERO:
         return OUTCOME_CREDIT_ACCOUNT_CLOSED
-    return OUTCOME_DEBIT_ACCOUNT_FROZEN if debit_flags & FROZEN != ZERO else OUTCOME_CREDIT_ACCOUNT_FROZEN
+    if (debit_flags | credit_flags) & FROZEN != ZERO:
+        return OUTCOME_DEBIT_ACCOUNT_FROZEN if debit_flags & FROZEN != ZERO else OUTCOME_CREDIT_ACCOUNT_FROZEN
+    last_word = work.batch[record_index, LAST_WORD]
+    if extract_kind(last_word) == COMMIT or extract_flag_bits(last_word) & FLAG_FORCE != ZERO:
+        return ACCEPTED
+    debited_row, credited_row = work.debit_rows[record_index], work.credit_rows[record_index]
+    if extract_kind(last_word) == REVERSE:
+        debited_row, credited_row = credited_row, debited_row
+    if read_control_status(tables, debited_row) & DEBITS_BLOCKED != ZERO:
+        return OUTCOME_DEBITS_BLOCKED
+    return OUTCOME_CREDITS_BLOCKED if read_control_status(tables, credited_row) & CREDITS_BLOCKED != ZERO else ACCEPTED

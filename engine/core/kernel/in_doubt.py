@@ -39,6 +39,7 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import (
+    ACCEPTED,
     BUCKET,
     CREDIT_LIMITED,
     DEBIT_LIMITED,
@@ -70,8 +71,10 @@ from engine.core.kernel.constants import (
     FLAG_BALANCING_DEBIT,
     KIND_ADJUST,
     OUTCOME_ACCOUNT_NOT_EMPTY,
+    OUTCOME_CREDIT_LIMIT_EXCEEDED,
     OUTCOME_LIMIT_BELOW_USE,
 )
+from engine.core.kernel.controls import compare_with_max, has_balance_max
 from engine.core.kernel.reservations import is_remote_entry_stale
 from engine.core.kernel.stored_records import (
     RESERVE,
@@ -236,6 +239,26 @@ def build_limit_refusal(
 
 
 @outlined
+def check_balance_max(tables: LedgerTables, work: WorkArrays, account_row: I64, low: U64, high: U64) -> U64:
+    """Check a credit against the account's maximum balance, if it has one. The amount must not overflow the account.
+
+    A refusal carries `IN_DOUBT_BIT` if the credit fits after undecided debits are posted and undecided credits are
+    returned.
+    """
+    if not has_balance_max(tables, account_row):
+        return ACCEPTED
+    cap_low, cap_high, used_low, used_high = compare_with_max(tables, account_row)
+    needed_low, needed_high = add(used_low, used_high, low, high)
+    if not is_less(cap_low, cap_high, needed_low, needed_high):
+        return ACCEPTED
+    debits_low, debits_high, credits_low, credits_high = sum_undecided(tables, work, account_row)
+    cap_low, cap_high = add(cap_low, cap_high, debits_low, debits_high)
+    needed_low, needed_high = subtract(needed_low, needed_high, credits_low, credits_high)
+    is_certain = is_less(cap_low, cap_high, needed_low, needed_high)
+    return OUTCOME_CREDIT_LIMIT_EXCEEDED if is_certain else OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT_BIT
+
+
+@outlined
 def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I64, refusal: U64) -> U64:
     """Return an account update's refusal, with `IN_DOUBT_BIT` added if undecided cross-group transactions could change
     it.
@@ -347,11 +370,10 @@ def check_wait_table(
 
 @helper
 def _compute_sensitivity_mark(tables: LedgerTables, account_row: I64, is_order_sensitive: bool) -> U64:
-    return (
-        _ORDER_SENSITIVE
-        if is_order_sensitive or (account_row >= 0 and tables.accounts[account_row, FLAGS_WORD] & _LIMITED != ZERO)
-        else ZERO
+    is_limited = account_row >= 0 and (
+        tables.accounts[account_row, FLAGS_WORD] & _LIMITED != ZERO or has_balance_max(tables, account_row)
     )
+    return _ORDER_SENSITIVE if is_order_sensitive or is_limited else ZERO
 
 
 @outlined

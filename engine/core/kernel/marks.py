@@ -30,10 +30,10 @@ from engine.core.kernel.accounts import (
     CREDIT_LIMITED,
     DEBIT_LIMITED,
     add_signed,
+    check_split_settings,
     compute_available,
     compute_spending_cap,
     exceeds_limit,
-    sets_velocity_limits,
     sum_used,
 )
 from engine.core.kernel.arrays import (
@@ -52,6 +52,7 @@ from engine.core.kernel.constants import (
     OUTCOME_INSUFFICIENT_FUNDS,
     OUTCOME_LIMIT_BELOW_USE,
 )
+from engine.core.kernel.controls import compute_room_below_max, has_balance_max
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, build_limit_refusal, find_mark, sum_undecided
 from engine.core.kernel.u128 import I64, U64, ZERO, is_less, subtract
 
@@ -141,6 +142,9 @@ def compute_balancing_cap(tables: LedgerTables, work: WorkArrays, account_row: I
     An incomplete amount is only the part that a bucket is sure of. On a side without a limit, that part is 0, because
     the other buckets may be negative.
     """
+    if side and has_balance_max(tables, account_row):
+        room_low, room_high = compute_room_below_max(tables, account_row)
+        return True, room_low, room_high
     posted, reserved, opposite_word, limit_flag = _describe_side(side)
     low, high = compute_available(tables.accounts, account_row, posted, reserved, opposite_word, limit_flag)
     flags = tables.accounts[account_row, FLAGS_WORD]
@@ -173,7 +177,7 @@ def check_split_update(tables: LedgerTables, work: WorkArrays, record_index: I64
     if work.counts[RULES_VERSION] < MARK_RULES or not depends_on_balance:
         return refusal
     accounts = tables.accounts
-    if accounts[head, FLAGS_WORD] & BUCKET == ZERO:
+    if accounts[head, FLAGS_WORD] & (BUCKET | CLOSED) != BUCKET:  # The redaction of a closed account needs no balances.
         return refusal
     if (work.batch[record_index, LAST_WORD] >> SHIFT_8) & CLOSED != ZERO:
         mark_index = find_mark(work, head)
@@ -188,7 +192,7 @@ def check_split_update(tables: LedgerTables, work: WorkArrays, record_index: I64
         limit_refusal = check_marked_limit(tables, work, head, side, low, high)
         if limit_refusal != ACCEPTED:
             return OUTCOME_LIMIT_BELOW_USE | (limit_refusal & UNDERFUNDED_BIT)
-    return OUTCOME_ACCOUNT_IS_SPLIT if sets_velocity_limits(work.batch, record_index) else ACCEPTED
+    return check_split_settings(accounts, work.batch, record_index, head)
 
 
 @outlined

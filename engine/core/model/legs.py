@@ -35,8 +35,6 @@ _END_OUTCOME_BY_KIND: Final = {
     Kind.RELEASE: Outcome.RESERVATION_ALREADY_RELEASED,
 }
 _BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
-_DEBITS_LIMITED: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-_CREDITS_LIMITED: Final = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 AccountPair = tuple[bytes, bytes]
 """The ids of the debited and the credited account, as this group books them."""
 
@@ -298,30 +296,18 @@ class LegRules(LedgerRules):
 
         A balance limit caps the amount instead of refusing the transfer.
         """
-        debited_account, credited_account = (
-            self.accounts[account_id] for account_id in self._order_accounts(local_event)
-        )
         amount = self._amount_to_prepare_max(local_event)
         for side, account_id in enumerate(self._order_accounts(local_event)):
             if self.accounts[account_id].flags & SIDE_LIMIT_FLAGS[side] and not local_event.flags & Flag.FORCE:
                 amount = self._cap_at_whole_available(account_id, side, amount)
-        for account, used_amount, limit, available in (
-            (debited_account, debited_account.debits.used, _DEBITS_LIMITED, self.available_to_debit(debited_account)),
-            (
-                credited_account,
-                credited_account.credits.used,
-                _CREDITS_LIMITED,
-                self.available_to_credit(credited_account),
-            ),
-        ):
+        for side, account_id in enumerate(self._order_accounts(local_event)):
+            account = self.accounts[account_id]
             if account.flags & AccountFlag.TRANSIT:
                 continue
-            is_limited, headroom = (
-                account.flags & limit and not local_event.flags & Flag.FORCE,
-                BALANCE_BOUND - 1 - used_amount,
-            )
+            is_limited = account.limits_side(side) and not local_event.flags & Flag.FORCE
+            headroom = BALANCE_BOUND - 1 - (account.credits if side else account.debits).used
             if is_limited:
-                amount = min(amount, max(0, available))
+                amount = min(amount, max(0, self.local_available(account, side)))
             if amount > headroom:
                 amount = headroom if is_limited else min(headroom, PREPARED_AMOUNT_MAX)
         return amount
@@ -332,16 +318,12 @@ class LegRules(LedgerRules):
 
         Otherwise return None.
         """
-        debited_id, credited_id = self._order_accounts(local_event)
-        for account_id, limit, available, reason in (
-            (debited_id, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
-            (credited_id, _CREDITS_LIMITED, self.available_to_credit, Outcome.CREDIT_LIMIT_EXCEEDED),
-        ):
+        for side, account_id in enumerate(self._order_accounts(local_event)):
             account = self.accounts[account_id]
-            is_limited = account.flags & limit and not local_event.flags & Flag.FORCE
-            is_insufficient = max(0, available(account)) < self._amount_to_prepare_max(local_event)
+            is_limited = account.limits_side(side) and not local_event.flags & Flag.FORCE
+            is_insufficient = max(0, self.local_available(account, side)) < self._amount_to_prepare_max(local_event)
             if is_limited and is_insufficient and any(self.sum_undecided(account_id)):
-                return InDoubt(reason)
+                return InDoubt(LIMIT_OUTCOMES[side])
         return None
 
     def _order_accounts(self, local_event: Event) -> AccountPair:

@@ -277,7 +277,9 @@ class Model(LedgerRules):
 
     def _is_limited(self, account_id: bytes) -> bool:
         is_here = account_id in self.accounts and not is_internal_account(account_id) and not self.is_remote(account_id)
-        return is_here and bool(int(self.accounts[account_id].flags) & ANY_LIMIT_FLAGS)
+        return is_here and (
+            bool(int(self.accounts[account_id].flags) & ANY_LIMIT_FLAGS) or self.accounts[account_id].limits_side(1)
+        )
 
     def _apply_new_chain(self, events: list[Event]) -> list[ModelResult]:
         """Validate and execute a chain of linked transfers atomically. All their ids are new.

@@ -7,6 +7,7 @@ import heapq
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from engine.core.account_controls import CREDITS_BLOCKED, DEBITS_BLOCKED, NO_CONTROLS, decode_control_changes
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
 from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, MARK_RULES
 from engine.core.formats.record_objects import Event
@@ -39,6 +40,7 @@ from engine.core.velocity_limits import (
     decode_limits,
     decode_zone_number,
     is_payment,
+    sets_controls,
 )
 
 BALANCE_BOUND: Final = 1 << BALANCE_BITS
@@ -332,11 +334,14 @@ class LedgerRules:
         )
 
     def _check_account_status(self, event: Event) -> Outcome | Underfunded | None:
-        """Check that neither account is closed or frozen. A paused bucket cannot tell, so the transfer must wait."""
+        """Check that neither account is closed, frozen or blocked.
+
+        A paused bucket does not know its status, so the transfer must wait.
+        """
         debit, credit = self.accounts[event.debit], self.accounts[event.credit]
-        if debit.flags & PAUSED_FLAG:
+        if debit.flags & PAUSED_FLAG and debit.is_head:
             return Underfunded(Outcome.DEBIT_ACCOUNT_FROZEN)
-        if credit.flags & PAUSED_FLAG:
+        if credit.flags & PAUSED_FLAG and credit.is_head:
             return Underfunded(Outcome.CREDIT_ACCOUNT_FROZEN)
         if debit.flags & AccountFlag.CLOSED:
             return Outcome.DEBIT_ACCOUNT_CLOSED
@@ -344,7 +349,14 @@ class LedgerRules:
             return Outcome.CREDIT_ACCOUNT_CLOSED
         if debit.flags & AccountFlag.FROZEN:
             return Outcome.DEBIT_ACCOUNT_FROZEN
-        return Outcome.CREDIT_ACCOUNT_FROZEN if credit.flags & AccountFlag.FROZEN else None
+        if credit.flags & AccountFlag.FROZEN:
+            return Outcome.CREDIT_ACCOUNT_FROZEN
+        if event.kind == Kind.COMMIT or event.flags & Flag.FORCE:
+            return None
+        debited, credited = (credit, debit) if event.kind == Kind.REVERSE else (debit, credit)
+        if debited.controls.blocks & DEBITS_BLOCKED:
+            return Outcome.DEBITS_BLOCKED
+        return Outcome.CREDITS_BLOCKED if credited.controls.blocks & CREDITS_BLOCKED else None
 
     def _check_balance_limits(self, event: Event) -> Refusal | None:
         """Check a transfer's amount against counter overflow and the accounts' balance limits.
@@ -404,7 +416,7 @@ class LedgerRules:
         cover the shortfall.
         """
         account, reason = self.accounts[account_id], LIMIT_OUTCOMES[side]
-        if not account.flags & SIDE_LIMIT_FLAGS[side]:
+        if not account.limits_side(side):
             return None
         available = self.whole_available(account_id, side)
         if available is not None and amount > available:
@@ -746,10 +758,13 @@ class LedgerRules:
                 account.set_velocity_limit(side, velocity_limit._replace(day=day, month=month))
 
     def set_limits(self, account: ModelAccount, command: StoredRecord) -> None:
-        """Set an account's velocity limits from an account command.
+        """Set an account's velocity limits and controls from an account command.
 
         After the debit or credit side gets its first limit, the usage of that side is always counted.
         """
+        changes = decode_control_changes(command.event)
+        account.flags |= changes.added_limit
+        account.set_controls(changes.apply_to(account.controls))
         self._set_zone(account, command.event)
         command_limits = decode_limits(command.event)
         for side, velocity_limit in enumerate(account.velocity_limits):
@@ -766,6 +781,10 @@ class LedgerRules:
             )
             account.set_velocity_limit(side, old_limit._replace(limits=new_limits))
             account.flags |= VELOCITY_FLAGS[side]
+
+    def control_rows(self) -> list[list[int]]:
+        """Return the accounts' controls encoded as the rows of `LedgerState.control_rows`."""
+        return [account.controls.to_words() for account in self.accounts.values() if account.controls != NO_CONTROLS]
 
     def velocity_rows(self) -> list[list[int]]:
         """Return the velocity limits encoded as the rows of `LedgerState.velocity_rows`."""
@@ -822,20 +841,40 @@ class LedgerRules:
             return Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
         if account.version != event.expected_version:
             return Outcome.ACCOUNT_VERSION_DIFFERS
-        if account.flags & AccountFlag.CLOSED:
+        return self._check_new_settings(event, account)
+
+    def _check_new_settings(self, event: Event, account: ModelAccount) -> Refusal | None:
+        """Validate the status, limits and controls that an update gives an account of the expected version."""
+        changes, is_closed = decode_control_changes(event), account.flags & AccountFlag.CLOSED
+        if is_closed and not (changes.redacts and event.flags & AccountFlag.CLOSED):
             return Outcome.ACCOUNT_CLOSED
+        new_flags = account.flags | changes.added_limit
+        has_max = changes.apply_to(account.controls).balance_max is not None
+        if sets_controls(event) and new_flags & SIDE_LIMIT_FLAGS[1] and (new_flags & SIDE_LIMIT_FLAGS[0] or has_max):
+            return Outcome.ACCOUNT_LIMITS_CONFLICT
+        if not is_closed and (refusal := self._check_closing_and_overdraft(event, account)) is not None:
+            return refusal
+        if account.is_head:
+            adds_controls = new_flags != account.flags or changes.apply_to(NO_CONTROLS) != NO_CONTROLS
+            return Outcome.ACCOUNT_IS_SPLIT if adds_controls or _has_limit(decode_limits(event)) else None
+        if new_flags == account.flags:
+            return None
+        own, opposite = account.debits, account.credits
+        if changes.added_limit == SIDE_LIMIT_FLAGS[1]:
+            own, opposite = opposite, own
+        return Outcome.LIMIT_BELOW_USE if own.used > opposite.posted + event.amount else None
+
+    def _check_closing_and_overdraft(self, event: Event, account: ModelAccount) -> Refusal | None:
         if account.is_head and self.rules >= MARK_RULES:
             return self._check_split_update(event, account)
         if event.flags & AccountFlag.CLOSED and not self._is_empty(account):
             return Outcome.ACCOUNT_NOT_EMPTY
         lowered_by = account.overdraft - event.amount
         headroom = self.headroom(account)
-        if headroom is not None and headroom < lowered_by > 0:
-            return Outcome.LIMIT_BELOW_USE
-        return Outcome.ACCOUNT_IS_SPLIT if account.is_head and _has_limit(decode_limits(event)) else None
+        return Outcome.LIMIT_BELOW_USE if headroom is not None and headroom < lowered_by > 0 else None
 
     def _check_split_update(self, event: Event, head: ModelAccount) -> Refusal | None:
-        """Validate a closing, a lower overdraft and velocity limits against a whole split account."""
+        """Validate a closing and a lower overdraft against a whole split account."""
         if event.flags & AccountFlag.CLOSED:
             if event.debit not in self.marks or not self.marks[event.debit].is_exact:
                 return Underfunded(Outcome.ACCOUNT_NOT_EMPTY)
@@ -845,7 +884,7 @@ class LedgerRules:
         lowered_by, limited_side = head.overdraft - event.amount, int(bool(head.flags & SIDE_LIMIT_FLAGS[1]))
         if lowered_by > 0 and (refusal := self._check_limit(event.debit, limited_side, lowered_by)) is not None:
             return Underfunded(Outcome.LIMIT_BELOW_USE) if isinstance(refusal, Underfunded) else Outcome.LIMIT_BELOW_USE
-        return Outcome.ACCOUNT_IS_SPLIT if _has_limit(decode_limits(event)) else None
+        return None
 
     def headroom(self, account: ModelAccount) -> int | None:
         """Return how much more an account's balance limit allows to be debited or credited, or None if it has no such
@@ -886,11 +925,8 @@ class LedgerRules:
             return Outcome.DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
         if account.flags & AccountFlag.CLOSED and not account.is_head:
             return Outcome.ACCOUNT_CLOSED
-        return (
-            Outcome.ACCOUNT_HAS_LIMITS
-            if any(velocity_limit and _has_limit(velocity_limit.limits) for velocity_limit in account.velocity_limits)
-            else None
-        )
+        has_limits = any(limit and _has_limit(limit.limits) for limit in account.velocity_limits)
+        return Outcome.ACCOUNT_HAS_LIMITS if has_limits or account.controls != NO_CONTROLS else None
 
     def _create_bucket(self, record: StoredRecord) -> None:
         """Create this group's bucket of a split account, or update an existing bucket's flags.
@@ -907,6 +943,11 @@ class LedgerRules:
         if account is None:
             account = ModelAccount(event.ledger, event.code, head_flags, 0, record, event.timeout_or_version)
             self.accounts[event.debit] = account
+        elif not account.version:
+            # Resharding left this copy behind. Since then, the account may have lost its controls and gained a limit.
+            account.set_controls(NO_CONTROLS)
+            if not account.flags & LIMIT_FLAGS:
+                account.flags |= head_flags & int(LIMIT_FLAGS)
         account_id = build_share_id(self.group, len(self.accounts))
         flags = account.flags & LIMIT_FLAGS | AccountFlag.SHARE
         self.accounts[account_id] = ModelAccount(account.ledger, account.code, flags, 0, record, partner=event.debit)

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from dataclasses import replace as replace_fields
 from typing import Final, NamedTuple
 
+from engine.core.account_controls import CONTROLLED_FLAG, NO_CONTROLS, Controls
 from engine.core.cross_group import plan
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import COUNTER_MODULUS, SHARE_NETTING_THRESHOLD, AccountFlag, Kind
@@ -160,6 +161,21 @@ class ModelAccount:
     """The 1-based number of the account's pair of rows (debit and credit) in the velocity limit table, or 0 if it has
     none.
     """
+    controls: Controls = NO_CONTROLS
+
+    def limits_side(self, side: int) -> bool:
+        """Return whether a balance limit or a maximum balance bounds the debits (side 0) or the credits (side 1)."""
+        if side:
+            return (
+                bool(self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) or self.controls.balance_max is not None
+            )
+        return bool(self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+
+    def set_controls(self, controls: Controls) -> None:
+        """Replace the blocks and the maximum balance, and the flag that shows whether there are any."""
+        if controls != self.controls:
+            self.flags = int(self.flags) & ~CONTROLLED_FLAG | (0 if controls == NO_CONTROLS else CONTROLLED_FLAG)
+            self.controls = controls
 
     def copy(self) -> "ModelAccount":
         """Return a copy whose balances can change independently."""
@@ -202,10 +218,12 @@ class ModelAccount:
         return self.credits.posted + (self.overdraft if is_limited else 0) - self.debits.used
 
     def available_to_credit(self) -> int:
-        """Return the amount that can be credited, including any overdraft limit on credits.
+        """Return the amount that can be credited, including any overdraft limit on credits or maximum balance.
 
         It is negative if overdrawn.
         """
+        if self.controls.balance_max is not None:
+            return self.debits.posted + self.controls.balance_max - self.credits.used
         is_limited = self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
         return self.debits.posted + (self.overdraft if is_limited else 0) - self.credits.used
 

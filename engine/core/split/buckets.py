@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import BALANCE_MAX_WORD, CONTROLLED_FLAG, HAS_BALANCE_MAX, STATUS_WORD
 from engine.core.cross_group.plan import LegGroups
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import (
@@ -30,6 +31,7 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.split.pools import AccountCounters, BucketBalances
+from engine.core.velocity_limits import VELOCITY_FLAGS
 
 INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the id of every system-owned account."""
@@ -49,7 +51,8 @@ BUCKET_COPIED_FLAGS: Final = (
 PAUSED_FLAG: Final = 128
 """The internal flag of a bucket that validates no transfer, because its home group may be changing its status.
 
-`engine.service.recall.pauses` explains it. The bucket in the home group never has this flag.
+`engine.service.recall.pauses` explains it. The bucket in the home group never has this flag. On an account that is not
+a bucket, the same bit is `engine.core.account_controls.CONTROLLED_FLAG`.
 """
 PAUSING_FLAG: Final = 16
 RESUMING_FLAG: Final = 32
@@ -113,6 +116,9 @@ row under the account's own id, and are zero if the account is ABSENT.
 The remaining fields are zero unless the account is a BUCKET. `share_id` and the `share_` counters describe the share
 account, which books moves between buckets. `given_back` is the total that ended reservations on the head have returned,
 on both sides together. `epoch` is the journal position of the BUCKET record that created the bucket.
+
+An ACCOUNT has `CONTROLLED_FLAG` only if it has a maximum balance, and `given_back` then holds that maximum. Such an
+account also has the flag of velocity limits on credits, by which routers know that the order of its credits matters.
 """
 
 
@@ -188,6 +194,17 @@ def read_states_at(accounts: Words, group: int, rows: npt.NDArray[np.int64]) -> 
     )
     words[is_split, 19:27] = shares[:, DEBITS_POSTED : CREDITS_RESERVED + 2]
     return words.view(BUCKET_STATE).reshape(-1)
+
+
+def add_balance_maxima(states: npt.NDArray[np.void], controls: Words) -> None:
+    """Add maximum balances to `BUCKET_STATE` entries, given the same accounts' rows of `LedgerTables.controls`."""
+    status = controls[:, STATUS_WORD]
+    if status.any():
+        has_max = status & np.uint64(HAS_BALANCE_MAX) != 0
+        states["flags"][(status != 0) & ~has_max] ^= CONTROLLED_FLAG
+        states["flags"][has_max] |= VELOCITY_FLAGS[1]
+        states["given_back_low"][has_max] = controls[has_max, BALANCE_MAX_WORD]
+        states["given_back_high"][has_max] = controls[has_max, BALANCE_MAX_WORD + 1]
 
 
 class BucketReport(NamedTuple):

@@ -9,6 +9,7 @@ import math
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import has_controls
 from engine.core.formats.records import AMOUNT_ALL
 from engine.core.split.buckets import FIRST_AMOUNT_WORD, parse_bucket_balances
 from engine.core.split.pools import AccountSide, BucketReading, limited_side, total_spendable
@@ -18,6 +19,8 @@ from engine.core.velocity_limits import VELOCITY_FLAGS
 def compute_headroom(flags: int, buckets: BucketReading) -> tuple[float, float]:
     """Return the debit and credit headroom of an account with these flags and buckets."""
     funds, room = (AMOUNT_ALL if flags & flag else math.inf for flag in VELOCITY_FLAGS)
+    if has_controls(flags):  # `BUCKET_STATE` explains where the maximum balance is.
+        room = total_spendable(buckets, AccountSide.CREDIT) + buckets[0].given_back
     if (side := limited_side(flags)) is None:
         return funds, room
     amount = total_spendable(buckets, side)

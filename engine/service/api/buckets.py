@@ -28,7 +28,14 @@ from engine.core.kernel.open_transactions import PLAN
 from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, PAUSING_FLAG, AccountPresence, read_states_at
+from engine.core.split.buckets import (
+    BUCKET_COPIED_FLAGS,
+    BUCKET_STATE,
+    PAUSING_FLAG,
+    AccountPresence,
+    add_balance_maxima,
+    read_states_at,
+)
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
@@ -348,6 +355,7 @@ def read_bucket_states(ledger_state: LedgerState, ids: Words) -> npt.NDArray[np.
     words[ids[:, 0] == _ALL_64_BITS, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
     local_items = np.flatnonzero(account_indexes >= 0)
     local_states = read_states_at(ledger_state.account_rows(), ledger_state.group, account_indexes[local_items])
+    add_balance_maxima(local_states, ledger_state.tables.controls[account_indexes[local_items]])
     words[local_items] = local_states.view(np.uint64).reshape(-1, _STATE_WORDS)
     return words.view(BUCKET_STATE).reshape(-1)
 

@@ -13,8 +13,8 @@ replicas of every release apply alike.
 For example, an earlier release created the account A with an overdraft limit of 50 and no flags. The retry conflicts in
 step 1 and is a replay in step 2, and A stays unlimited.
 
-An update cannot add a balance limit. An update that sets an overdraft limit without one is still accepted, because
-programs of earlier releases send it. The leader logs a warning instead.
+An update adds a balance limit only if it names one. An update that sets an overdraft limit without one is still
+accepted, because programs of earlier releases send it. The leader logs a warning instead.
 
 During a reversible upgrade, a new account must name its limit, because 59b1e38d would report a conflict for its retry.
 """

@@ -10,9 +10,10 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
+from engine.core.account_controls import find_control_commands
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
-from engine.core.velocity_limits import find_limit_commands
+from engine.core.velocity_limits import names_velocity_limits
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.batch import clamp_attempt, require_count
 from engine.rpc.faults import (
@@ -92,7 +93,8 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 #
 # Within one group, that holds as soon as the update is applied. But a cross-group transfer may have been prepared
 # earlier and be decided later. A freeze is therefore logged immediately, which blocks new transfers, and answered after
-# the open ones have finished. Its timestamp is no earlier than any transfer on the account.
+# the open ones have finished. Its timestamp is no earlier than any transfer on the account. An update that
+# sets a block or a maximum balance waits in the same way.
 
 FREEZE_TIMES_MAX: Final = 4096
 """Maximum number of account freezes whose completion time is remembered for retries.
@@ -104,8 +106,7 @@ _FROZEN_OR_CLOSED: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 _POSITION_COLUMN: Final = 1
 _GROUP_COLUMN: Final = 2
 _FREEZE_PENDING_MESSAGE: Final = (
-    "the account is now frozen, but group {} has not reported the outcome of an earlier transfer; retry "
-    "with the same id"
+    "the account is now {}, but group {} has not reported the outcome of an earlier transfer; retry with the same id"
 )
 
 
@@ -138,14 +139,16 @@ class FreezeWaiter:
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
 
     async def wait_for_freezes(self, rows: Words, answered: BatchResponse, deadline_s: float) -> BatchResponse:
-        """Delay the results of account freezes and closures until earlier cross-group transfers on those accounts
+        """Delay the results of freezes, closures and new controls until earlier cross-group transfers on those accounts
         finish.
 
         `rows` holds the account updates, shape (n, 16). Returns their final results. At `deadline_s` (event loop time),
         an update that is still waiting gets a fault that names the blocking group.
         """
         is_freeze_or_close = (rows.view(RECORD_DTYPE).reshape(-1)["flags"] & _FROZEN_OR_CLOSED) != 0
-        items = np.flatnonzero(is_freeze_or_close & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
+        restricts_transfers = is_freeze_or_close.copy()
+        restricts_transfers[find_control_commands(rows)] = True
+        items = np.flatnonzero(restricts_transfers & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
         if not len(items):
             return answered
         results, faults = answered.results.copy(), list(answered.faults)
@@ -166,7 +169,8 @@ class FreezeWaiter:
             if len(still_open):
                 self._remember_completion(update_id, 0)
                 results[item] = empty_results(1)[0]
-                faults.append(with_item_index(_freeze_pending_fault(still_open), item))
+                fault = _freeze_pending_fault(still_open, "frozen" if is_freeze_or_close[item] else "updated")
+                faults.append(with_item_index(fault, item))
                 continue
             if len(earlier_transactions) or self._completed_ns.get(update_id) == 0:
                 self._remember_completion(update_id, now_ns)
@@ -201,9 +205,9 @@ class FreezeWaiter:
         ]
 
 
-def _freeze_pending_fault(still_open: OpenReferences) -> Fault:
+def _freeze_pending_fault(still_open: OpenReferences, status: str) -> Fault:
     groups = " and ".join(str(group) for group in sorted(set(still_open[:, _GROUP_COLUMN].tolist())))
-    return outcome_unknown(_FREEZE_PENDING_MESSAGE.format(groups))
+    return outcome_unknown(_FREEZE_PENDING_MESSAGE.format(status, groups))
 
 
 _ROUTER_REQUIRED: Final = refused(
@@ -350,7 +354,9 @@ class PostingServicer:
     ) -> tuple[list[AccountResult], list[GroupLogIndex]]:
         sender = parse_request_metadata(context)
         require_placement(sender, self._replica)
-        names_limits = bool(len(find_limit_commands(rows)))
+        if len(find_control_commands(rows)):
+            self._replica.gate.require_controls()
+        names_limits = names_velocity_limits(rows)
         caller = Caller(caller_identity(context), clamp_attempt(attempt), epoch=sender.epoch, names_limits=names_limits)
         deadline = deadline_s(context, self._post_timeout_s)
         await self._freezes.wait_before_closures(rows, deadline)

@@ -20,6 +20,7 @@ from postingengine.v1.types_pb2 import ReadPoint
 from postingengine.wire import varint
 
 _NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
+_REDACTED: Final = AccountState(redacted=True).SerializeToString()
 _AVAILABLE_MAX: Final = (1 << 127) - 1
 _SHARE: Final = AccountFlag.SHARE.value
 _LIMITS_CREDITS: Final = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS.value
@@ -56,7 +57,7 @@ class AccountSnapshot(NamedTuple):
     and high, then credits low and high.
     """
     texts: dict[int, bytes]
-    """The reference, name, description and metadata as serialized fields of `Account`, by index in `rows`.
+    """The reference, name, description, metadata and blocks as serialized fields of `Account`, by index in `rows`.
 
     A large response is built in chunks, and this field covers only the accounts of the next chunk.
     """
@@ -65,6 +66,10 @@ class AccountSnapshot(NamedTuple):
     """The debit and credit velocity limits, by index in `rows`, of the accounts that have any."""
     periods: dict[int, LimitPeriods]
     """The current day and month of each account that has velocity limits, by index in `rows`."""
+    balance_maxima: dict[int, int]
+    """The maximum balance of each account that has one, by index in `rows`."""
+    redacted_rows: set[int]
+    """The indexes in `rows` of the redacted accounts among those that `texts` covers."""
 
 
 def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: list[int]) -> list[bytes]:
@@ -99,6 +104,10 @@ def _encode_state(snapshot: AccountSnapshot, row_index: int, words: list[int]) -
         _FIELD_1, 16, id_low, id_high, _AMOUNT_5, overdraft_low, _HIGH_TAG, overdraft_high
     )
     account += snapshot.texts.get(row_index, b"")
+    if row_index in snapshot.balance_maxima:
+        account += Account(balance_max=uint128(snapshot.balance_maxima[row_index])).SerializeToString()
+    if row_index in snapshot.redacted_rows:
+        version += _REDACTED
     debits_prepared, credits_prepared, balances = 0, 0, b""
     if snapshot.prepared is not None:
         prepared = snapshot.prepared[row_index].tolist()

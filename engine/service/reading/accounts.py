@@ -16,6 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core import velocity_limits
+from engine.core.account_controls import CONTROLLED_FLAG, decode_control_row
 from engine.core.formats.records import ACCOUNT_DTYPE, COUNTER_MODULUS, DEBITS_RESERVED, REFERENCE, Words
 from engine.core.formats.texts import decode_pairs, may_have_text
 from engine.core.ledger_state import LedgerState, find_velocity_rows
@@ -85,7 +86,8 @@ async def encode_response(replica: Replica, snapshot: AccountSnapshot, deadline_
         elif first_item:
             row_indexes = snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX]
             load_texts = partial(_load_texts, replica.machine, snapshot.rows, row_indexes[row_indexes >= 0])
-            snapshot = snapshot._replace(texts=await replica.read(CURRENT_STATE, deadline_s, load_texts))
+            texts, redacted_rows = await replica.read(CURRENT_STATE, deadline_s, load_texts)
+            snapshot = snapshot._replace(texts=texts, redacted_rows=redacted_rows)
         results += encode_accounts(
             snapshot, first_item, [*range(first_item, min(first_item + MESSAGES_PER_YIELD, count))]
         )
@@ -143,6 +145,7 @@ def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_st
     local_items = (row_indexes >= 0).nonzero()[0]
     rows = copy_without_prepared_funds(machine.ledger_state, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
     prepared_funds = machine.ledger_state.tables.in_doubt[row_indexes[local_items]] if is_stale else None
+    balance_maxima = _read_balance_maxima(machine.ledger_state, rows, row_indexes[local_items])
     row_indexes[local_items] = np.arange(len(local_items))
     ledger_state, limits_by_row, periods = machine.ledger_state, {}, {}
     if ledger_state.velocity_row_count and len(
@@ -163,8 +166,26 @@ def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_st
             zone: LimitPeriods(names[zone], now_ns, *ledger_state.find_period_ends(now_ns, zone)) for zone in set(zones)
         }
         periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
-    texts = _load_texts(machine, rows, np.arange(min(len(rows), IDS_PER_JOB_MAX)))
-    return AccountSnapshot(row_indexes, rows, prepared_funds, texts, replica.read_point(), limits_by_row, periods)
+    texts, redacted_rows = _load_texts(machine, rows, np.arange(min(len(rows), IDS_PER_JOB_MAX)))
+    read_at = replica.read_point()
+    return AccountSnapshot(
+        row_indexes, rows, prepared_funds, texts, read_at, limits_by_row, periods, balance_maxima, redacted_rows
+    )
+
+
+def _read_balance_maxima(
+    ledger_state: LedgerState, rows: npt.NDArray[np.void], table_indexes: npt.NDArray[np.int64]
+) -> dict[int, int]:
+    """Return `AccountSnapshot.balance_maxima` for the `rows` that were copied from these indexes of the table."""
+    flagged_rows = (rows["flags"] & CONTROLLED_FLAG).nonzero()[0]
+    if not len(flagged_rows):
+        return {}
+    controls = map(decode_control_row, ledger_state.tables.controls[table_indexes[flagged_rows]].tolist())
+    return {
+        row_index: balance_max
+        for row_index, (_, balance_max) in zip(flagged_rows.tolist(), controls, strict=True)
+        if balance_max is not None
+    }
 
 
 def _without_undecided(limit: velocity_limits.VelocityLimit) -> velocity_limits.VelocityLimit:
@@ -191,12 +212,13 @@ def subtract_from_limit(
 
 def _load_texts(
     machine: StateMachine, rows: npt.NDArray[np.void], row_indexes: npt.NDArray[np.int64]
-) -> dict[int, bytes]:
-    """Return `AccountSnapshot.texts` for some of the copied `rows`. Runs on the apply thread."""
+) -> tuple[dict[int, bytes], set[int]]:
+    """Return `AccountSnapshot.texts` and `redacted_rows` for some of the copied `rows`. Runs on the apply thread."""
     positions = rows["position"][row_indexes]
     order = positions.argsort()
     references = machine.loader.stored_rows_at(positions[order]).rows[:, REFERENCE : REFERENCE + 2]
     accounts, store = defaultdict[int, Account](Account), machine.store.account_metadata
+    redacted_rows = set[int]()
     for index in (references[:, 0] | references[:, 1]).nonzero()[0].tolist():
         accounts[int(row_indexes[order[index]])].reference = references[index].tobytes()
     if keys := {account.reference for account in accounts.values() if may_have_text(account.reference)}:
@@ -214,7 +236,11 @@ def _load_texts(
                 account.description = account.description if texts.description is None else texts.description
                 account.metadata.clear()
                 account.metadata.update(dict(decode_pairs(texts.pairs)))
-    return {row_index: account.SerializeToString() for row_index, account in accounts.items()}
+                account.debit_block, account.credit_block = texts.block_reasons
+                if texts.is_redacted:  # The name is removed by a later log record.
+                    account.name = ""
+                    redacted_rows.add(row_index)
+    return {row_index: account.SerializeToString() for row_index, account in accounts.items()}, redacted_rows
 
 
 def _read_amount(row: npt.NDArray[np.void], name: str) -> int:

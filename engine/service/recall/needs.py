@@ -107,7 +107,7 @@ class BucketUse:
     def __init__(self, ledger_state: LedgerState, rows: Words, is_local: Mask | None = None) -> None:
         """Classify `rows`, shape (n, 16). `is_local` selects the sides that run in this group, which default to all.
 
-        Any thread may do this, because the limit flags never change, and the kernel validates the others again.
+        Any thread may do this, because a bucket's limit flags never change, and the kernel checks the others again.
         """
         self._rows, self._ids = rows, rows[:, DEBIT : CREDIT + 2].reshape(-1, 2, 2)
         account_rows = ledger_state.locate_accounts(self._ids.reshape(-1, 2)).reshape(-1, 2)

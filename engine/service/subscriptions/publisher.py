@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.core.formats.record_objects import Event
-from engine.core.formats.texts import ResolvedReference
-from engine.core.velocity_limits import decode_limits
+from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
+from engine.core.velocity_limits import decode_limits, sets_controls
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.grpc.server import Context
-from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.message_codec import ID_BYTES, build_control_changes
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -30,6 +30,7 @@ from postingengine.v1.account_pb2 import Limits
 from postingengine.v1.event_pb2 import (
     AdjustedAmount,
     BookingTime,
+    EventControls,
     EventLimits,
     EventTexts,
     GroupPosition,
@@ -332,7 +333,12 @@ class EventPublisher:
             next=[self._to_group_position(events.cursor)],
             as_of=as_of_ns,
             texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],
-            limits=[_build_event_limits(event_index, command) for event_index, command in events.limit_commands],
+            limits=[
+                _build_event_limits(event_index, command)
+                for event_index, command in events.limit_commands
+                if not sets_controls(command) or any(limit is not None for limit in decode_limits(command))
+            ],
+            controls=_build_event_controls(events),
         ).SerializeToString()
         if not events.packed:
             return other_fields
@@ -368,6 +374,15 @@ def _build_event_limits(event_index: int, command: Event) -> EventLimits:
         for payment, day, month in (limits[:3], limits[3:])
     )
     return EventLimits(event=event_index, debit_limits=debit, credit_limits=credit)
+
+
+def _build_event_controls(events: JournalEvents) -> list[EventControls]:
+    controls = []
+    for event_index, command in events.limit_commands:
+        reasons = events.texts[event_index].block_reasons if event_index in events.texts else NO_BLOCK_REASONS
+        if (changes := build_control_changes(command, reasons)) is not None:
+            controls.append(EventControls(event=event_index, changes=changes))
+    return controls
 
 
 def _parse_request(request: SubscribeRequest, group: int) -> _ParsedSubscription:

@@ -241,6 +241,8 @@ def check_checkpoint(checkpoints: Checkpoints, group: int, ledger_state: LedgerS
     same_days = (saved_state.day_ends, saved_state.zones) == (ledger_state.day_ends, ledger_state.zones)
     is_same = same_days and np.array_equal(saved_state.velocity_rows(), ledger_state.velocity_rows())
     expect(is_same, f"{subject} differs from the journal in its velocity limits or their usage")
+    is_same = np.array_equal(saved_state.control_rows(), ledger_state.control_rows())
+    expect(is_same, f"{subject} differs from the journal in its blocks or maximum balances")
     is_same = np.array_equal(
         _sort_by_word(saved_state.open_reservations(), 12), _sort_by_word(ledger_state.open_reservations(), 12)
     )

@@ -147,6 +147,8 @@ class OutcomeChecker:
             )
         is_same = ledger_state.velocity_rows().tolist() == model.velocity_rows()
         expect(is_same, "the velocity limits, or their usage, differ from a replay of the ledger rules")
+        is_same = ledger_state.control_rows().tolist() == model.control_rows()
+        expect(is_same, "the blocks or maximum balances differ from a replay of the ledger rules")
         expected_reservations = {
             stored_transfer.event.id: stored_transfer.remaining
             for stored_transfer in model.history.values()

@@ -102,10 +102,12 @@ class CutTwins(Twins):
             chunks,
             ledger_state.open_reservations(),
             velocity_rows=ledger_state.velocity_rows(),
+            control_rows=ledger_state.control_rows(),
         )
         for one in (ledger_state, restored):
             assert one.account_rows().tobytes() == account_rows(model)
             assert one.velocity_rows().tolist() == model.velocity_rows()
+            assert one.control_rows().tolist() == model.control_rows()
             assert holds(one.open_reservations()) == holds(reservation_rows(model))
             assert (one.group, one.last_timestamp_ns) == (model.group, model.last_timestamp)
             assert not one.tables.in_doubt.any()

@@ -77,6 +77,8 @@ OF_LIMITS: Final = (
 
 The model-versus-kernel test of velocity limits covers them.
 """
+CONTROL_OUTCOMES: Final = (Outcome.DEBITS_BLOCKED, Outcome.CREDITS_BLOCKED, Outcome.ACCOUNT_LIMITS_CONFLICT)
+"""Outcomes that only histories with account controls reach (`tests.support.core.control_histories`)."""
 HERE: Final = names_here(9)
 ELSEWHERE: Final = names_here(2, elsewhere=True)
 

@@ -193,7 +193,14 @@ class Twins:
         allowances, day_ends = self.ledger_state.velocity_rows(), self.ledger_state.day_ends
         zones = self.ledger_state.zones
         self.ledger_state = LedgerState.restore(
-            0, self.ledger_state.settings, scalars, chunks, reservations, open_chains, velocity_rows=allowances
+            0,
+            self.ledger_state.settings,
+            scalars,
+            chunks,
+            reservations,
+            open_chains,
+            velocity_rows=allowances,
+            control_rows=self.ledger_state.control_rows(),
         )
         self.ledger_state.expiries_per_record_max, self.ledger_state.day_ends, self.ledger_state.zones = (
             bound,
@@ -218,6 +225,7 @@ class Twins:
         for ledger_state in (self.ledger_state, self.replayed):
             assert ledger_state.account_rows().tobytes() == accounts
             assert ledger_state.velocity_rows().tolist() == self.model.velocity_rows()
+            assert ledger_state.control_rows().tolist() == self.model.control_rows()
             assert by_position(ledger_state.open_reservations()) == reservations
             assert sorted(ledger_state.open_transactions().tolist()) == chains
             assert (ledger_state.last_timestamp_ns, ledger_state.next_position) == (

@@ -184,10 +184,13 @@ def describe_run_record(model: StepModel, request: RunRequest, result: ModelRunR
         yield "rows after expiries"
 
 
-def play_run_history(random: Random, records: int, twins: Twins | None = None) -> set[str]:
+def play_run_history(
+    random: Random, records: int, twins: Twins | None = None, history_type: type[RunHistory] | None = None
+) -> set[str]:
     """Run one random history on model and kernel, and return the situations that it covered."""
     twins = twins or Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
-    history: RunHistory = random.choice((RunHistory, RunHistory, LimitedRunHistory))(random, twins.model)
+    history_type = history_type or random.choice((RunHistory, RunHistory, LimitedRunHistory))
+    history = history_type(random, twins.model)
     twins.settings(settings(), history.next_time())
     twins.apply(history.opening(), history.next_time())
     twins.apply_steps(history.opening_steps(), history.next_time())

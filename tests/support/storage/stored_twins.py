@@ -143,6 +143,7 @@ class StoredTwins(Twins):
         assert stored.next_position == expected.next_position
         assert stored.account_rows().tobytes() == expected.account_rows().tobytes()
         assert stored.velocity_rows().tolist() == expected.velocity_rows().tolist()
+        assert stored.control_rows().tolist() == expected.control_rows().tolist()
         assert by_position(stored.open_reservations()) == by_position(expected.open_reservations())
         assert sorted(stored.open_transactions().tolist()) == sorted(expected.open_transactions().tolist())
 
