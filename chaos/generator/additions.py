@@ -39,6 +39,8 @@ def add_operations(history: Iterable[Act], enabled: Set[Feature], rng: random.Ra
             yield limit.resize(Opening(f"wide{index}"), draw_size(rng, limit.size_max))
     for operation in history:
         match operation:
+            case Update(redact=True):
+                yield operation
             case Opening() | Update() if Feature.NAMES in enabled and rng.random() < 0.7:
                 yield replace(operation, label=rng.choice(LABELS))
             case Accounts(meta="") if Feature.NAMES in enabled:

@@ -54,6 +54,8 @@ class Feature(StrEnum):
     """The display names of accounts, and searches and totals by name."""
     SUBSCRIPTIONS = auto()
     NEAR_IDS = auto()
+    CONTROLS = auto()
+    """Blocks, maximum balances, added balance limits and redaction. Only `add_controls` turns them on."""
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
@@ -65,6 +67,8 @@ _PREREQUISITES: Final = {
     Feature.MERGES: Feature.SPLITS,
     Feature.CLOSED_DAYS: Feature.VALUE_DATES,
 }
+FIRST_CONTROL_SEED: Final = 10_000
+"""The first seed with account controls. Lower seeds have none, because tests rely on their histories."""
 FOCUS_CHANCE: Final = 0.85
 """The probability that the generator uses the focus feature wherever it has the choice."""
 
@@ -78,8 +82,17 @@ class FeatureSet(NamedTuple):
 
 def draw_features(rng: random.Random, supported: Set[Feature], chance: float = 0.35) -> FeatureSet:
     """Draw a focus and further features from those that a checker supports. `chance` applies to each feature."""
-    candidates = sorted(supported)
+    candidates = sorted(supported - {Feature.CONTROLS})
     focus = rng.choice(candidates)
     enabled = {focus, *(feature for feature in candidates if rng.random() < _CHANCES.get(feature, chance))}
     enabled |= {_PREREQUISITES[feature] for feature in enabled & _PREREQUISITES.keys()}
     return FeatureSet(frozenset(enabled), focus)
+
+
+def add_controls(features: FeatureSet, seed: int) -> FeatureSet:
+    """Turn on account controls from `FIRST_CONTROL_SEED` on, and make them the focus of every other such seed."""
+    if seed < FIRST_CONTROL_SEED:
+        return features
+    # The reads of `CHANGES_BETWEEN_PAGES` split any account, which fails for an account with controls.
+    enabled = features.enabled - {Feature.CHANGES_BETWEEN_PAGES} | {Feature.CONTROLS}
+    return FeatureSet(enabled, Feature.CONTROLS if seed % 2 else features.focus)

@@ -62,6 +62,8 @@ class FlowGenerator:
         self._initial_groups = self._groups = groups
         self.split_accounts: list[str] = []
         self._is_day_closed = False
+        self._controlled_accounts: set[str] = set()
+        """The accounts that may have a block or a maximum balance, and therefore cannot be split."""
 
     def generate_history(self, flow_count: int) -> Flow:
         """Open and fund the accounts, run flows between changes to the cluster, and read everything."""
@@ -97,6 +99,8 @@ class FlowGenerator:
             closing = self.close_account(rng.choice(transfers.hot))
             yield from self._recover_after(closing, Restore) if self._uses(Feature.RESTORES) else closing
             yield transfers.draw_batch()
+        if self._uses(Feature.CONTROLS, 0.4):
+            yield from self._redact(rng.choice(transfers.hot))
 
     def _choose(self, *options: tuple[Feature | None, float, Callable[[], Flow]]) -> Flow:
         """Start one of the flows whose feature is enabled. Each option has a feature, a weight and a flow."""
@@ -120,6 +124,9 @@ class FlowGenerator:
             (Feature.UPDATES, 2, self._update_and_post),
             (Feature.LEDGERS, 1, self._exchange),
             (Feature.FIELD_LIMITS, 1, self._fill_field),
+            (Feature.CONTROLS, 2, self._block_and_post),
+            (Feature.CONTROLS, 3, self._fill_to_maximum),
+            (Feature.CONTROLS, 1, self._add_balance_limit),
         )
 
     def _post_some(self) -> Flow:
@@ -231,6 +238,88 @@ class FlowGenerator:
         payment = transfers.spend(self._rng.choice(transfers.hot))
         yield build_request(payment, transfers.build_leg(Kind.POST, "dealer", "tourist", payment.amount))
 
+    # Flows with account controls.
+
+    def _choose_controlled_account(self) -> str:
+        transfers = self.transfers
+        name = self._rng.choice(
+            [name for name in transfers.hot if name not in self.split_accounts] + transfers.plain[2:]
+        )
+        self._controlled_accounts.add(name)
+        return name
+
+    def _draw_payment(self, name: str, *, is_credit: bool, amount: int = 0) -> Leg:
+        """Return a payment or reservation on one side of an account, whose counterparty has no limits."""
+        transfers, rng = self.transfers, self._rng
+        kind, other = (
+            Kind.RESERVE if self._uses(Feature.RESERVATIONS, 0.4) else Kind.POST,
+            rng.choice(transfers.plain[:2]),
+        )
+        debit, credit = (other, name) if is_credit else (name, other)
+        return transfers.build_leg(kind, debit, credit, amount or rng.randint(1, 4))
+
+    def _follow_up(self, original: Leg) -> Flow:
+        """Adjust, commit, release or reverse a transfer, as far as the features allow."""
+        if original.kind == Kind.RESERVE and self._uses(Feature.ADJUSTMENTS, 0.5):
+            yield build_request(self.transfers.adjust(original))
+        if original.kind == Kind.RESERVE or self._uses(Feature.REVERSALS, 0.8):
+            yield build_request(self.transfers.settle(original))
+
+    def _block_and_post(self) -> Flow:
+        """Block one side of an account or both, follow up earlier transfers, try new ones, and usually unblock."""
+        rng, name = self._rng, self._choose_controlled_account()
+        earlier_legs = [self._draw_payment(name, is_credit=is_credit) for is_credit in (True, False)]
+        yield from map(build_request, earlier_legs)
+        debit_block, credit_block = rng.choice((("seizure", ""), ("", "review"), ("fraud", "fraud")))
+        yield replace(self._build_update(name), debit_block=debit_block, credit_block=credit_block)
+        for leg in earlier_legs:
+            yield from self._follow_up(leg)
+        payment = self._draw_payment(name, is_credit=rng.random() < 0.5)
+        yield build_request(replace(payment, flags=Flag.FORCE) if self._uses(Feature.FORCE, 0.4) else payment)
+        yield self.transfers.draw_batch()
+        if rng.random() < 0.85:
+            yield replace(self._build_update(name), debit_block="none", credit_block="none")
+
+    def _fill_to_maximum(self) -> Flow:
+        """Set a maximum near an account's balance, and credit the account in every way."""
+        transfers, rng, name = self.transfers, self._rng, self._choose_controlled_account()
+        spending = self._draw_payment(name, is_credit=False)
+        yield build_request(spending)
+        room, balance = rng.randint(1, transfers.price_max), transfers.ledger.estimate_account(name).balance
+        balance_max = min(max(0, balance + rng.choice((room, room, -1))), 10**9)
+        yield replace(self._build_update(name), balance_max=balance_max)
+        credits_ = [self._draw_payment(name, is_credit=True, amount=rng.randint(room // 2 + 1, room + 1)) for _ in "ab"]
+        if self._uses(Feature.BALANCING, 0.5):
+            credits_[1] = replace(credits_[1], flags=credits_[1].flags | Flag.BALANCING_CREDIT)
+        if self._uses(Feature.CHAINS, 0.4):
+            yield build_request(*rng.sample([credits_.pop(0), self._draw_payment(name, is_credit=False)], 2))
+        yield from [Batch(tuple(zip(credits_)))] if self._uses(Feature.BATCHES, 0.5) else map(build_request, credits_)
+        for leg in (spending, credits_[0]):
+            yield from self._follow_up(leg)
+        yield transfers.draw_batch()
+        if rng.random() < 0.3:
+            yield replace(self._build_update(name), balance_max="none")
+
+    def _add_balance_limit(self) -> Flow:
+        """Give a used account a balance limit, possibly between its move to a new group and its split."""
+        transfers, rng = self.transfers, self._rng
+        name = f"late{len(transfers.accounts)}"
+        transfers.accounts[name] = Opening(name, rng.randrange(self._initial_groups))
+        yield transfers.accounts[name]
+        yield build_request(self._draw_payment(name, is_credit=rng.random() < 0.6))
+        if self._uses(Feature.GROWTH, 0.5):
+            yield from self.add_group()
+        for limit in rng.choice((("debits",), ("debits",), ("credits", "debits"))):
+            yield replace(self._build_update(name), limit=limit, overdraft=rng.choice((0, 2, 5)))
+        if self._uses(Feature.SPLITS, 0.6):
+            yield from self.split(name)
+        for _ in range(3):
+            yield build_request(self._draw_payment(name, is_credit=rng.random() < 0.25))
+
+    def _redact(self, name: str) -> Flow:
+        yield from self.close_account(name)
+        yield replace(self._build_update(name), closed=True, redact=True)
+
     # Flows at the limits.
 
     def _fill_field(self) -> Flow:
@@ -309,8 +398,8 @@ class FlowGenerator:
         )
 
     def split(self, name: str) -> Flow:
-        """Split an account through either router, unless it is split already or there is only one group."""
-        if name not in self.split_accounts and self._groups > 1:
+        """Split an account through either router, unless it is split or has controls, or there is only one group."""
+        if name not in self.split_accounts and name not in self._controlled_accounts and self._groups > 1:
             self.split_accounts.append(name)
             yield Split(name, self._rng.choice(("own", "other")))
 

@@ -26,6 +26,11 @@ class Opening:
     description: str = ""
     label: str = ""
     """The account's display name."""
+    debit_block: str = ""
+    """The reason for a block on debits."""
+    credit_block: str = ""
+    balance_max: int | str = ""
+    """The maximum balance."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +88,14 @@ class Update:
     description: str = ""
     label: str = ""
     """The account's display name."""
+    debit_block: str = ""
+    """The reason for a block on debits, or "none" to lift the block."""
+    credit_block: str = ""
+    balance_max: int | str = ""
+    """The maximum balance, or "none" to remove it."""
+    limit: str = ""
+    """The side that gets a balance limit, as in `Opening`."""
+    redact: bool = False
 
 
 @dataclass(frozen=True)

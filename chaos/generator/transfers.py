@@ -65,6 +65,9 @@ def draw_accounts(rng: random.Random, features: FeatureSet, groups: int) -> Acco
         velocity_limits = ("", "8/-/-", "-/15/-", "10/30/20")
         third = replace(third, most=rng.choice(velocity_limits), most_in=rng.choice(velocity_limits))
     third = replace(third, frozen=Feature.UPDATES in features.enabled and rng.random() < 0.15)
+    if Feature.CONTROLS in features.enabled:
+        balance_max: int | str = "" if third.limit == "credits" or rng.random() < 0.3 else rng.choice((0, 8, 20))
+        third = replace(third, balance_max=balance_max, credit_block="review" if rng.random() < 0.15 else "")
     return AccountSet(tuple(hot), (Opening("al", 0), Opening("bob", 1 % groups), third))
 
 

@@ -19,6 +19,8 @@ EXTERNAL_REFUSALS: Final = {
     "CREDIT_ACCOUNT_FROZEN": "credit",
     "DEBIT_ACCOUNT_CLOSED": "debit",
     "CREDIT_ACCOUNT_CLOSED": "credit",
+    "DEBITS_BLOCKED": "debit",
+    "CREDITS_BLOCKED": "credit",
     **{
         f"{side.upper()}_{span}_MAX_EXCEEDED": side
         for side in ("debit", "credit")
@@ -27,7 +29,7 @@ EXTERNAL_REFUSALS: Final = {
 }
 """Refusals caused by account changes from outside the run, each mapped to the side of the affected account.
 
-A run never closes or limits its accounts after creating them. `chaos.judge.freezes` checks its own freezes.
+A run never closes, blocks or limits its accounts after creating them. `chaos.judge.freezes` checks its own freezes.
 """
 
 

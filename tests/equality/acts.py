@@ -7,6 +7,8 @@
     post a b 10 id=t1 ; post a b 10 id=t2         # chains of one batch
     & post a b 10 id=t3                           # another caller runs this concurrently with the previous line
     update a version=1 id=u1 overdraft=5 frozen   # or closed
+    update a version=1 id=u1 debit_block=fraud    # or credit_block= or balance_max=9; `none` removes each of them
+    update a version=1 id=u1 limit=debits         # adds a balance limit; `closed redact` removes the account's texts
     wait 1.5                                      # seconds
     mark noon                                     # names the current time for later reads
     read a                                        # the account's current state

@@ -146,6 +146,8 @@ class LedgerModel:
         if isinstance(command, Update) and command.id not in self.updates:
             self.updates[command.id], self.labels[command.name] = command, command.label or label
             self.account_texts[command.name] = command.meta or meta, command.description or description
+            if command.redact:
+                self.labels[command.name], self.account_texts[command.name] = "", ("", "")
 
     def predict(self, operation: object) -> None:
         """Apply an operation as if no fault occurred."""

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from chaos.generator.operations import Expire, Leg
 from chaos.generator.transfers import EXPIRY_PERIOD_S
 from engine.config import initial_settings
+from engine.core.account_controls import BLOCK_BITS, ControlChanges, with_controls
 from engine.core.cross_group.plan import LegGroups, PlanFault, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step as ChainStep
 from engine.core.cross_group.states import StepCommand
@@ -24,7 +25,7 @@ from engine.core.request_faults import Fault
 from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.equality.acts import LIMITS, Act, Batch, Chain, Line, Opening, Read, Update, Wait
 from tests.equality.cluster import Layout, config_of
-from tests.equality.play import LATE, account_text, day_ns, id_of, parted
+from tests.equality.play import LATE, account_text, day_ns, describe_controls, id_of, parse_balance_max, parted
 from tests.simulation.groups.virtual_time import BEGIN_NS
 
 NS = 10**9
@@ -124,8 +125,18 @@ def build_command(act: Opening | Update) -> Event:
         flags = AccountFlag.FROZEN * act.frozen | AccountFlag.CLOSED * act.closed
         event = Event(id_of(act.id), Kind.UPDATE_ACCOUNT, id_of(act.name), amount=act.overdraft, ledger=act.ledger)
         event = event._replace(timeout_or_version=act.version, flags=flags)
+    event = with_controls(event, build_controls(act))
     words = [word for side in (act.most, act.most_in) for word in (side or "-/-/-").split("/")]
     return with_limits(event, [None if word == "-" else NO_LIMIT if word == "none" else int(word) for word in words])
+
+
+def build_controls(act: Opening | Update) -> ControlChanges:
+    """Return the controls that an opening or update sets."""
+    if isinstance(act, Update) and act.redact:
+        return ControlChanges((False, False), redacts=True)
+    debits, credits_ = (reason != "none" if reason else None for reason in (act.debit_block, act.credit_block))
+    added_limit = int(LIMITS[act.limit]) if isinstance(act, Update) else 0
+    return ControlChanges((debits, credits_), parse_balance_max(act), added_limit)
 
 
 def _digest_texts(leg: Leg) -> bytes:
@@ -188,7 +199,7 @@ def read_account(state: StepModel, identity: bytes) -> str:
         periods = zip(limit.limits[1:], (limit.day, limit.month), strict=True) if limit else ()
         if left := [max(0, maximum - usage.spent_at(state.time)) for maximum, usage in periods if maximum != NO_LIMIT]:
             text += f", {word} {min(left)}"
-    return text
+    return text + describe_controls([account.controls.blocks & bit for bit in BLOCK_BITS], account.controls.balance_max)
 
 
 def picture(state: StepModel) -> str:

@@ -439,6 +439,7 @@ def build_account(opening: Opening) -> account_pb2.Account:
         metadata=parse_metadata(opening.meta),
     )
     name_limits(account, opening)
+    name_controls(account, opening)
     return account
 
 
@@ -455,8 +456,11 @@ def build_update(update: Update) -> account_pb2.AccountUpdate:
         name=update.label or None,
         description=update.description or None,
         metadata=parse_metadata(update.meta),
+        add_balance_limit=int(LIMITS[update.limit]),  # type: ignore[arg-type]
+        redact=update.redact,
     )
     name_limits(message, update)
+    name_controls(message, update)
     return message
 
 
@@ -482,6 +486,26 @@ def name_limits(command: account_pb2.Account | account_pb2.AccountUpdate, act: O
                 getattr(limits, field).CopyFrom(uint128(NO_LIMIT if most == "none" else int(most)))
 
 
+def name_controls(command: account_pb2.Account | account_pb2.AccountUpdate, act: Opening | Update) -> None:
+    """Copy an action's blocks and maximum balance into an account or an account update."""
+    for field, reason in (("debit_block", act.debit_block), ("credit_block", act.credit_block)):
+        if reason:
+            setattr(command, field, "" if reason == "none" else reason)
+    if (balance_max := parse_balance_max(act)) is not None:
+        command.balance_max.CopyFrom(uint128(balance_max))
+
+
+def parse_balance_max(act: Opening | Update) -> int | None:
+    """Return the maximum balance that an action sets, `NO_LIMIT` if it removes the maximum, or None."""
+    return None if act.balance_max == "" else NO_LIMIT if act.balance_max == "none" else int(act.balance_max)
+
+
+def describe_controls(is_blocked: Sequence[object], balance_max: int | None) -> str:
+    """Format an account's blocks on debits and credits and its maximum balance, as the end of a response."""
+    blocks = [f", {side} blocked" for side, is_set in zip(("debits", "credits"), is_blocked, strict=True) if is_set]
+    return "".join(blocks) + ("" if balance_max is None else f", maximum {balance_max}")
+
+
 def account_answer(answer: account_pb2.AccountAnswer) -> str:
     """Format the response to an account read."""
     balances, flags = answer.state.balances, sum(answer.state.account.flags) & ~AccountFlag.BUCKET
@@ -493,6 +517,9 @@ def account_answer(answer: account_pb2.AccountAnswer) -> str:
     )
     for word, left in (("left", balances.debit_allowance), ("room", balances.credit_allowance)):
         told += f", {word} {number(left.left_today)}" if left.HasField("left_today") else ""
+    account = answer.state.account
+    balance_max = number(account.balance_max) if account.HasField("balance_max") else None
+    told += describe_controls((account.debit_block, account.credit_block), balance_max)
     differs = balances.balance != difference(balances.credits_posted, balances.debits_posted)
     return told + (f", balance {signed(balances.balance)}" if differs else "")
 

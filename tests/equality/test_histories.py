@@ -2,6 +2,7 @@
 
 import pytest
 
+from chaos.generator.features import FIRST_CONTROL_SEED
 from tests.equality.comparing import first_difference
 from tests.support.seeds import seeds
 
@@ -9,5 +10,12 @@ from tests.support.seeds import seeds
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(3, 20, first=1))
 def test_responses_do_not_depend_on_the_placement_of_accounts(seed):
+    found = first_difference(seed)
+    assert found is None, f"{found}\npython -m tests.equality --seeds 1 --seed {seed}"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(4, 40, first=FIRST_CONTROL_SEED + 1))
+def test_responses_with_account_controls_do_not_depend_on_the_placement_of_accounts(seed):
     found = first_difference(seed)
     assert found is None, f"{found}\npython -m tests.equality --seeds 1 --seed {seed}"

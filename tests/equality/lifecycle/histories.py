@@ -4,7 +4,7 @@ import random
 from typing import NamedTuple
 
 from chaos.generator.additions import ADDED_FEATURES, add_operations
-from chaos.generator.features import Feature, FeatureSet, draw_features
+from chaos.generator.features import Feature, FeatureSet, add_controls, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Act, Crash, Depose, Grow, MoveHistory, Opening, legs_of
 from chaos.generator.transfers import TransferGenerator, draw_accounts
@@ -61,7 +61,7 @@ def draw_seed_features(seed: int) -> FeatureSet:
         enabled -= {Feature.HUGE_AMOUNTS}
     if Feature.VELOCITY_LIMITS in enabled:  # The model lacks the calendar, which would move the limits' periods.
         enabled -= {Feature.CLOSED_DAYS}
-    return FeatureSet(enabled, focus)
+    return add_controls(FeatureSet(enabled, focus), seed)
 
 
 def generate_history(seed: int) -> History:

@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from chaos.generator.features import FIRST_CONTROL_SEED
 from engine.core.formats.log_record import decode_log_record
 from engine.core.runs.request import decode_runs
 from engine.core.runs.results import RunResults
@@ -12,6 +13,7 @@ from tests.equality.lifecycle.deployment import Deployment
 from tests.equality.lifecycle.histories import draw_seed_features, generate_history, parse_history
 from tests.equality.lifecycle.planted_faults import PLANTED_FAULTS, plant
 from tests.equality.lifecycle.runner import find_violation
+from tests.support.seeds import seeds as list_seeds
 
 FINDING_SEEDS = {
     "deposed-leader-serves-reads": ("wrong ", (1, 9, 24)),
@@ -38,6 +40,12 @@ LONG_SEEDS = sorted({60, 385, 400}.union(*(seeds for _, seeds in FINDING_SEEDS.v
     [*QUICK_SEEDS, *(pytest.param(seed, marks=[pytest.mark.long, pytest.mark.extra_seed]) for seed in LONG_SEEDS)],
 )
 def test_every_response_and_event_matches_the_model(seed):
+    assert main(["--seed", str(seed)]) == 0
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("seed", list_seeds(6, 60, first=FIRST_CONTROL_SEED + 1))
+def test_every_response_and_event_matches_the_model_with_account_controls(seed):
     assert main(["--seed", str(seed)]) == 0
 
 

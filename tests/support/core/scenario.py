@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
+from engine.core.account_controls import NO_CHANGES, ControlChanges, with_controls
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
@@ -50,7 +51,13 @@ class Story:
         events = [Event(id=account, kind=Kind.CREATE_ACCOUNT, **{"ledger": 1, **fields}) for account in accounts]
         return self.tell(*events)
 
-    def update(self, account: bytes, limits: Sequence[int | None] = (None,) * 6, **fields: Any) -> Outcome:
+    def update(
+        self,
+        account: bytes,
+        limits: Sequence[int | None] = (None,) * 6,
+        controls: ControlChanges = NO_CHANGES,
+        **fields: Any,
+    ) -> Outcome:
         known = self.model.accounts.get(account)
         defaults = {
             "id": self.new_id(),
@@ -58,9 +65,8 @@ class Story:
             "timeout_or_version": known.version if known else 1,
             "amount": known.overdraft if known else 0,
         }
-        return self.tell(with_limits(Event(kind=Kind.UPDATE_ACCOUNT, debit=account, **{**defaults, **fields}), limits))[
-            0
-        ]
+        command = Event(kind=Kind.UPDATE_ACCOUNT, debit=account, **{**defaults, **fields})
+        return self.tell(with_limits(with_controls(command, controls), limits))[0]
 
     def event(self, kind: Kind, debit: bytes, credit: bytes, amount: int = 0, **fields: Any) -> Event:
         return Event(

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.generator import limits, operations
 from chaos.generator.additions import ADDED_FEATURES, add_operations
-from chaos.generator.features import Feature, draw_features
+from chaos.generator.features import FIRST_CONTROL_SEED, Feature, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.transfers import AccountEstimate, TransferGenerator, draw_accounts
 from postingengine.v1 import account_pb2, posting_service_pb2, transfer_pb2
@@ -83,6 +83,13 @@ def test_history_generator_covers_every_account_flag_that_a_caller_can_set():
     flags = {flag for opening in select(operations.Opening) for flag in build_account(opening).flags}
     flags |= {account_pb2.ACCOUNT_FLAG_CLOSED for update in select(operations.Update) if build_update(update).closed}
     assert flags == set(account_pb2.AccountFlag.values()) - {0} - ENGINE_ACCOUNT_FLAGS
+
+
+def test_history_generator_covers_every_account_control():
+    histories = [lifecycle_histories.generate_history(FIRST_CONTROL_SEED + offset) for offset in (1, 3, 5, 7)]
+    updates = [act for history in histories for act in history.operations if isinstance(act, operations.Update)]
+    fields = {field.name for update in updates for field, _ in build_update(update).ListFields()}
+    assert {"debit_block", "credit_block", "balance_max", "add_balance_limit", "redact"} <= fields
 
 
 def test_history_generator_covers_every_rpc_and_cluster_change():

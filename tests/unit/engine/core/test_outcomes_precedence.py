@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
+from engine.core.account_controls import ControlChanges
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.model import CONFLICT_FIELDS
@@ -113,6 +114,10 @@ class Scene:
             self.story.take(account, 3)
         if traits & {"payment", "day", "month"}:
             self.story.update(account, [0 if span in traits else None for span in ("payment", "day", "month")] * 2)
+        if "blocked" in traits:
+            self.story.update(account, controls=ControlChanges(blocks=(True, True)))
+        if "maximum" in traits:
+            self.story.update(account, controls=ControlChanges(balance_max=0))
         if "split" in traits:
             self.story.tell(self.story.event(Kind.BUCKET, account, NO_ID, timeout_or_version=1))
         flags = AccountFlag.FROZEN if "frozen" in traits else 0
@@ -128,6 +133,8 @@ class Scene:
             changes: dict[str, Any] = {"timeout_or_version": 77} if "stale" in traits else {}
             changes["flags"] = AccountFlag.CLOSED if "closing" in traits else 0
             changes["limits"] = [5 if "limiting" in traits else None] * 6
+            if "caps" in traits:
+                changes["controls"] = ControlChanges(added_limit=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS.value)
             return self.story.update(self.debit, ledger=case.ledger, amount=case.amount, **changes)
         event = self.story.event(case.kind, self.debit, self.credit, case.amount, ledger=case.ledger)
         if "dated" in traits:
