@@ -18,10 +18,12 @@ from engine.core.cross_group.step_fields import (
 from engine.core.cross_group.step_record import Sides, StepRecord, has_resolved_legs, step_words
 from engine.core.formats import versions
 from engine.core.formats.records import EFFECTIVE_AT, Flag, Kind, Words
+from engine.core.outcomes import BLOCK_OUTCOMES
 from engine.core.velocity_limits import SETS_CONTROLS_BIT, SETS_LIMITS_FLAG
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _LINKED, _LIMIT_EXEMPT = int(Flag.LINKED), int(Flag.LIMIT_EXEMPT)
+_DEBITS_BLOCKED, _CREDITS_BLOCKED = map(int, BLOCK_OUTCOMES)
 _SETS_CONTROLS: Final = np.uint64(SETS_CONTROLS_BIT)
 
 
@@ -72,6 +74,7 @@ def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, int, np.u
         kinds |= 1 << (step & 31)
         features |= versions.PREPARE if step == Step.RESERVE else 0
         features |= versions.MEASURED_STEP if step <= Step.DECIDE and reason else 0
+        features |= versions.BLOCKED_ABORT if _DEBITS_BLOCKED <= reason <= _CREDITS_BLOCKED else 0
         features |= versions.CHAIN_STEP if max(leg_count, end_row - first_row) > 1 else 0
         # The other steps change velocity limits only after a RESERVE in the same log.
         ignored_features = 0 if step <= Step.DECIDE or step == Step.ABORT else versions.LIMIT_EXEMPT

@@ -143,6 +143,9 @@ class ResultFlag(IntFlag):
     """
 
 
+BLOCK_OUTCOMES: Final = (Outcome.DEBITS_BLOCKED, Outcome.CREDITS_BLOCKED)
+"""The refusals that log records before version 18 do not rank, because earlier engines do not know them."""
+
 FIRST_CONFLICT: Final = 10
 LAST_CONFLICT: Final = 39
 

@@ -18,7 +18,7 @@ from postingengine.v1.account_pb2 import Account, AccountResult, AccountState, A
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListAccountsResponse
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout
-from tests.equality.play import id_of, name_of, number
+from tests.equality.play import LATE, id_of, name_of, number
 from tests.support.router.paging import Caller, lived
 
 LAYOUT: Final = Layout(2, (("h", 0), ("stays", 0), ("a", 0), ("b", 1), ("wallet", 1), ("other", 0)))
@@ -207,5 +207,30 @@ def test_controls_are_refused_until_every_replica_of_the_group_is_upgraded() -> 
         assert await update_wallet(caller, "u1", 2, balance_max=uint128(5)) == "ACCOUNT_UPDATED"
         await expect(caller, "post b wallet 6 id=t => CREDIT_LIMIT_EXCEEDED")
         assert [read_format_version(record) for _, record in log.committed if record].count(CONTROL_RULES) == 1
+
+    lived(LAYOUT, "", check)
+
+
+def test_a_coordinator_that_is_not_upgraded_records_another_groups_block_in_a_form_that_it_can_read() -> None:
+    async def check(caller: Caller) -> None:
+        await caller.say("account wallet debit_block=fraud\naccount other frozen")
+        log = caller.cluster.logs[0]
+        log.members, log.format_level = (*log.members, "old"), LEVEL_7
+        await expect(caller, "post wallet a 1 id=t1 => CHAIN_ABORTED")
+        assert max(read_format_version(record) for _, record in log.committed if record) < CONTROL_RULES
+        log.format_level = LEVEL_8
+        await expect(
+            caller, "post wallet a 1 id=t2 => DEBITS_BLOCKED\npost wallet other 1 id=t3 => CREDIT_ACCOUNT_FROZEN"
+        )
+        caller.cluster.judge_again()
+
+    lived(LAYOUT, "", check)
+
+
+def test_two_full_accounts_that_pay_each_other_across_groups_are_both_refused_for_their_maximum() -> None:
+    async def check(caller: Caller) -> None:
+        await caller.say("account wallet balance_max=0\naccount other balance_max=0")
+        responses = await caller.say("post wallet other 5 id=t1\n& post other wallet 5 id=t2")
+        assert [response.removesuffix(LATE) for response in responses] == ["CREDIT_LIMIT_EXCEEDED"] * 2
 
     lived(LAYOUT, "", check)

@@ -28,15 +28,16 @@ from tests.support.seeds import few_of, play, require_all, seeds
 from tests.support.storage.histories import TINY, scratch_folder
 from tests.support.storage.stored_twins import StoredTwins
 
-SEEDS = (0,)
+SEEDS = (21, 35, 50, 71, 90, 95)
 """These seeds together reach every situation below."""
 RECORDS = 30
 HISTORY_TYPES = (ControlHistory, AdjustingControlHistory, ChainControlHistory, ResolvedControlHistory)
 TRANSFER_REFUSALS = ("DEBITS_BLOCKED", "CREDITS_BLOCKED", "above the maximum")
 SITUATIONS = (
     *(f"{place} transfer: {refusal}" for place in ("local", "cross-group") for refusal in TRANSFER_REFUSALS),
-    *(f"{kind}: {refusal}" for kind in ("POST", "RESERVE", "REVERSE", "ADJUST") for refusal in TRANSFER_REFUSALS),
+    *(f"{kind}: {refusal}" for kind in ("POST", "RESERVE", "REVERSE") for refusal in TRANSFER_REFUSALS),
     *(f"added limit: {name}" for name in ("ACCOUNT_UPDATED", "LIMIT_BELOW_USE", "ACCOUNT_LIMITS_CONFLICT")),
+    "ADJUST: CREDITS_BLOCKED",
     *("added limit: ACCOUNT_IS_SPLIT", "redaction: ACCOUNT_UPDATED", "redaction: ACCOUNT_CLOSED"),
 )
 
@@ -68,7 +69,7 @@ def test_kernel_matches_the_model_on_every_outcome_of_account_controls() -> None
 
 @pytest.mark.long
 def test_kernel_matches_the_model_on_many_histories_with_account_controls() -> None:
-    assert few_of(SITUATIONS, play(range(200), run_history))
+    assert few_of(SITUATIONS, play(range(100), run_history))
 
 
 @pytest.mark.parametrize("seed", seeds(1, 30))

@@ -66,8 +66,9 @@ The format version also selects the rules, so that a record has the same outcome
 17. Used only for STEPS records with a step of a chain. An ABORT or RELEASE that names an attempt withdraws it, and
     lets the chain run again. A plan that may be out of date is reported as in doubt instead of being refused
     (`engine.core.cross_group.withdrawal`).
-18. Used only for records with an account command that sets controls. The rules need not test the version, because
-    earlier leaders never log such a command (`engine.core.account_controls`).
+18. Used only for records with an account command that sets controls, which earlier leaders never log
+    (`engine.core.account_controls`), and for STEPS records with an ABORT whose reason is a block. The coordinator
+    replaces that reason with its own refusal if that takes precedence.
 """
 
 import struct

@@ -31,6 +31,8 @@ MEASURED_STEP: Final = 1 << 10
 BALANCING_STEP: Final = 1 << 11
 RESOLVED_PLAN: Final = 1 << 12
 CHAIN_STEP: Final = 1 << 13
+BLOCKED_ABORT: Final = 1 << 17
+"""An ABORT step reports that an account in another group is blocked."""
 
 # Features of the group.
 UPGRADED: Final = 1 << 14
@@ -40,6 +42,7 @@ BUCKETS: Final = 1 << 15
 
 VERSION_TABLE: Final = (
     (log_record.CONTROL_RULES, SETS_CONTROLS),
+    (log_record.CONTROL_RULES, BLOCKED_ABORT),
     (log_record.WITHDRAWAL_RULES, CHAIN_STEP | UPGRADED),
     (log_record.ADJUSTMENT_RULES, ADJUSTMENT),
     (log_record.VARIABLE_LEG_RULES, VARIABLE_LEG),

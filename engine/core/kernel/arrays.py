@@ -104,6 +104,7 @@ MARK_RULES: Final = np.uint64(log_record.MARK_RULES)
 REPLANNING_RULES: Final = np.uint64(log_record.REPLANNING_RULES)
 VARIABLE_LEG_RULES: Final = np.uint64(log_record.VARIABLE_LEG_RULES)
 WITHDRAWAL_RULES: Final = np.uint64(log_record.WITHDRAWAL_RULES)
+CONTROL_RULES: Final = np.uint64(log_record.CONTROL_RULES)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 
 # Word offsets in an entry of `WorkArrays.marks`.

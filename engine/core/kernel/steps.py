@@ -40,6 +40,7 @@ from engine.core.kernel.adjustments import (
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     BUCKET_RULES,
+    CONTROL_RULES,
     GROUP,
     IN_DOUBT_RULES,
     MARK_RULES,
@@ -63,6 +64,8 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_IS_SPLIT,
     OUTCOME_AMOUNT_ALREADY_COMMITTED,
     OUTCOME_CHAIN_FAILED,
+    OUTCOME_CREDITS_BLOCKED,
+    OUTCOME_DEBITS_BLOCKED,
     OUTCOME_FOLLOWED_MISSING,
     OUTCOME_POSTED,
     OUTCOME_SECURED,
@@ -374,6 +377,8 @@ def choose_first_refusal(
     first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
     if work.counts[RULES_VERSION] < IN_DOUBT_RULES or _RANKS[reason] == 0:
         return reason, failed_leg
+    if OUTCOME_DEBITS_BLOCKED <= reason <= OUTCOME_CREDITS_BLOCKED and work.counts[RULES_VERSION] < CONTROL_RULES:
+        return reason, failed_leg  # A leader of an earlier release logged the step, and gave this reason no rank.
     account_count = np.int64(tables.counters[ACCOUNT_COUNT])
     for record_index in range(first_record, first_record + leg_count):
         if find_leg_accounts(tables, work, record_index, True) and is_transit_missing(tables, work, record_index):

@@ -45,6 +45,7 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState
 from engine.core.formats.log_record import (
+    CONTROL_RULES,
     IN_DOUBT_RULES,
     MEASURED_STEP_RULES,
     PEAK_NEED_RULES,
@@ -60,7 +61,7 @@ from engine.core.model.rules import InDoubt, Refusal, Underfunded
 from engine.core.model.state import RecordedChain as StoredChain
 from engine.core.model.state import StoredRecord
 from engine.core.model.variable_legs import VariableLegRules
-from engine.core.outcomes import PRECEDENCE, Outcome, ResultFlag, took_effect
+from engine.core.outcomes import BLOCK_OUTCOMES, PRECEDENCE, Outcome, ResultFlag, took_effect
 from engine.core.velocity_limits import is_payment
 
 # ---- Decoding a STEPS record ----
@@ -408,6 +409,8 @@ class StepModel(VariableLegRules, Model):
         has_plan_mismatch = len(decoded_step.legs) > 1 and self._find_plan_mismatch(decoded_step) != NO_POSITION
         if decoded_step.reason not in PRECEDENCE or has_plan_mismatch:
             return decoded_step
+        if decoded_step.reason in BLOCK_OUTCOMES and self.rules < CONTROL_RULES:
+            return decoded_step  # A leader of an earlier release logged the step, and gave this reason no rank.
         account_count = len(self.accounts)
         self._ensure_transit_accounts(decoded_step.legs, self._next_row_position)
         validation = self._check_legs(decoded_step)

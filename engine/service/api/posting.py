@@ -94,7 +94,7 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 # Within one group, that holds as soon as the update is applied. But a cross-group transfer may have been prepared
 # earlier and be decided later. A freeze is therefore logged immediately, which blocks new transfers, and answered after
 # the open ones have finished. Its timestamp is no earlier than any transfer on the account. An update that
-# sets a block or a maximum balance waits in the same way.
+# sets a block or a maximum balance waits in the same way, but keeps the timestamp of its journal row.
 
 FREEZE_TIMES_MAX: Final = 4096
 """Maximum number of account freezes whose completion time is remembered for retries.
@@ -167,10 +167,13 @@ class FreezeWaiter:
                 ],
             )
             if len(still_open):
-                self._remember_completion(update_id, 0)
+                if is_freeze_or_close[item]:
+                    self._remember_completion(update_id, 0)
                 results[item] = empty_results(1)[0]
                 fault = _freeze_pending_fault(still_open, "frozen" if is_freeze_or_close[item] else "updated")
                 faults.append(with_item_index(fault, item))
+                continue
+            if not is_freeze_or_close[item]:
                 continue
             if len(earlier_transactions) or self._completed_ns.get(update_id) == 0:
                 self._remember_completion(update_id, now_ns)

@@ -34,12 +34,15 @@ from engine.core.cross_group.step_responses import (
     take_responses,
 )
 from engine.core.feature_scan import scan_steps
+from engine.core.formats import versions
 from engine.core.formats.records import (
     FOLLOWED,
     Words,
     as_words,
 )
 from engine.core.kernel.open_transactions import DIGEST, POSITION
+from engine.core.outcomes import BLOCK_OUTCOMES, Outcome
+from engine.replication.interface import LEVEL_8
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.api.step_validation import require_supported_steps
@@ -94,6 +97,8 @@ async def handle_steps(
     require_supported_steps(replica, record, scan.features, caller)
     if isinstance(record, SingleStep):
         return await _log_unless_in_doubt(replica, record, caller, deadline_s)
+    if scan.features & versions.BLOCKED_ABORT and not replica.gate.allows(LEVEL_8):
+        record = _without_block_reasons(record)
     is_probable_retry = caller.never_waits and _is_probable_retry(replica, record)
     # A stored state would make a first attempt look like a retry, if its recall has logged it in the background.
     if check_stored_first or (is_probable_retry and not replica.recalls.pending_steps):
@@ -118,6 +123,17 @@ async def handle_steps(
         return outcomes
     logged_outcomes = await _log_unless_in_doubt(replica, *select_callers_steps(record, caller, is_new), deadline_s)
     return _replace_outcomes(outcomes, is_new, logged_outcomes)
+
+
+def _without_block_reasons(record: StepRecord) -> StepRecord:
+    """Return the steps with CHAIN_ABORTED in place of each reason that this group's older replicas do not know.
+
+    An upgraded group can have blocked accounts before this group is upgraded. Its refusals must still be recorded here,
+    because the other participants keep their money reserved until then.
+    """
+    steps = record.steps.copy()
+    steps["reason"][is_one_of(steps["reason"], BLOCK_OUTCOMES)] = Outcome.CHAIN_ABORTED
+    return record._replace(steps=steps)
 
 
 def _is_probable_retry(replica: Replica, record: StepRecord) -> bool:

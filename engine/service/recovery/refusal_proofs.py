@@ -33,6 +33,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import decode_control_row
 from engine.core.cross_group.driver import AbortReason
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.required_funds import RequiredAmount, find_required_amount
@@ -175,17 +176,19 @@ def _read_decided_available(
     """Return how much an account's limit would allow if this group released its open transactions, in minor units.
 
     `rows` holds the account's table index, and `reason` selects the side. The result is None if the account has moved,
-    has no limit of its own on that side, or is split and has no mark.
+    has no limit or maximum on that side, or is split and has no mark.
     """
     if rows[0] < 0:
         return None
     (state,) = read_states_at(ledger_state.account_rows(), ledger_state.group, rows)
     report, side = parse_bucket_report(state), _SIDE_BY_REASON[reason]
     side_index = int(side is AccountSide.CREDIT)
-    if limited_side(report.bucket.flags) is not side or report.bucket.flags & AccountFlag.SHARE:
+    balance_max = decode_control_row(ledger_state.tables.controls[rows[0]].tolist()).balance_max if side_index else None
+    is_limited = limited_side(report.bucket.flags) is side or balance_max is not None
+    if not is_limited or report.bucket.flags & AccountFlag.SHARE:
         return None
     low, high = ledger_state.tables.in_doubt[rows[0]].reshape(2, 2)[side_index].tolist()
-    available = head_available(report.bucket, side) + int(low | high << 64)
+    available = head_available(report.bucket, side) + (balance_max or 0) + int(low | high << 64)
     if report.presence is AccountPresence.ACCOUNT:
         return available
     mark = next((mark for mark in decode_marks(marks) if mark.account == state["id"].tobytes()), None)
