@@ -183,12 +183,13 @@ def _prepare_search(fixture: Fixture, size: int, *, by_account: bool = False, **
     return _prepare_page(partial(fixture.client.transfer_pages, page_transfers=size, **search), size)
 
 
-def _prepare_statement(fixture: Fixture, size: int) -> Request:
-    return _prepare_page(partial(fixture.client.statement_pages, fixture.archive[0].credit, page_entries=size), size)
+def _prepare_statement(fixture: Fixture, size: int, *, newest_first: bool = False) -> Request:
+    read_pages = partial(fixture.client.statement_pages, page_entries=size, newest_first=newest_first)
+    return _prepare_page(partial(read_pages, fixture.archive[0].credit), size)
 
 
-def _prepare_account_list(fixture: Fixture, size: int) -> Request:
-    return _prepare_page(partial(fixture.client.account_pages, ledger=LEDGER, page_accounts=size), size)
+def _prepare_account_list(fixture: Fixture, size: int, **search: Any) -> Request:
+    return _prepare_page(partial(fixture.client.account_pages, ledger=LEDGER, page_accounts=size, **search), size)
 
 
 class RequestKind(NamedTuple):
@@ -219,11 +220,13 @@ KINDS: Final = {
     "lookup-transfers": RequestKind(partial(_prepare_archive_lookup, Client.transfers)),
     "lookup-receipts": RequestKind(partial(_prepare_archive_lookup, Client.transfer_balances), IDS_PER_CALL_MAX),
     "page-accounts": RequestKind(_prepare_account_list),
+    "page-balances": RequestKind(partial(_prepare_account_list, balance_min=0)),
     "page-transfers": RequestKind(partial(_prepare_search, by_account=True, newest_first=True)),
     "page-holds": RequestKind(partial(_prepare_search, by_account=True, open_holds=True)),
     "page-reference": RequestKind(partial(_prepare_search, reference=ARCHIVE_KEY)),
     "page-metadata": RequestKind(partial(_prepare_search, metadata={ARCHIVE_KEY: "yes"})),
     "page-statement": RequestKind(_prepare_statement),
+    "page-newest": RequestKind(partial(_prepare_statement, newest_first=True)),
     **{f"batch-{name}": RequestKind(partial(prepare, as_chain=False)) for name, prepare in _WRITES.items()},
     "batch-adjust": RequestKind(partial(_prepare_dependents, Kind.RESERVE, _raise_reservation, as_chain=False)),
     "batch-chains": RequestKind(_prepare_short_chains),

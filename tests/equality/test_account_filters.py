@@ -21,6 +21,9 @@ account b limit=credits overdraft=50
 account c frozen label=Cy
 account d
 account e
+account f debit_block=Fraud balance_max=5
+account g credit_block=Sanctions
+account h balance_max=5
 split hot
 post bank hot 70 id=t1 => POSTED
 post hot a 20 id=t2 => POSTED
@@ -34,7 +37,9 @@ FROZEN, CLOSED = AccountStatus.ACCOUNT_STATUS_FROZEN, AccountStatus.ACCOUNT_STAT
 EXPECTED = (
     ({"statuses": [FROZEN]}, "c"),
     ({"statuses": [CLOSED, FROZEN]}, "c d"),
-    ({"statuses": [AccountStatus.ACCOUNT_STATUS_ACTIVE], "balance_max": int128(0)}, "a bank"),
+    ({"statuses": [AccountStatus.ACCOUNT_STATUS_ACTIVE], "balance_max": int128(0)}, "a bank h"),
+    ({"statuses": [AccountStatus.ACCOUNT_STATUS_DEBITS_BLOCKED]}, "f"),
+    ({"statuses": [AccountStatus.ACCOUNT_STATUS_CREDITS_BLOCKED]}, "g"),
     ({"overdrawn": True}, "a b"),
     ({"overdrawn": True, "name": "*"}, "a"),
     ({"balance_min": int128(30), "balance_max": int128(30)}, "hot"),  # Its buckets have 70 and -40.
@@ -51,6 +56,7 @@ async def list_names(player: Player, **fields) -> str:
     return " ".join(sorted(name_of(account.state.account.id) for page in pages for account in page.accounts))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("leaders", ["current", "earlier release"])
 def test_filters_select_the_same_accounts_on_any_page_size_and_after_resharding(leaders, monkeypatch):
     monkeypatch.setattr(state_scan, "ROWS_PER_JOB", 2)

@@ -89,6 +89,26 @@ def test_history_returns_an_update_as_it_was_sent():
     run(Layout(1), ACCOUNTS, test)
 
 
+def test_history_shows_controls_and_hides_all_texts_after_a_redaction():
+    script = """
+    account z label=Zoe description=Private meta=tier:gold debit_block=Fraud balance_max=70
+    update z id=u1 version=1 label=Zed debit_block=none credit_block=Court balance_max=80 limit=debits
+    """
+
+    async def test(player: Player) -> None:
+        created, blocked = await read_changes(player, "z")
+        assert (created.created.debit_block, number(created.created.balance_max)) == ("Fraud", 70)
+        update = blocked.update
+        assert (update.debit_block, update.credit_block, number(update.balance_max)) == ("", "Court", 80)
+        assert blocked.changed_fields == ["name", "debit_block", "credit_block", "balance_max", "add_balance_limit"]
+        await play(player, "update z id=u2 version=2 closed redact => ACCOUNT_UPDATED")
+        changes = await read_changes(player, "z")
+        assert [change.changed_fields for change in changes] == [[], blocked.changed_fields, ["closed", "redact"]]
+        assert not [text for text in ("Zoe", "Zed", "Private", "gold", "Fraud", "Court") if text in str(changes)]
+
+    run(Layout(1), script, test)
+
+
 def test_runs_of_an_earlier_release_are_indexed_once_when_a_history_needs_them(monkeypatch):
     indexed_runs, read_updates = [], views.read_updates
     monkeypatch.setattr(views, "read_updates", lambda run, *rest: indexed_runs.append(run) or read_updates(run, *rest))
@@ -108,6 +128,7 @@ def test_runs_of_an_earlier_release_are_indexed_once_when_a_history_needs_them(m
     run(Layout(1), ACCOUNTS, test)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("leaders", ["current", "earlier release"])
 def test_only_declined_payments_are_listed(leaders, monkeypatch):
     if leaders == "earlier release":

@@ -69,6 +69,7 @@ async def compare_with_each_account(player: Player, **fields) -> GetTotalsRespon
     return totals
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("method", LOOKUP_COSTS)
 def test_past_totals_are_exact_after_splits_and_resharding(method, monkeypatch):
     monkeypatch.setattr(account_totals, "LOOKUP_COST_ROWS", LOOKUP_COSTS[method])

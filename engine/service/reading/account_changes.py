@@ -17,7 +17,7 @@ from engine.core.formats.texts import ResolvedReference
 from engine.core.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
 from engine.host.threads import TimeSlicer
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.message_codec import id_or_empty, ids_to_words
+from engine.rpc.message_codec import build_control_changes, id_or_empty, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
 from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -42,6 +42,7 @@ _UNLISTED_FIELDS: Final = frozenset(
     ("id", "account", "ledger", "expected_version", "reference", "code", "overdraft_limit", "frozen", "closed")
 )
 """The fields of AccountUpdate that change nothing, or that every update has."""
+_REDACTED_FIELDS: Final = ("name", "description", "metadata", "debit_block", "credit_block")
 
 
 class _CurrentAccount(NamedTuple):
@@ -119,6 +120,9 @@ def _read_changes(
     rows = store.journal.rows_at(np.array(positions, np.uint64))
     commands, texts = list(unpack(rows.tobytes())), store.texts.read_row_texts(rows)
     names = store.account_metadata.read_versions(account, versions[0], versions[-1])
+    is_redacted = any(
+        current_texts.is_redacted for current_texts in store.account_metadata.texts.read([account]).values()
+    )
     zones = [zone.name for zone in ledger_state.zones]
     changes, callers = list[AccountChange](), _read_callers(store.journal, positions)
     for version in versions:
@@ -135,10 +139,14 @@ def _read_changes(
         if command.kind == Kind.CREATE_ACCOUNT:
             _describe_creation(change.created, command, command_texts, names.get(version))
             _describe_limits(change.created, command, zones)
+            _describe_controls(change.created, command, command_texts)
         else:
             _describe_update(change.update, command, command_texts, names.get(version))
             _describe_limits(change.update, command, zones)
+            _describe_controls(change.update, command, command_texts)
             change.changed_fields.extend(_list_changed_fields(change.update, command, commands[index - 1]))
+        for field in _REDACTED_FIELDS if is_redacted else ():
+            (change.created if version == FIRST_VERSION else change.update).ClearField(field)  # type: ignore[arg-type]
         changes.append(change)
     return changes
 
@@ -192,6 +200,23 @@ def _describe_limits(request: Account | AccountUpdate, command: Event, zones: li
             side.CopyFrom(Limits(payment_max=payment, day_max=day, month_max=month))
     if zone := velocity_limits.decode_zone_number(command):
         request.limits_time_zone = BUSINESS_DAYS if zone == SELECT_BUSINESS_DAYS else zones[zone - 1]
+
+
+def _describe_controls(request: Account | AccountUpdate, command: Event, texts: ResolvedReference) -> None:
+    """Add the blocks, the maximum balance, the added balance limit or the redaction that a command sets."""
+    if (controls := build_control_changes(command, texts.block_reasons)) is None:
+        return
+    if isinstance(request, AccountUpdate):
+        request.add_balance_limit, request.redact = controls.added_balance_limit, controls.redacted
+    if controls.redacted:  # The engine lifts the blocks and removes the name, although the request names neither.
+        request.ClearField("name")
+        return
+    if controls.HasField("debit_block"):
+        request.debit_block = controls.debit_block
+    if controls.HasField("credit_block"):
+        request.credit_block = controls.credit_block
+    if controls.HasField("balance_max"):
+        request.balance_max.CopyFrom(controls.balance_max)
 
 
 def _list_changed_fields(update: AccountUpdate, command: Event, previous: Event) -> list[str]:

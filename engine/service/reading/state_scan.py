@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import find_controlled_accounts
+from engine.core.account_controls import CREDITS_BLOCKED, DEBITS_BLOCKED, STATUS_WORD, find_controlled_accounts
 from engine.core.formats.records import ACCOUNT_DTYPE, CREDITS_POSTED, DEBITS_POSTED, AccountFlag
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.ledger_state import LedgerState
@@ -57,14 +57,16 @@ def _match_statuses(
     if not statuses:
         return np.ones(len(flags), np.bool_)
     is_frozen, is_closed = flags & int(AccountFlag.FROZEN) != 0, flags & int(AccountFlag.CLOSED) != 0
-    is_controlled = np.zeros(len(flags), np.bool_)
-    is_controlled[find_controlled_accounts(ledger_state.account_rows()[part])] = True
+    controlled, blocks = find_controlled_accounts(ledger_state.account_rows()[part]), np.zeros(len(flags), np.uint64)
+    blocks[controlled] = ledger_state.tables.controls[part][controlled, STATUS_WORD] & (
+        DEBITS_BLOCKED | CREDITS_BLOCKED
+    )
     masks: dict[int, Mask] = {
-        AccountStatus.ACCOUNT_STATUS_ACTIVE: ~(is_frozen | is_closed),
+        AccountStatus.ACCOUNT_STATUS_ACTIVE: ~(is_frozen | is_closed) & (blocks == 0),
         AccountStatus.ACCOUNT_STATUS_FROZEN: is_frozen,
         AccountStatus.ACCOUNT_STATUS_CLOSED: is_closed,
-        AccountStatus.ACCOUNT_STATUS_DEBITS_BLOCKED: is_controlled,
-        AccountStatus.ACCOUNT_STATUS_CREDITS_BLOCKED: is_controlled,
+        AccountStatus.ACCOUNT_STATUS_DEBITS_BLOCKED: blocks & DEBITS_BLOCKED != 0,
+        AccountStatus.ACCOUNT_STATUS_CREDITS_BLOCKED: blocks & CREDITS_BLOCKED != 0,
     }
     is_match: Mask = np.logical_or.reduce([masks[status] for status in statuses])
     return is_match
