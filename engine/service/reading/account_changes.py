@@ -146,7 +146,7 @@ def _read_changes(
             _describe_controls(change.update, command, command_texts)
             change.changed_fields.extend(_list_changed_fields(change.update, command, commands[index - 1]))
         for field in _REDACTED_FIELDS if is_redacted else ():
-            (change.created if version == FIRST_VERSION else change.update).ClearField(field)  # type: ignore[arg-type]
+            (change.created if version == FIRST_VERSION else change.update).ClearField(field)
         changes.append(change)
     return changes
 
@@ -208,9 +208,10 @@ def _describe_controls(request: Account | AccountUpdate, command: Event, texts: 
         return
     if isinstance(request, AccountUpdate):
         request.add_balance_limit, request.redact = controls.added_balance_limit, controls.redacted
-    if controls.redacted:  # The engine lifts the blocks and removes the name, although the request names neither.
-        request.ClearField("name")
-        return
+        if request.redact:  # The row also lifts the blocks and empties the texts, although the request omits them.
+            for field in (*_REDACTED_FIELDS, "clear_metadata"):
+                request.ClearField(field)
+            return
     if controls.HasField("debit_block"):
         request.debit_block = controls.debit_block
     if controls.HasField("credit_block"):
