@@ -7,11 +7,13 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, TypeVar
 
+import grpc
+
 from apps.common.chart import ChartOfAccounts, SideName, on_side
 from apps.common.values import format_amount, format_timestamp, id_text
 from apps.statements.spreadsheet import escape_cell
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Fault, IdBytes, InvalidItem, Total, TotalLine, Totals
+from postingengine import Fault, IdBytes, Total, TotalLine, Totals
 from postingengine.total_lines import Grouping, find_level
 from postingengine.totals import TOO_MANY_ACCOUNTS
 
@@ -178,4 +180,5 @@ def reporting_faults(limit_advice: str) -> Iterator[None]:
             raise EngineStopped(ExitCode.UNREACHABLE, f"no total was computed: {message}") from fault
         if fault.reason == TOO_MANY_ACCOUNTS:
             message = f"{message}, {limit_advice}"
-        raise EngineStopped(ExitCode.USAGE if isinstance(fault, InvalidItem) else ExitCode.REFUSED, message) from fault
+        is_usage_error = fault.code is grpc.StatusCode.INVALID_ARGUMENT and fault.reason != TOO_MANY_ACCOUNTS
+        raise EngineStopped(ExitCode.USAGE if is_usage_error else ExitCode.REFUSED, message) from fault

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
 import pytest
 import pytest_asyncio
@@ -82,8 +82,9 @@ async def test_account_totals_match_names_exactly_and_do_not_net_debit_against_c
     sums = [(total.accounts, total.debit_balance, total.credit_balance) for total in totals.ledgers.values()]
     assert sums == [(3, 20, 140), (1, 0, 7)]
     assert [account.id for account in (await books.client.totals(name="Café:Ann", ledger=1)).accounts] == [ann]
-    with pytest.raises(InvalidRequest, match="cannot search for a word"):
-        await books.client.totals(name="*Ann")
+    for by in get_args(Grouping):
+        with pytest.raises(InvalidRequest, match="cannot search for a word"):
+            await books.client.totals(name="*Ann", by=by)
 
 
 @pytest.mark.long
