@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from apps.common.account_names import IDS_PER_CALL_MAX
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import STALE, Server, is_group_unavailable, require_applied
+from apps.common.connection import STALE, Server, is_group_unavailable, require_applied, underlying_fault
 from apps.common.reconciliation import GroupPairBalance, ReusedIdPair, find_accounting_problems, read_consistent_audit
 from apps.common.references import TEXT_PREFIX, Reference, candidate_references
 from apps.common.transfer_history import PayerFunds, funds_at_refusal
@@ -24,6 +24,7 @@ from apps.console.visitors import UNRESTRICTED_VISITOR, Visitor
 from engine.core.name_pattern import WILDCARD
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import INVALID_ARGUMENT
 from postingengine.account_history import AccountRevision, decode_revision
 from postingengine.finding import STATE_FILTERS, filters_by_state
 from postingengine.ids import NAME_PREFIX
@@ -562,6 +563,8 @@ class _ConcurrentCalls:
                 self.is_partial = True
                 return fallback
             except EngineStopped as error:
+                if (fault := underlying_fault(error)) and fault.code == INVALID_ARGUMENT:  # Such as a page token.
+                    raise EngineStopped(ExitCode.USAGE, str(error)) from error.__cause__
                 if error.code not in (ExitCode.INCOMPLETE, ExitCode.UNREACHABLE):
                     raise
                 self.is_partial = True
