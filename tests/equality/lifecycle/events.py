@@ -7,19 +7,21 @@ from unittest import mock
 
 from apps.relay.postgres import TableChanges
 from apps.relay.runner import EventMerger, SinkUnavailable
-from chaos.generator.operations import parse_metadata
+from chaos.generator.operations import Update, parse_metadata
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
+from postingengine import AccountFlag, ControlChanges
 from postingengine.events import Event, EventBatch, EventKind, read_answer
 from postingengine.v1.event_pb2 import SubscribeRequest
 from router.subscriptions import SubscribeHandler
+from tests.equality.acts import LIMITS
 from tests.equality.ledger_model import LedgerModel
 from tests.equality.lifecycle.deployment import Deployment
 from tests.equality.lifecycle.reads import PUBLIC_FLAGS, describe_request, expect_account, get_value_ns
 from tests.equality.lifecycle.violations import Violation, require_equal
-from tests.equality.play import name_of
+from tests.equality.play import name_of, parse_balance_max
 from tests.simulation.groups.wire import CLIENTS, Context, SimulatedClient
 
 STREAM_DELAY_S_MAX = 0.1
@@ -105,7 +107,8 @@ def _pair_fields(event: Event, model: LedgerModel) -> tuple[object, object]:
     if event.kind is EventKind.UPDATE_ACCOUNT:
         update = model.updates[name]
         observed = name_of(event.account), event.amount, dict(event.metadata), event.new_description or ""
-        return observed, (update.name, update.overdraft, parse_metadata(update.meta), update.description)
+        expected_fields = update.name, update.overdraft, parse_metadata(update.meta), update.description
+        return (observed, event.controls or ControlChanges()), (expected_fields, _expect_controls(update))
     transfer = model.transfers[name]
     leg = transfer.leg
     if event.kind is EventKind.EXPIRE:
@@ -124,6 +127,16 @@ def _pair_fields(event: Event, model: LedgerModel) -> tuple[object, object]:
         previous = [model.transfers[leg.of], *adjustments][adjustments.index(transfer)]
         observed["change"], expected["change"] = event.adjusted_by, transfer.moved - previous.moved
     return observed, expected
+
+
+def _expect_controls(update: Update) -> ControlChanges:
+    """Return the controls that the event of an update must report."""
+    if update.redact:
+        return ControlChanges("", "", redacted=True)
+    debit_block, credit_block = (
+        "" if reason == "none" else reason or None for reason in (update.debit_block, update.credit_block)
+    )
+    return ControlChanges(debit_block, credit_block, parse_balance_max(update), AccountFlag(LIMITS[update.limit]))
 
 
 def check_mirror(batches: list[EventBatch], model: LedgerModel) -> None:
