@@ -150,4 +150,4 @@ def decode_control_changes(command: Event) -> ControlChanges:
 def find_control_commands(rows: Words) -> npt.NDArray[np.int64]:
     """Return the indices of the rows, shape (n, 16), that are account commands with controls."""
     command_rows = find_limit_commands(rows)
-    return command_rows[rows[command_rows, EFFECTIVE_AT] >= np.uint64(SETS_CONTROLS_BIT)]
+    return command_rows[np.flatnonzero(rows[command_rows, EFFECTIVE_AT] >= np.uint64(SETS_CONTROLS_BIT))]

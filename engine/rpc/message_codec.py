@@ -228,7 +228,7 @@ def _parse_changed_controls(update: AccountUpdate) -> ControlChanges:
     if update.redact:
         _check_redaction(update)
         return ControlChanges(blocks=(False, False), redacts=True)
-    if update.add_balance_limit and update.add_balance_limit not in _BALANCE_LIMITS:
+    if update.add_balance_limit and int(update.add_balance_limit) not in _BALANCE_LIMITS:
         names = " or ".join(str(flag.name) for flag in _BALANCE_LIMITS)
         message = f"add_balance_limit is {update.add_balance_limit}; it must be {names}"
         raise _UnencodableField(Reason.FLAGS_INVALID, "add_balance_limit", message)
