@@ -51,7 +51,8 @@ class Books:
         """Apply a set of concurrent responses, and return whether some serial order produces them."""
         for line, _ in together:
             if isinstance(line.act, Wait | Expire):
-                seconds = line.act.seconds if isinstance(line.act, Wait) else line.act.periods * EXPIRY_PERIOD_S
+                # The extra second passes the deadline, because the model's clock advances a little with every row.
+                seconds = line.act.seconds if isinstance(line.act, Wait) else line.act.periods * EXPIRY_PERIOD_S + 1
                 self._time_ns += int(seconds * NS)
                 for state in self._states:
                     state.apply_chains([], self._time_ns)  # expires the reservations that are due
