@@ -187,7 +187,7 @@ class AccountRow:
         )
 
     def apply_controls(self, controls: ControlChanges) -> None:
-        """Apply the controls that an account event sets. A redaction also removes the texts from this copy."""
+        """Apply the controls that an account event sets. A redaction arrives as empty texts and lifted blocks."""
         if controls.debit_block is not None:
             self.debit_block = controls.debit_block or None
         if controls.credit_block is not None:
@@ -195,8 +195,6 @@ class AccountRow:
         if controls.balance_max is not None:
             self.balance_max = None if controls.balance_max == NO_LIMIT else controls.balance_max
         self.flags |= controls.added_balance_limit
-        if controls.redacted:
-            self.description = self.metadata = self.debit_block = self.credit_block = None
 
 
 class ReservationKey(NamedTuple):
