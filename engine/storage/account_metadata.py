@@ -132,7 +132,7 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         with self._environment.begin(db=self._database) as transaction:
             entries = heapq.merge(
                 _current_names(transaction, pattern, cursor, log_index),
-                self._hide_redacted(_former_names(transaction, pattern, cursor, log_index)),
+                _former_names(transaction, pattern, cursor, log_index),
             )
             # An account that returned to a former name has several entries with the same key.
             for key, periods in groupby(entries, itemgetter(0)):
@@ -173,12 +173,6 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
             keys = cursor.iternext(values=False) if cursor.set_range(start) else iter(())
             while batch := [bytes(key)[1:] for key in islice(keys, NAMES_PER_STEP) if key[: len(start)] == start]:
                 yield batch
-
-    def _hide_redacted(self, entries: Iterable[tuple[bytes, bool]]) -> Iterator[tuple[bytes, bool]]:
-        """Drop the former names of redacted accounts, which a search with an old page token would otherwise find."""
-        for key, was_valid in entries:
-            if not any(texts.is_redacted for texts in self.texts.read([key[-ID_BYTES:]]).values()):
-                yield key, was_valid
 
     def matches_exactly(self, expected_metadata: Mapping[bytes, AccountMetadata]) -> bool:
         """Return whether the saved metadata and the index of current names match `expected_metadata` exactly."""

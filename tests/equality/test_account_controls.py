@@ -130,7 +130,7 @@ def test_a_page_token_from_before_a_redaction_does_not_find_the_removed_name() -
         pages = await caller.pages(ListAccountsRequest(name="Ann*"), ListAccountsResponse, redaction)
         assert [name_of(result.state.account.id) for page in pages for result in page.accounts] == ["other"]
 
-    lived(LAYOUT, "", check)
+    lived(Layout(1), "", check)
 
 
 def test_a_split_account_and_controls_exclude_each_other() -> None:
