@@ -53,7 +53,9 @@ async def test_group_rejects_invalid_input_and_keeps_serving(cluster: Cluster) -
     assert await caller.differences() == []
 
 
-async def test_a_damaged_or_foreign_folder_stops_its_replica(cluster: Cluster) -> None:
+async def test_replica_exits_with_an_error_if_its_data_folder_is_corrupt_or_belongs_to_another_replica(
+    cluster: Cluster,
+) -> None:
     caller = Caller(cluster.router, seed=2)
     await caller.create_accounts()
     await asyncio.to_thread(cluster.leader)

@@ -41,7 +41,7 @@ def lose_and_replace(cluster: Cluster, lost: str, number: int, *, by_itself: boo
     cluster.until_level()
 
 
-def test_a_lost_replica_is_replaced_by_one_command(cluster: Cluster) -> None:
+def test_replace_command_rebuilds_a_replica_that_lost_its_data(cluster: Cluster) -> None:
     for name in ("a", "b"):
         made = run(
             "accounts", "create", f"name:{name}", "--ledger", "EUR", "--server", cluster.router, "--deadline", "60"

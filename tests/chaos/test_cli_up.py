@@ -62,7 +62,7 @@ def test_up_restarts_a_killed_node_with_its_data_and_shuts_down_cleanly(up: Up) 
 
 
 @pytest.mark.long
-def test_killing_the_supervisor_ends_its_processes(up: Up) -> None:
+def test_nodes_and_routers_exit_after_their_supervisor_is_killed(up: Up) -> None:
     state = up.state()
     pids = [one["pid"] for one in state["nodes"] + state["routers"]]
     up.process.kill()
@@ -74,7 +74,7 @@ def test_killing_the_supervisor_ends_its_processes(up: Up) -> None:
 
 
 @pytest.mark.long
-def test_running_up_starts_replicas_added_to_cluster_yml(up: Up) -> None:
+def test_up_reload_starts_replicas_that_were_added_to_cluster_yml(up: Up) -> None:
     state, path = up.state(), up.folder / "c" / "cluster.yml"
     server = ["--server", state["router"], "--deadline", "60"]
     config = msgspec.yaml.decode(path.read_bytes())

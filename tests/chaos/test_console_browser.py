@@ -112,7 +112,9 @@ class Window:
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_every_page_fits_on_a_phone(chromium: Any, address: str, payments: list[str], scheme: str) -> None:
+def test_console_pages_fit_a_phone_screen_without_horizontal_scrolling(
+    chromium: Any, address: str, payments: list[str], scheme: str
+) -> None:
     with Window(chromium, address, viewport=PHONE, color_scheme=scheme) as window:
         account_pages = (f"/account/{ALICE}", f"/account/{ALICE}/history", "/account-list?status=any")
         for path in (*PAGES, f"/transfer/{payments[-1]}", f"/find?q={INVOICE}", *account_pages, *REPORTS):
@@ -122,7 +124,9 @@ def test_every_page_fits_on_a_phone(chromium: Any, address: str, payments: list[
             assert widths[0] <= widths[1], path
 
 
-def test_a_payment_is_found_by_keyboard_alone(chromium: Any, address: str, payments: list[str]) -> None:
+def test_console_search_opens_a_transfer_using_only_the_keyboard(
+    chromium: Any, address: str, payments: list[str]
+) -> None:
     with Window(chromium, address) as window:
         page = window.page
         page.goto("/")
@@ -195,7 +199,7 @@ def test_console_links_from_the_trial_balance_to_an_account_page(chromium: Any, 
         assert page.locator(".sums").inner_text().split()[:3] == ["debit", "balance", "1,235.49"]
 
 
-def test_all_windows_of_a_browser_share_one_stream(chromium: Any, address: str) -> None:
+def test_console_updates_live_in_more_tabs_than_the_browsers_connection_limit(chromium: Any, address: str) -> None:
     """A browser opens six connections to a host; a stream each would leave none for the seventh page."""
     with Window(chromium, address) as window:
         pages = [window.page, *(window.context.new_page() for _ in range(9))]

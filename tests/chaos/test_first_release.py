@@ -88,7 +88,7 @@ def test_data_and_archive_from_the_second_release_open_intact(opened: Opened, tm
 
 
 @pytest.mark.long
-def test_the_third_release_folder_holds_the_formats_of_that_release(tmp_path: Path) -> None:
+def test_third_release_fixture_contains_the_archive_format_versions_of_that_release(tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / "third.tar.xz", tmp_path)
     archive = tmp_path / "folder" / "archive"
     blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
@@ -97,7 +97,9 @@ def test_the_third_release_folder_holds_the_formats_of_that_release(tmp_path: Pa
 
 
 @pytest.mark.long
-def test_the_third_release_folder_and_its_archive_give_the_same_responses(opened: Opened, tmp_path: Path) -> None:
+def test_third_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
+    opened: Opened, tmp_path: Path
+) -> None:
     cluster, expected = opened("third.tar.xz"), json.loads((STORED / "third.json").read_text())
     with Client(cluster.router) as client:
         assert third.read_all(client) == expected["reads"]
@@ -120,7 +122,9 @@ def test_the_third_release_folder_and_its_archive_give_the_same_responses(opened
 
 @pytest.mark.long
 @pytest.mark.parametrize("opened", ["hot"], indirect=True)  # The folder already has cold history.
-def test_the_fourth_release_folder_and_its_archive_give_the_same_responses(opened: Opened, tmp_path: Path) -> None:
+def test_fourth_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
+    opened: Opened, tmp_path: Path
+) -> None:
     cluster, expected = opened("fourth.tar.xz"), json.loads((STORED / "fourth.json").read_text())
     with Client(cluster.router) as client:
         assert fourth.read_all(client) == expected["reads"]

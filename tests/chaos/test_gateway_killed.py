@@ -104,7 +104,7 @@ class Load:
                         cursor = event["cursor"]
 
 
-def test_killing_leaders_and_the_gateway_under_load_loses_and_doubles_nothing(cluster: GatewayCluster) -> None:
+def test_gateway_payments_post_exactly_once_while_leaders_and_the_gateway_are_killed(cluster: GatewayCluster) -> None:
     load = Load(cluster)
     with ThreadPoolExecutor(CALLERS + 1) as threads:
         payers = [threads.submit(load.pay, caller) for caller in range(CALLERS)]
@@ -155,7 +155,9 @@ def suspended_nodes(cluster: GatewayCluster) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def test_an_unknown_outcome_says_to_resend_the_id_and_the_money_moves_once(cluster: GatewayCluster) -> None:
+def test_gateway_advises_a_same_id_retry_after_an_unknown_outcome_and_the_retry_posts_once(
+    cluster: GatewayCluster,
+) -> None:
     payment, address = {"debit": "name:payer", "credit": "name:payee", "amount": "1", "ledger": "EUR"}, free_address()
     command = [executable(), "gateway", "--folder", str(cluster.folder), "--listen", address, "--deadline", "1"]
     with (

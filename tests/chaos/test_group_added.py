@@ -82,7 +82,9 @@ async def until_moved(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_group_is_added_under_load_while_processes_die(cluster: Cluster, restarts: bool) -> None:
+async def test_adding_a_group_under_load_loses_no_transfer_when_nodes_are_killed(
+    cluster: Cluster, restarts: bool
+) -> None:
     async with AsyncClient([cluster.router]) as client:
         load = Load(client)
         load.debit, load.credit = account(cluster, moves=False), account(cluster, moves=True)

@@ -53,7 +53,7 @@ async def test_acknowledged_transfers_survive_the_death_of_leaders_and_then_of_a
 
 
 @pytest.mark.long
-async def test_single_posts_survive_the_death_of_leaders(cluster: Cluster) -> None:
+async def test_acknowledged_unbatched_transfers_survive_repeated_leader_kills(cluster: Cluster) -> None:
     caller = Caller(cluster.router, seed=SEED, is_packed=True)
     await caller.create_accounts()
     for number in range(KILLS):

@@ -232,7 +232,7 @@ async def upgrade_reversibly(cluster: MixedCluster) -> None:
     await upgrade
 
 
-async def test_an_upgrade_is_rolled_back_repeated_and_finalized_without_losing_anything(
+async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_transfer(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
     path = init_old(tmp_path / "cluster", replicas=3, routers=2) / "cluster.yml"
@@ -315,7 +315,7 @@ async def list_open_transactions(cluster: MixedCluster, group: int) -> list[Open
         return list((await until_answered(lambda: admin.ListOpen(request, timeout=PATIENT_CALL_S))).chains)
 
 
-async def test_previous_release_installs_and_reopens_a_database_that_contains_filler_pages(
+async def test_previous_release_installs_and_reopens_a_snapshot_with_the_new_releases_padding_pages(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
     folder = init_old(tmp_path / "cluster", replicas=3, routers=1, groups=1)
@@ -375,7 +375,7 @@ def count_padded_pages(cluster: MixedCluster, replica: str) -> int:
             return transaction.stat(database)["entries"]
 
 
-async def test_an_old_backup_and_an_old_standby_follow_an_upgraded_cluster(
+async def test_backup_and_standby_on_the_previous_release_keep_replicating_an_upgraded_cluster(
     open_old_cluster: OpenCluster, tmp_path: Path
 ) -> None:
     cluster, archive = open_old_cluster(init_old(tmp_path / "cluster", replicas=1, routers=1)), tmp_path / "archive"

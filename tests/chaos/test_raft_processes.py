@@ -97,7 +97,7 @@ def group(tmp_path):
     made.close()
 
 
-def test_nothing_acknowledged_is_lost_when_leaders_are_killed(group, tmp_path):
+def test_raft_keeps_every_acknowledged_record_in_order_when_leaders_are_killed(group, tmp_path):
     for _ in range(KILLS):
         leader = group.leader()
         wanted = len(acknowledged(tmp_path)) + ACKNOWLEDGED_A_KILL

@@ -185,7 +185,7 @@ async def test_with_one_group_large_batches_use_all_routers_and_small_posts_bypa
         await wait_until(posts_bypass_routers)
 
 
-async def test_killed_workers_lose_and_double_nothing_and_are_replaced(cluster: Cluster) -> None:
+async def test_killed_router_workers_are_restarted_and_no_transfer_is_lost_or_duplicated(cluster: Cluster) -> None:
     async with connect(cluster) as client, Load(client) as load:
         for number in range(WORKERS):
             await wait_until_all_workers_serve(cluster)
@@ -199,7 +199,7 @@ async def test_killed_workers_lose_and_double_nothing_and_are_replaced(cluster: 
     assert {line.get("worker") for line in lines} == {None, "metrics", *range(WORKERS)}
 
 
-async def test_a_worker_that_was_down_for_seconds_gets_load_again(cluster: Cluster) -> None:
+async def test_client_reconnects_to_a_router_worker_after_its_delayed_restart(cluster: Cluster) -> None:
     async with connect(cluster) as client, Load(client) as load:
         await wait_until(lambda: count_linked_workers(client) == WORKERS)
         pid, supervisor = find_children(cluster)["worker 1"], cluster.running["router"]
@@ -212,7 +212,7 @@ async def test_a_worker_that_was_down_for_seconds_gets_load_again(cluster: Clust
         await wait_until(lambda: count_linked_workers(client) == WORKERS)
 
 
-async def test_a_stuck_worker_is_bypassed_and_then_replaced(cluster: Cluster) -> None:
+async def test_frozen_router_worker_does_not_block_posts_and_is_replaced(cluster: Cluster) -> None:
     async with connect(cluster) as client, Load(client) as load:
         await wait_until_all_workers_serve(cluster)
         stuck_pid = find_children(cluster)["worker 1"]
@@ -258,7 +258,7 @@ async def test_a_hot_restart_changes_the_number_of_processes_without_refusing_a_
                 await wait_until_all_workers_serve(cluster, processes)
 
 
-async def test_every_worker_learns_of_an_added_group_from_one_signal(cluster: Cluster) -> None:
+async def test_one_sigusr1_makes_every_router_worker_load_an_added_group(cluster: Cluster) -> None:
     await asyncio.wait_for(wait_until_serving(cluster.router, None), WAIT_S_MAX)
     cluster.name_group(replicas=1, splits=0)
     cluster.running["router"].send_signal(signal.SIGUSR1)

@@ -13,7 +13,7 @@ TRIES_MAX = 10
 """A hand-over has a second, after which its leader leads on; and who leads may be deposed by a pause of its process."""
 
 
-def test_leadership_goes_to_the_replica_that_is_named(cluster: Cluster) -> None:
+def test_leadership_transfer_elects_the_requested_replica_and_rejects_an_unknown_one(cluster: Cluster) -> None:
     leader = cluster.leader()
     cluster.until_level()
     with grpc.insecure_channel(cluster.router) as channel:

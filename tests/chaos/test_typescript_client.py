@@ -45,7 +45,7 @@ def test_typescript_client_test_suite_passes_against_a_live_cluster(package: Pat
     run_own_tests(package, {"POSTING_ENGINE": posting_engine.address})
 
 
-def test_a_project_that_installs_the_client_from_its_folder_uses_tls(package: Path, tmp_path: Path) -> None:
+def test_typescript_client_installed_from_a_local_folder_connects_over_tls(package: Path, tmp_path: Path) -> None:
     with Engine(secure=True) as engine:
         files = {name: str(engine.certificates[name]) for name in ("ca", "cert", "key")}
         environment = {f"POSTING_ENGINE_{name.upper()}": path for name, path in files.items()}
@@ -62,7 +62,9 @@ def test_a_project_that_installs_the_client_from_its_folder_uses_tls(package: Pa
 
 
 @pytest.mark.parametrize("program", ["require.js", "import.mjs"])
-def test_the_client_loads_with_require_and_import(consumer: Path, posting_engine: Engine, program: str) -> None:
+def test_typescript_client_loads_with_both_require_and_import(
+    consumer: Path, posting_engine: Engine, program: str
+) -> None:
     assert run(consumer, "node", program, environment={"POSTING_ENGINE": posting_engine.address}) == "paid\n"
 
 

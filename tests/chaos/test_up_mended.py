@@ -17,7 +17,7 @@ from tests.support.processes.cluster import run
 pytestmark = pytest.mark.long
 
 
-def test_running_up_starts_a_replaced_replica_automatically(tmp_path: Path) -> None:
+def test_running_supervisor_starts_a_replaced_replica_at_its_new_address(tmp_path: Path) -> None:
     up = Up(tmp_path, replicas=3)
     try:
         state = up.state()

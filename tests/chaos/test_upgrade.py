@@ -14,7 +14,9 @@ RESTART = '#!/bin/sh\necho "$@" >> "$(dirname "$0")/asked"\n'
 
 
 @pytest.mark.long
-async def test_one_command_restarts_followers_then_the_leader_then_routers(cluster: Cluster, tmp_path: Path) -> None:
+async def test_upgrade_command_restarts_followers_then_the_leader_then_routers(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     command, asked = tmp_path / "restart", tmp_path / "asked"
     command.write_text(RESTART)
     command.chmod(0o755)

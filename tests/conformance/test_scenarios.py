@@ -74,7 +74,7 @@ def check_balance(driver: Driver, account: str, posted: str, **fields: str) -> N
     check(driver.call("balance", account=account), {"balance": {"posted": posted, **fields}})
 
 
-def test_a_name_has_the_same_id_in_every_client(driver: Driver, accounts: Accounts, observer: Client) -> None:
+def test_every_client_derives_the_same_id_from_a_name(driver: Driver, accounts: Accounts, observer: Client) -> None:
     observer.create_account(Account(uuid.UUID(ID_OF_ALICE), "EUR"))
     payment = post(driver, accounts.bank, "name:alice", "1.00")
     check(driver.call("lookup", id=payment["id"]), {"transfer": {"credit": ID_OF_ALICE}})
@@ -125,14 +125,16 @@ def test_a_retry_returns_the_stored_outcome(driver: Driver, accounts: Accounts) 
     check(driver.call("create_account", **account), result(account, "ACCOUNT_CREATED", replayed=True))
 
 
-def test_an_id_with_other_fields_is_a_conflict(driver: Driver, accounts: Accounts) -> None:
+def test_reusing_a_transfer_id_with_a_different_amount_is_a_conflict(driver: Driver, accounts: Accounts) -> None:
     payment = post(driver, accounts.bank, accounts.shop, "12.50")
     response = driver.call("post", transfer=payment | {"amount": "12.51"})
     check(response, {"id": payment["id"], "outcome": "ID_REUSED_WITH_DIFFERENT_AMOUNT"})
     check_balance(driver, accounts.shop, "12.50")
 
 
-def test_a_refusal_stays_refused_after_the_money_arrives(driver: Driver, accounts: Accounts) -> None:
+def test_refused_transfer_stays_refused_on_retry_after_the_account_is_funded(
+    driver: Driver, accounts: Accounts
+) -> None:
     payment = transfer(accounts.alice, accounts.shop, "5.00")
     check(driver.call("post", transfer=payment), result(payment, "INSUFFICIENT_FUNDS"))
     post(driver, accounts.bank, accounts.alice, "5.00")
@@ -190,7 +192,7 @@ def test_reservation_ends_only_once_and_lookup_shows_its_final_state(
     check(driver.call("lookup", id=reservation["id"]), {"transfer": expected})
 
 
-def test_a_reservation_is_raised_and_lowered_under_its_own_id(
+def test_reservation_can_be_increased_and_decreased_and_keeps_its_id(
     driver: Driver, accounts: Accounts, observer: Client
 ) -> None:
     post(driver, accounts.bank, accounts.alice, "50.00")
@@ -214,7 +216,9 @@ def test_a_reservation_is_raised_and_lowered_under_its_own_id(
     check(driver.call("commit", **dependent(hold)), {"moved": "44.00"})
 
 
-def test_a_result_has_the_amount_moved_and_on_request_the_balances_after_it(driver: Driver, accounts: Accounts) -> None:
+def test_transfer_result_includes_the_moved_amount_and_on_request_the_resulting_balances(
+    driver: Driver, accounts: Accounts
+) -> None:
     top_up = transfer(accounts.bank, accounts.alice, "10.00", balances=True)
     hold = transfer(accounts.alice, accounts.shop, "4.00")
     legs = [transfer(accounts.alice, accounts.shop, amount, balances=True) for amount in ("1.00", "2.00")]
@@ -274,7 +278,7 @@ def test_a_search_finds_transfers_by_reference_or_account(driver: Driver, accoun
     check(driver.call("search", account=accounts.alice), {"transfers": [{"id": other["id"]}, {"id": last["id"]}]})
 
 
-def test_a_commit_and_its_refund_inherit_the_reference_of_the_order(driver: Driver, accounts: Accounts) -> None:
+def test_capture_and_its_refund_inherit_the_reservations_reference(driver: Driver, accounts: Accounts) -> None:
     reference = f"order {accounts.bank}"
     hold = transfer(accounts.bank, accounts.shop, "5.00", reference=reference)
     check(driver.call("reserve", transfer=hold), result(hold))
@@ -321,7 +325,7 @@ def test_a_name_search_ignores_case_and_accents_and_finds_any_word(driver: Drive
         check({"accounts": sorted(found, key=lambda account: account["id"])}, {"accounts": expected})
 
 
-def test_metadata_is_stored_searched_and_part_of_the_request(driver: Driver, accounts: Accounts) -> None:
+def test_metadata_is_stored_searchable_and_compared_on_retry(driver: Driver, accounts: Accounts) -> None:
     order = {"order": accounts.bank}
     pairs = order | {"K\u00e4ufer \U0001f9fe": 'a=b & "c"', "note": ""}
     payment = post(driver, accounts.bank, accounts.shop, "1.00", metadata=pairs)
@@ -343,7 +347,9 @@ def test_metadata_is_stored_searched_and_part_of_the_request(driver: Driver, acc
     check(driver.call("search", metadata=order), {"transfers": [expected, {"id": other["id"]}]})
 
 
-def test_an_update_replaces_only_the_description_or_metadata_of_an_account(driver: Driver, observer: Client) -> None:
+def test_account_update_replaces_the_description_or_metadata_and_keeps_other_settings(
+    driver: Driver, observer: Client
+) -> None:
     id = new_id()
     first, second = {"customer": str(id), "tier": "basic"}, {"customer": str(id), "region": "north"}
     response = driver.call("create_account", id=str(id), ledger="EUR", no_overdraft=True, metadata=first)
@@ -605,7 +611,7 @@ def source_results(request: Json, *amounts: str, replayed: bool = False) -> Json
     return {"results": results}
 
 
-def test_a_payment_from_several_sources_takes_them_in_order(
+def test_multi_source_payment_drains_its_funding_accounts_in_order(
     driver: Driver, accounts: Accounts, sources: list[str], observer: Client
 ) -> None:
     too_large, payment = (transfer(sources[0], accounts.shop, amount, reference="A-1") for amount in ("13.01", "5.00"))
@@ -706,7 +712,7 @@ def test_multi_account_hold_can_be_ended_after_one_of_its_reservations_changed(
     assert [leg.remaining for leg in observer.chain(legs[0].id)] == [0, 0, 0]
 
 
-def test_a_commit_that_a_hold_cannot_cover_is_refused_and_stays_refused(
+def test_capture_above_the_held_amount_is_refused_and_stays_refused_after_the_hold_grows(
     driver: Driver, accounts: Accounts, sources: list[str], observer: Client
 ) -> None:
     first, *_ = reserve_in_python(observer, sources, accounts.shop)
@@ -789,7 +795,7 @@ def test_capture_or_release_of_a_hold_stores_metadata_and_returns_balances(
     assert list_outcomes(other_metadata) == {"ID_REUSED_WITH_DIFFERENT_REFERENCE"}
 
 
-def test_one_refund_covers_a_capture_and_its_later_split(
+def test_one_proportional_refund_covers_a_capture_and_its_later_payout_to_sellers(
     driver: Driver, accounts: Accounts, sources: list[str], observer: Client
 ) -> None:
     first, *_ = reserve_in_python(observer, sources, accounts.shop)
@@ -808,7 +814,7 @@ def test_one_refund_covers_a_capture_and_its_later_split(
     assert len(list(observer.find_transfers(metadata=metadata))) == len(expected)
 
 
-def test_the_rest_of_an_order_is_refunded_after_one_sale_was_reversed(
+def test_remainder_of_a_split_payment_can_be_refunded_after_one_leg_was_reversed(
     driver: Driver, accounts: Accounts, observer: Client
 ) -> None:
     buyer, ann, ben, fees = ids = [new_id() for _ in range(4)]
@@ -843,7 +849,7 @@ def test_reversal_by_an_id_shared_by_a_payment_and_its_first_leg_must_be_unambig
         check(driver.call("reverse", **reversal), expected)
 
 
-def test_a_refund_never_counts_a_leg_twice(
+def test_refund_that_names_the_same_chain_twice_never_refunds_a_leg_twice(
     driver: Driver, accounts: Accounts, observer: Client, request: pytest.FixtureRequest
 ) -> None:
     bank, alice, shop = map(uuid.UUID, accounts)
@@ -902,7 +908,7 @@ def test_a_lost_response_is_retried_with_the_same_id(driver: Driver, accounts: A
     check_balance(driver, accounts.shop, "7.00")
 
 
-def test_an_unknown_outcome_names_the_id_to_retry_with(
+def test_unknown_outcome_error_reports_the_transfer_id_and_a_retry_with_it_posts_once(
     driver: Driver, accounts: Accounts, cluster: Cluster, proxy: LossyProxy
 ) -> None:
     driver.connect(proxy.address, timeout_ms=SHORT_TIMEOUT_MS)

@@ -23,7 +23,7 @@ WHO_ASK: Final = {
 """The files of the router that send to a group's client other than through `engine/rpc/steps.py`."""
 
 
-def test_the_invariants_are_numbered_without_gaps() -> None:
+def test_architecture_invariants_are_numbered_without_gaps() -> None:
     assert [row[0] for row in ROW.findall(PAGE)] == [f"I{number}" for number in range(1, 16)]
 
 
@@ -46,12 +46,12 @@ def is_quick(path: str, name: str) -> bool:
     return not is_module_long and "pytest.mark.long" not in map(ast.unparse, function.decorator_list)
 
 
-def test_each_invariant_has_a_quick_test() -> None:
+def test_each_architecture_invariant_has_a_test_in_the_quick_suite() -> None:
     for invariant, _, tests in ROW.findall(PAGE):
         assert any(is_quick(path, name) for path, name in TEST.findall(tests)), invariant
 
 
-def test_links_lead_to_existing_files() -> None:
+def test_relative_links_in_the_docs_point_to_existing_files() -> None:
     for page in (ROOT / "ARCHITECTURE.md", ROOT / "README.md", *(ROOT / "docs").rglob("*.md")):
         for target in re.findall(r"\]\(([^)#:]+)\)", page.read_text()):
             assert (page.parent / target).exists(), f"{page.name}: {target}"

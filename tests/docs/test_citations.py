@@ -64,7 +64,7 @@ def test_pages_and_headings_cited_in_source_files_exist() -> None:
     assert not found, "\n".join(found)
 
 
-def test_links_between_pages_lead_to_a_heading() -> None:
+def test_markdown_links_point_to_existing_pages_and_headings() -> None:
     found = [
         f"{name}: {cited[0]}"
         for name, text in texts()

@@ -128,7 +128,7 @@ def test_python_cookbook_examples_print_the_same_output_for_any_group_placement(
 
 
 @pytest.mark.long
-def test_typescript_example_prints_what_it_shows(cluster: ExampleCluster, tmp_path: Path) -> None:
+def test_typescript_example_prints_the_documented_output(cluster: ExampleCluster, tmp_path: Path) -> None:
     package = build_client(tmp_path)
     cluster.start_without_supervisor()
     (example,) = (example for example in read_examples(CLIENT_GUIDE) if example.language == "ts")

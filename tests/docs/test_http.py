@@ -36,7 +36,7 @@ def test_documented_gateway_timeouts_match_the_constants_in_the_code() -> None:
     assert f"up to {CLOCK_SKEW_S + STREAM_RECHECK_INTERVAL_S:g} s after `exp`" in text
 
 
-def test_the_introductory_examples_share_no_ids_so_that_they_can_run_on_one_cluster() -> None:
+def test_introductory_examples_use_distinct_ids_so_they_can_run_on_one_cluster() -> None:
     texts = {page: (ROOT / page).read_text() for page in ("README.md", "client/go/README.md", "client/java/README.md")}
     code_blocks = {page: "".join(text.split("```")[1::2]) for page, text in (texts | {"docs/http.md": PAGE}).items()}
     code_blocks["/docs"] = "".join(re.findall(r"<pre.*?</pre>", REFERENCE, re.DOTALL))

@@ -59,7 +59,9 @@ def flags_by_command() -> dict[str, set[str]]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_printed_command_and_flag_exists(page: Path, flags_by_command: dict[str, set[str]]) -> None:
+def test_every_command_and_flag_in_the_operations_docs_exists_in_the_cli(
+    page: Path, flags_by_command: dict[str, set[str]]
+) -> None:
     for inline, in_block in COMMAND.findall(page.read_text().replace("\\\n", " ")):
         words = shlex.split(inline or in_block, comments=True)
         prefixes = (" ".join(words[:count]) for count in range(len(words), 0, -1))

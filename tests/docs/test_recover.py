@@ -84,7 +84,7 @@ def test_every_command_block_in_the_recovery_runbook_is_run_by_a_test() -> None:
 
 
 @pytest.mark.long
-def test_one_lost_replica_is_replaced_and_two_lost_replicas_are_survived_by_a_restore(site: Site) -> None:
+def test_runbook_replaces_one_lost_replica_and_restores_the_cluster_after_losing_two(site: Site) -> None:
     def all_replicas_are_level() -> bool:
         done = site.attempt("posting-engine describe --json 2>/dev/null")
         replicas = json.loads(done.stdout)["groups"][0]["replicas"] if done.returncode == 0 else []
@@ -126,7 +126,7 @@ def test_a_lost_group_is_restored_and_resent_payments_are_posted_once(site: Site
 
 
 @pytest.mark.long
-def test_a_point_in_time_is_restored_from_generations_of_archives(site: Site) -> None:
+def test_runbook_restores_a_point_in_time_from_several_archive_generations(site: Site) -> None:
     start_primary(site, groups=1, replicas=1)
     site.environment["RESTORE_TIME"] = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")
     pay_later_payments(site)
@@ -163,7 +163,7 @@ def test_an_archive_that_grows_during_its_upload_can_be_restored(site: Site) -> 
 
 
 @pytest.mark.long
-def test_a_standby_gains_a_group_and_is_promoted(site: Site) -> None:
+def test_runbook_adds_a_new_group_to_a_standby_cluster_and_promotes_the_standby(site: Site) -> None:
     start_primary(site, groups=1, replicas=1)
     site.follow("follow")
     site.follow("standby")
@@ -192,7 +192,7 @@ def test_a_standby_gains_a_group_and_is_promoted(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_a_standby_is_promoted_without_its_archive(site: Site) -> None:
+def test_runbook_promotes_a_standby_cluster_after_its_archive_is_lost(site: Site) -> None:
     start_primary(site, groups=1, replicas=1)
     site.follow("backup")
     site.follow("standby")

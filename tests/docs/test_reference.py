@@ -12,7 +12,7 @@ from postingengine import id_of_name
 
 
 @pytest.mark.parametrize("name", GENERATORS)
-def test_a_generated_page_is_current(name):
+def test_generated_reference_pages_are_up_to_date(name):
     is_current = (FOLDER / name).read_text() == render_page(name)
     assert is_current, f"docs/reference/{name} is out of date: run `make reference`"
 
@@ -24,7 +24,7 @@ def test_reference_docs_describe_every_config_key_field_and_member(name):
     assert not [row for row in rows if row.endswith("|  |")]
 
 
-def test_the_specified_name_hash_matches_the_client():
+def test_documented_name_to_id_algorithm_matches_the_python_client():
     page = (FOLDER / "ids.md").read_text()
     (program,) = re.findall(r"```python\n(.+?)```", page, re.DOTALL)
     namespace = {}

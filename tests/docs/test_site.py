@@ -23,7 +23,7 @@ def manual(tmp_path):
     return tmp_path
 
 
-def test_the_site_builds_with_a_search_index(manual):
+def test_docs_site_builds_with_a_search_index(manual):
     result = build(manual)
     assert result.returncode == 0, result.stderr
     assert "chargeback" in (manual / ".build/site/search/search_index.json").read_text()

@@ -109,7 +109,9 @@ def test_cross_group_batch_posts_40_transfers_that_each_fund_the_next(is_plain: 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("calls_before_crash", [1, 3, 8, 30])
 @pytest.mark.parametrize("is_plain", [False, True])
-def test_a_blind_retry_through_another_router_finishes_the_batch(is_plain: bool, calls_before_crash: int) -> None:
+def test_batch_retry_through_another_router_completes_the_batch_after_a_router_crash(
+    is_plain: bool, calls_before_crash: int
+) -> None:
     batch, calls = draw_relay(Random(2), 30, is_plain=is_plain), list[Call]()
 
     def is_last_call(call: Call) -> bool:
@@ -150,13 +152,13 @@ def test_interrupted_batch_of_dependent_transfers_posts_fully_when_resent(
 @pytest.mark.long
 @pytest.mark.parametrize("is_split", [False, True])
 @pytest.mark.parametrize("name", ["local payment", "hops", "pool", "credit limit", "refund"])
-def test_a_larger_batch_posts_its_dependent_transfers(name: str, is_split: bool) -> None:
+def test_batch_padded_with_unrelated_transfers_still_posts_its_dependent_transfers(name: str, is_split: bool) -> None:
     batch = " ; ".join([BATCHES[name], *build_padding(10)])
     assert set(post_batch(batch, HOMES, is_split=is_split).split(", ")) == {"POSTED"}
 
 
 @pytest.mark.long
-def test_well_funded_transfers_need_one_request_per_group_and_step() -> None:
+def test_funded_cross_group_batch_needs_one_request_per_group_and_commit_phase() -> None:
     random = Random(3)
     batch = " ; ".join("post {} {} 1 id=t{}".format(*random.sample(USERS, 2), number) for number in range(200))
 
@@ -173,7 +175,7 @@ def test_well_funded_transfers_need_one_request_per_group_and_step() -> None:
 
 
 @pytest.mark.long
-def test_transfers_among_empty_accounts_are_refused_together() -> None:
+def test_batch_of_unfunded_transfers_is_refused_with_few_requests_to_the_groups() -> None:
     random = Random(4)
     batch = " ; ".join("post {} {} 1 id=t{}".format(*random.sample(USERS, 2), number) for number in range(200))
 
@@ -186,7 +188,7 @@ def test_transfers_among_empty_accounts_are_refused_together() -> None:
 
 
 @pytest.mark.long
-def test_chains_do_not_wait_for_each_other_because_of_an_account_that_they_only_pass_through() -> None:
+def test_chains_sharing_only_a_pass_through_account_post_without_being_serialized() -> None:
     batch = " ; ".join(f"post bank pool 5 id=a{n} + post pool shop 5 id=b{n}" for n in range(40))
 
     async def scenario(cluster: SplitCluster) -> Counter[str]:
@@ -260,7 +262,7 @@ def test_error_on_a_funding_transfer_affects_only_its_dependents_in_the_batch(pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("payer", ["mint", "ann"])
-def test_a_payment_to_an_unavailable_group_does_not_hold_up_the_payers_next_payment(payer: str) -> None:
+def test_payment_to_an_unavailable_group_does_not_block_the_payers_next_payment_in_the_batch(payer: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.simulated.be_late(HOMES["fees"], math.inf)
         return (await cluster.send(f"post {payer} fees 60 id=b ; post {payer} shop 40 id=c")).split(", ")
@@ -279,7 +281,9 @@ def test_a_payment_to_an_unavailable_group_does_not_hold_up_the_payers_next_paym
     ],
     ids=["velocity limit", "balancing"],
 )
-def test_transfers_compete_in_order_for_an_account_without_a_balance_limit(setup: str, last_transfer: str) -> None:
+def test_batch_order_is_kept_for_credits_limited_by_a_velocity_limit_or_a_balancing_flag(
+    setup: str, last_transfer: str
+) -> None:
     credits = [f"post {payer} card 7 id=c{number}" for number, payer in enumerate(("bank", "fees") * 2)]
 
     async def scenario(cluster: SplitCluster) -> list[str]:

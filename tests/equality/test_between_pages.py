@@ -70,7 +70,7 @@ from tests.support.router.paging import ACCOUNTS, TWO, Caller, lived
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
 
 
-def test_a_router_learns_of_a_new_group_though_all_groups_are_slow() -> None:
+def test_router_discovers_a_new_group_even_if_all_groups_are_slow() -> None:
     beginning = "post a h 5 id=t\ngrow 0\nslow 0 by=1.4\nslow 1 by=1.4\nslow 2 by=1.4"
     assert lived(TWO, beginning, lambda caller: caller.say("read h")) == ["posted 0/5"]
 
@@ -107,7 +107,7 @@ def test_statement_is_complete_if_the_account_is_split_during_the_read() -> None
     assert lived(TWO, "", live) == [100, 0]
 
 
-def test_list_open_includes_reservations_in_a_group_unknown_to_the_router() -> None:
+def test_open_reservation_list_includes_a_group_unknown_to_the_router() -> None:
     async def live(caller: Caller) -> set[str]:
         page = await caller.ask(ListOpenRequest(), ListOpenResponse)
         assert page.next_page_token
@@ -249,7 +249,7 @@ def test_split_preserves_the_available_amount_of_an_account_with_overdraft() -> 
     assert signed(told.accounts[0].state.balances.available) == 5
 
 
-def test_list_open_shows_a_transaction_with_a_conflicting_id_as_refused() -> None:
+def test_open_transaction_list_shows_a_transaction_with_a_conflicting_id_as_refused() -> None:
     async def live(caller: Caller) -> list[int]:
         coordinator = caller.cluster.nodes[1].address
         caller.cluster.wire.cut |= {(OTHER_ROUTER, coordinator), (caller.cluster.nodes[2].process.name, coordinator)}
@@ -322,7 +322,7 @@ def test_account_list_fails_if_a_new_group_is_missing_from_the_router_config() -
 
 
 @pytest.mark.long
-def test_a_router_learns_of_a_new_group_without_waiting_for_one_that_is_down() -> None:
+def test_router_discovers_a_new_group_without_waiting_for_a_group_that_is_down() -> None:
     async def live(caller: Caller) -> None:
         caller.cluster.nodes[1].crash()
         request = GetAccountsRequest(ids=[id_of("h"), id_of("b")])
@@ -449,7 +449,7 @@ def test_group_day_report_is_unchanged_on_a_router_that_missed_a_cutover() -> No
     lived(ALONE, "post stays h 5 id=t\nclose 1", live)
 
 
-def test_new_sum_entries_scan_includes_payments_made_since_an_earlier_scan() -> None:
+def test_new_scan_of_entry_sums_includes_payments_made_since_an_earlier_scan() -> None:
     request = SumEntriesRequest(date=DATE, first_date="2023-11-13", ledger=1, code=code_of("h"), page_size=1)
     request.weights[:], request.paid_by = (1, 1), id_of("stays")
 
@@ -489,7 +489,7 @@ def test_open_reservations_are_filtered_by_their_reported_timestamp() -> None:
     assert lived(TWO, beginning, live) == [["own", "other"], [], ["own"], []]
 
 
-def test_list_open_covers_a_new_group_known_only_to_the_previous_pages_router() -> None:
+def test_open_reservation_list_covers_a_new_group_known_only_to_the_previous_pages_router() -> None:
     async def live(caller: Caller) -> set[str]:
         caller.cluster.nodes[1].crash()
         request = ListOpenRequest(return_partial_success=True)
@@ -607,7 +607,7 @@ def test_reservation_expiring_during_a_read_is_released_on_both_accounts(skew_s:
 
 
 @pytest.mark.long
-def test_list_open_omits_a_reservation_whose_expiry_is_still_propagating() -> None:
+def test_open_reservation_list_omits_a_reservation_whose_expiry_is_still_propagating() -> None:
     async def live(caller: Caller) -> list[bytes]:
         return [one.id for one in (await caller.ask(ListOpenRequest(groups=[0]), ListOpenResponse)).reservations]
 

@@ -97,7 +97,7 @@ def test_a_search_by_name_omits_an_account_that_no_longer_matches() -> None:
     run_with_customers(scenario)
 
 
-def test_a_search_by_name_continues_from_the_token_of_an_earlier_release() -> None:
+def test_account_name_search_accepts_a_page_token_from_an_earlier_release() -> None:
     async def scenario(clerk: Clerk) -> None:
         arguments = token_arguments(ListAccountsRequest(name="customer *"))
         _, token = await clerk.search(pages=1)
@@ -129,7 +129,9 @@ async def release_while_paging(caller: Caller, request: Any, response_type: Any,
 @pytest.mark.long
 @pytest.mark.parametrize("page_size", [1, 3])
 @pytest.mark.parametrize("newest_first", [False, True])
-def test_a_list_of_holds_continues_after_a_hold_that_was_released(page_size: int, newest_first: bool) -> None:
+def test_transfer_search_for_open_reservations_keeps_paging_after_a_listed_one_is_released(
+    page_size: int, newest_first: bool
+) -> None:
     request = ListTransfersRequest(account=id_of("a"), open_holds=True, page_size=page_size, newest_first=newest_first)
     listed = lived(
         FOUR_GROUPS,

@@ -93,7 +93,7 @@ def test_deadlocked_chain_yields_to_a_single_transfer_and_is_then_refused_not_ab
 
 
 @pytest.mark.long
-def test_a_payment_and_a_reversal_that_each_hold_what_the_other_needs_end_with_one_aborted() -> None:
+def test_deadlock_between_a_payment_and_a_reversal_aborts_one_and_posts_the_other() -> None:
     """Single transfers are not withdrawn, so this difference from one group remains (docs/concepts/groups.md)."""
     history = """
     account ann limit=debits

@@ -80,7 +80,7 @@ def test_deeply_nested_page_token_is_rejected_as_invalid(token):
 
 
 @pytest.mark.long
-def test_no_forged_token_causes_a_server_error(monkeypatch):
+def test_forged_page_tokens_never_cause_a_server_error(monkeypatch):
     monkeypatch.setattr(page_tokens, "_checksum", lambda *_: CHECKSUM)
 
     async def list_server_errors(caller):

@@ -146,7 +146,7 @@ def test_balancing_leg_lookup_never_reports_the_requested_amount_as_moved_during
     assert lived(place((0, 1, 2)), history, read_without_groups) == (95, grpc.StatusCode.UNAVAILABLE.value[0])
 
 
-def test_a_list_hides_an_adjustment_that_is_later_than_its_snapshot():
+def test_transfer_list_hides_a_reservation_adjustment_made_after_its_snapshot():
     async def list_while_adjusting(caller):
         caller.overtake_at(1, "GetTransfers", "adjust cash shop 30 id=late of=hold timeout=9")
         page = await caller.ask(ListTransfersRequest(account=id_of("cash")), ListTransfersResponse)

@@ -102,7 +102,7 @@ def test_work_to_expire_linked_reservations_grows_linearly_with_chain_length():
     assert_proportional(lambda count: measure_work(repeat(f"{HOLDS} timeout=1", count), scenario))
 
 
-def test_the_expiry_of_one_reservation_takes_the_same_work_in_a_longer_chain():
+def test_work_to_expire_one_reservation_does_not_grow_with_chain_length():
     async def scenario(cluster):
         ledger_state = cluster.simulated.nodes[0].replica.machine.ledger_state
         open_count = ledger_state.open_reservation_count
@@ -118,9 +118,7 @@ def test_the_expiry_of_one_reservation_takes_the_same_work_in_a_longer_chain():
 
 
 @pytest.mark.parametrize("reports_whole_chain", [False, True], ids=["this release", "earlier coordinator"])
-def test_each_reservation_of_a_long_chain_returns_its_own_remainder_at_its_own_timeout(
-    monkeypatch, reports_whole_chain
-):
+def test_each_reservation_in_a_long_chain_releases_its_remainder_at_its_own_timeout(monkeypatch, reports_whole_chain):
     if reports_whole_chain:
         monkeypatch.setattr(stored_responses, "RESERVATION_QUERY_ATTEMPT", 99)
         monkeypatch.setattr(stored_responses, "SHORT_CHAIN_LEGS_MAX", CHAIN_LEGS_MAX)  # It sends no excerpts either.
@@ -154,7 +152,7 @@ def test_cross_group_outcomes_that_overflow_one_response_are_fetched_by_retries(
 
 
 @pytest.mark.long
-def test_the_longest_chain_is_replayed_and_expires_after_a_new_group_takes_its_accounts():
+def test_maximum_length_chain_replays_and_its_reservations_expire_after_resharding():
     homes = {f"p{number}": 0 for number in range(8)}
     holds = repeat("reserve a p{0} 5 id=h{0} timeout=5", len(homes))
     chain = holds + CHAIN + repeat(POSTS, CHAIN_LEGS_MAX - len(homes))
@@ -169,7 +167,7 @@ def test_the_longest_chain_is_replayed_and_expires_after_a_new_group_takes_its_a
 
 
 @pytest.mark.long
-def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_upgrade():
+def test_chain_above_the_legacy_leg_limit_is_prepared_only_after_all_replicas_upgrade():
     chain = repeat(POSTS, LEGACY_CHAIN_LEGS_MAX + 1)
 
     async def scenario(cluster):
@@ -184,7 +182,7 @@ def test_a_longer_chain_than_earlier_releases_accept_is_prepared_only_after_the_
     run_scenario(HOMES, ACCOUNTS, scenario)
 
 
-def test_a_batch_prepares_few_chains_for_an_unavailable_group_and_posts_the_others(monkeypatch):
+def test_batch_limits_prepared_chains_for_an_unavailable_group_and_posts_the_other_chains(monkeypatch):
     monkeypatch.setattr(transactions, "RUNNING_MAX", 2)
     batch = repeat("post a b 1 id=t{0} + post a b 1 id=u{0} ; post a c 1 id=v{0} + post a c 1 id=w{0}", 6, BATCH)
 

@@ -201,7 +201,7 @@ def test_metadata_search_distinguishes_key_value_pairs_whose_hashes_collide(monk
 
 @pytest.mark.long
 @pytest.mark.parametrize("credit", ["stays", "b"], ids=["one group", "two groups"])
-def test_a_retry_must_repeat_the_metadata(credit: str) -> None:
+def test_retry_with_different_metadata_is_an_id_conflict_but_key_order_is_ignored(credit: str) -> None:
     async def check(caller: Caller) -> None:
         assert await post(caller, payment("p", "a", credit, metadata={"x": "1", "y": "2"})) == ["POSTED"]
         assert await post(caller, payment("p", "a", credit, metadata={"y": "2", "x": "1"})) == ["POSTED replayed"]
@@ -234,7 +234,7 @@ def test_invalid_metadata_is_refused_with_the_reason() -> None:
     lived(THREE, "", check)
 
 
-def test_the_credit_side_reports_a_transfer_while_its_coordinator_is_unavailable() -> None:
+def test_partial_metadata_search_returns_a_transfer_while_its_coordinator_is_unavailable() -> None:
     async def check(caller: Caller) -> None:
         await post(caller, payment("p", "a", "b", metadata={"x": "1"}), payment("q", "b", "a", metadata={"x": "1"}))
         await caller.say("wait 1\naway 1")

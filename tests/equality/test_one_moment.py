@@ -186,7 +186,7 @@ def test_busy_split_account_returns_a_consistent_value_date_balance() -> None:
 
 
 @pytest.mark.long
-def test_snapshot_at_any_past_time_matches_the_read_models() -> None:
+def test_snapshot_balances_at_past_times_match_the_historical_balance_query() -> None:
     async def live(player: Player) -> None:
         nodes, call, moments = player.cluster.nodes, player.cluster.wire.call, list[int]()
         limited = BEGINNING.replace("account hot", "account hot limit=debits overdraft=1100")

@@ -29,7 +29,9 @@ post bank p 10 id=f1 ; post bank q 10 id=f2 ; post bank r 10 id=f3
         ("post p z 10 id=a1 + post r z 10 id=a2", "post r y 10 id=b1 + post p y 10 id=b2"),
     ],
 )
-def test_of_two_chains_that_need_the_same_money_one_is_posted_and_none_is_aborted(first: str, second: str) -> None:
+def test_two_chains_competing_for_the_same_funds_end_in_one_post_and_one_refusal_not_an_abort(
+    first: str, second: str
+) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         rivals = []
 
@@ -43,7 +45,7 @@ def test_of_two_chains_that_need_the_same_money_one_is_posted_and_none_is_aborte
     assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED", "INSUFFICIENT_FUNDS, CHAIN_FAILED"]
 
 
-def test_the_first_leg_that_fails_is_reported_although_its_group_prepares_last() -> None:
+def test_chain_reports_its_first_failing_leg_even_if_that_legs_group_prepares_last() -> None:
     async def scenario(cluster: SplitCluster) -> str:
         return await cluster.send("post q z 11 id=a1 + post p z 11 id=a2")
 

@@ -76,7 +76,9 @@ def test_linked_capture_is_replanned_after_a_concurrent_partial_capture_of_its_r
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
 @pytest.mark.parametrize("second_leg", ["post far buyer 1 id=c2", "post buyer third 4 id=c2"], ids=["refund", "spend"])
-def test_a_partial_commit_does_not_abort_a_chain_that_ends_its_reservation(step: Step, second_leg: str) -> None:
+def test_concurrent_partial_capture_does_not_abort_a_chain_capturing_the_same_reservation(
+    step: Step, second_leg: str
+) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         rivals = []
 

@@ -48,7 +48,7 @@ day 1 => 1/1 0 2 0 -2 0, 1/2 0 0 2 2 0, 3 took effect
 
 @pytest.mark.long
 @pytest.mark.parametrize("layout", [Layout(1), APART], ids=["together", "apart"])
-def test_scripted_reads_return_the_expected_results_in_each_layout(layout):
+def test_scripted_reads_return_the_expected_results_under_each_account_placement(layout):
     lines = read_lines(HISTORY)
     answers = play(lines, layout)
     wrong = [

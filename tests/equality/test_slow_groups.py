@@ -124,7 +124,9 @@ def before_moves(one: Cluster, act: Callable[[], Awaitable[object]]) -> None:
 
 
 @pytest.mark.long
-def test_insufficient_funds_is_decided_with_two_groups_of_different_latency(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_account_overspend_is_refused_although_two_groups_are_slow_by_different_delays(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(play, "CALL_S", 0.5)  # callers wait so long, and three times as long as the slower one takes
     played(f"{SPREAD}slow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
 

@@ -46,7 +46,7 @@ def post_batch(batch: str, funds: int, *, is_split: bool) -> tuple[str, int]:
 
 @pytest.mark.quick_cases(0, long=3)
 @pytest.mark.parametrize("seed", range(8))
-def test_a_batch_that_empties_a_split_account_keeps_its_order(seed: int) -> None:
+def test_batch_that_drains_a_split_account_has_the_same_outcomes_as_on_an_unsplit_account(seed: int) -> None:
     batch = draw_batch(Random(seed), 40)
     outcomes, _ = post_batch(batch, 150, is_split=True)
     assert outcomes == post_batch(batch, 150, is_split=False)[0]

@@ -68,7 +68,7 @@ def test_account_close_is_refused_if_another_group_holds_a_reservation_or_overdr
     assert run_scenario(HOMES, history, lambda cluster: cluster.send(CLOSE)) == "ACCOUNT_NOT_EMPTY"
 
 
-def test_a_refused_closing_keeps_its_outcome_and_the_emptied_account_can_be_closed() -> None:
+def test_refused_account_close_stays_refused_on_retry_and_a_new_close_succeeds_once_empty() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         assert await cluster.send(CLOSE) == "ACCOUNT_NOT_EMPTY"
         assert await cluster.send("update shop id=thaw version=2") == "ACCOUNT_UPDATED"
@@ -103,7 +103,7 @@ def test_adding_a_group_during_an_account_close_preserves_the_balance(source: in
 
 
 @pytest.mark.long
-def test_a_refused_closing_changes_neither_the_account_nor_later_reports() -> None:
+def test_refused_close_of_a_split_account_changes_neither_its_reads_nor_later_reports() -> None:
     reads = ["read shop", "statement shop", "list shop refusals", "accounts 10"]
 
     async def scenario(cluster: SplitCluster, closes: bool) -> list[str]:

@@ -46,7 +46,7 @@ def test_full_refund_from_a_split_account_posts_despite_a_concurrent_debit_on_it
 
 @pytest.mark.quick_cases(1)
 @with_and_without("split left\nsplit right")
-def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> None:
+def test_exactly_one_of_two_chains_debiting_the_same_accounts_in_opposite_order_posts(split: str) -> None:
     history = f"""
     account bank
     account first
@@ -73,7 +73,7 @@ def test_one_of_two_chains_that_need_each_others_money_is_posted(split: str) -> 
 
 @pytest.mark.quick_cases(1)
 @with_and_without("split shop")
-def test_two_payments_to_one_account_cannot_share_an_id_with_unique_ids(split: str) -> None:
+def test_global_id_uniqueness_refuses_a_second_payers_transfer_with_the_same_id_and_payee(split: str) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         first = await cluster.send("post alice shop 10 id=order")
         return [first, await cluster.send("post bob shop 10 id=order", OTHER_ROUTER), await cluster.send("read shop")]
@@ -102,7 +102,7 @@ def test_batch_keeps_its_order_if_a_transfer_needs_funds_from_another_group_of_t
 
 @pytest.mark.long
 @with_and_without("split pool by=other")
-def test_a_commit_that_is_read_as_refused_is_never_posted(split: str) -> None:
+def test_capture_interrupted_by_a_router_crash_is_not_read_as_refused_and_posts_on_retry(split: str) -> None:
     commit = "commit pool user 10 id=c of=h"
 
     async def scenario(cluster: SplitCluster) -> tuple[str, str]:
@@ -127,7 +127,7 @@ def test_a_commit_that_is_read_as_refused_is_never_posted(split: str) -> None:
     assert "refused" not in stored
 
 
-def test_a_full_reversal_that_a_third_group_decides_names_the_limit_that_refused_it() -> None:
+def test_full_reversal_coordinated_by_a_third_group_is_refused_with_credit_limit_exceeded() -> None:
     """This fault does not need a split account."""
     history = """
     account user
@@ -144,7 +144,7 @@ def test_a_full_reversal_that_a_third_group_decides_names_the_limit_that_refused
 @pytest.mark.long
 @with_and_without("split fees")
 @pytest.mark.parametrize(("funds", "outcome"), [(4, "POSTED"), (3, "INSUFFICIENT_FUNDS")])
-def test_a_full_refund_needs_only_the_amount_that_was_not_refunded_before(split: str, funds: int, outcome: str) -> None:
+def test_full_refund_requires_funds_only_for_the_amount_not_yet_refunded(split: str, funds: int, outcome: str) -> None:
     history = f"""
     account user
     account shop

@@ -54,7 +54,7 @@ def test_leader_crash_while_rebalancing_a_split_account_loses_no_money(step: Ste
 
 
 @pytest.mark.long
-def test_groups_that_compete_for_the_same_money_pay_exactly_as_much_as_there_is() -> None:
+def test_concurrent_payments_from_several_groups_never_overspend_a_split_account() -> None:
     async def scenario(cluster: SplitCluster) -> Counter[str]:
         payments = (
             cluster.send(f"post pool {payee} 30 id={payee}{number}", (ROUTER, OTHER_ROUTER)[number % 2])
@@ -102,7 +102,7 @@ def test_overdrawn_split_account_still_refuses_payments_after_a_leader_failure(s
     assert run_scenario(HOMES, FUNDED, scenario) == ["POSTED", "INSUFFICIENT_FUNDS"]
 
 
-def test_split_account_rebalances_but_defers_insufficient_funds_during_an_upgrade(
+def test_split_account_pays_during_an_upgrade_but_defers_insufficient_funds_refusals(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(cluster: SplitCluster) -> None:

@@ -58,7 +58,9 @@ def test_search_finds_inherited_references_in_the_on_disk_index_under_small_scan
 
 
 @pytest.mark.long
-def test_a_search_by_code_continues_after_pages_that_end_early(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_by_transfer_code_continues_after_pages_cut_short_by_the_scan_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(journal_scan, "SCANNED_ROWS_MAX", 1)
     assert [str(wrong) for wrong in wrong_answers(script("transfers-are-listed-by-code-and-time"))] == []
     request = ListTransfersRequest(codes=[7])
@@ -87,7 +89,7 @@ def test_search_by_a_widely_shared_reference_returns_only_its_transfers_and_thei
     [("post a b 5 id=p ref=r", "reverse a b 5 id=x of=p"), ("", "reserve a b 5 id=p ref=r + commit a b 5 id=x of=p")],
     ids=["earlier original", "original in the chain"],
 )
-def test_a_search_waits_for_a_leg_whose_decision_is_still_on_its_way(before: str, legs: str) -> None:
+def test_reference_search_never_returns_part_of_a_chain_while_its_decision_is_in_flight(before: str, legs: str) -> None:
     async def search_while_posting(caller: Caller) -> set[tuple[str, ...]]:
         await caller.say("post a h 9 id=other")
         delay_steps(caller, 1)

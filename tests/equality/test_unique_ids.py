@@ -62,7 +62,7 @@ async def send_briefly(
 
 
 @pytest.mark.long
-def test_reused_ids_get_the_same_responses_as_on_one_group() -> None:
+def test_with_global_id_uniqueness_reused_ids_get_the_same_responses_as_on_one_group() -> None:
     batch = " ; ".join(f"post ann amy {number + 1} id=b{number}" for number in range(40))
     lines = [
         *("post ann amy 1 id=a", "post bob ben 1 id=a", "post ann amy 1 id=a", "post bob cy 1 id=a"),
@@ -82,7 +82,7 @@ def test_reused_ids_get_the_same_responses_as_on_one_group() -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("homes", [HOMES, dict.fromkeys(HOMES, 0)], ids=["three groups", "one group"])
-def test_ids_stay_taken_after_groups_are_added_and_restarted(homes: dict[str, int]) -> None:
+def test_global_id_uniqueness_survives_adding_groups_and_restarting_nodes(homes: dict[str, int]) -> None:
     def batch(accounts: str, first_id: int) -> str:
         return " ; ".join(f"post {accounts} 1 id=t{number}" for number in range(first_id, first_id + 30))
 

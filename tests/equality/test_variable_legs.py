@@ -59,7 +59,7 @@ def draw_history(random: Random) -> tuple[str, Layout]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, 10))
-def test_payments_from_several_sources_are_the_same_on_one_group_and_on_three(seed: int) -> None:
+def test_multi_source_payments_get_the_same_responses_on_one_group_and_on_three(seed: int) -> None:
     text, layout = draw_history(Random(seed))
     lines, one_group = read_lines(text), Layout(1, tuple((name, 0) for name, _ in layout.homes))
     expected, found = ([answer.removesuffix(LATE) for answer in play(lines, each)] for each in (one_group, layout))

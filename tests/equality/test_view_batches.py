@@ -125,7 +125,7 @@ def test_batched_searches_equal_single_searches(layout):
     )
 
 
-def test_chains_that_are_read_together_keep_their_own_legs():
+def test_concurrent_chain_lookups_each_return_only_their_own_legs():
     async def scenario(caller):
         chains = await asyncio.gather(*(caller.ask(GetChainRequest(id=id_of(leg)), GetChainResponse) for leg in "wxv"))
         legs = [[leg.transfer.id for leg in chain.legs] for chain in chains]
@@ -151,7 +151,7 @@ def test_reads_see_a_new_payment_without_forcing_a_checkpoint():
 
 
 @pytest.mark.long
-def test_a_read_that_waits_or_fails_does_not_affect_its_batch():
+def test_blocked_or_invalid_read_does_not_affect_other_reads_in_the_same_batch():
     async def scenario(caller):
         caller.cluster.nodes[1].crash()
         payment = asyncio.create_task(caller.say("post a b 5 id=open"))
@@ -173,7 +173,7 @@ def test_a_read_that_waits_or_fails_does_not_affect_its_batch():
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payee", ["h", "b"], ids=["in the replica", "in the router"])
-def test_a_page_hides_the_effects_of_transfers_that_it_does_not_list(payee, monkeypatch):
+def test_transfer_list_page_excludes_the_effects_of_later_reversals_and_captures(payee, monkeypatch):
     async def scenario(caller):
         later = f"reverse a {payee} 1 id=v of=t\ncommit a {payee} 5 id=c of=r"
         if payee == "h":

@@ -15,7 +15,7 @@ from tests.support.clusters.running_node import identity, transfer
 from tests.support.router.paging import TWO, lived
 
 
-def test_transactions_of_other_ledgers_leave_no_gaps_in_the_pages(monkeypatch):
+def test_open_transaction_list_filtered_by_visible_ledgers_has_no_empty_pages(monkeypatch):
     monkeypatch.setattr("engine.service.reading.open_list.IDS_PER_JOB_MAX", 2)
     sides_by_ledger = {1: (id_of("a"), id_of("b")), 2: (id_of("x"), id_of("y"))}
 

@@ -79,7 +79,7 @@ def images(tmp_path: Path) -> Iterator[Images]:
     made.run("rmi", "--all", "--force")
 
 
-def test_a_transfer_is_posted_in_a_container(images: Images, tmp_path: Path) -> None:
+def test_container_image_runs_a_cluster_that_posts_a_transfer(images: Images, tmp_path: Path) -> None:
     wheels = tmp_path / "wheels"
     make_wheels = ["make", "--directory", str(ROOT), "image-wheels", f"IMAGE_WHEELS={wheels}"]
     subprocess.run(make_wheels, check=True, timeout=INSTALL_S_MAX)

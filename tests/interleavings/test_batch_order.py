@@ -26,6 +26,6 @@ BATCHES = {
     ("name", "action", "split"),
     pairwise_cases(BATCHES, ["delay", "kill", "lose-request"], {"plain": "", "split": "split pool\nsplit loan\n"}),
 )
-def test_no_transfer_overtakes_an_earlier_one_that_competes_with_it(name: str, action: str, split: str) -> None:
+def test_competing_transfers_of_an_interrupted_batch_apply_in_batch_order(name: str, action: str, split: str) -> None:
     for verdict in sweep(parse_script(ACCOUNTS + split + BATCHES[name].format(action=action)), seed=1, allowed=()):
         assert verdict.violation is None, verdict.history.format()

@@ -46,7 +46,7 @@ def test_linearizability_checker_rejects_an_old_value_read_after_a_new_one() -> 
     assert isinstance(explain(backwards, ()), Mismatch)
 
 
-def test_a_batch_keeps_the_order_of_transfers_that_can_affect_each_other() -> None:
+def test_linearizability_checker_rejects_reordering_of_interdependent_transfers_in_a_batch() -> None:
     funding = ("post ann pool 5 id=in ; post pool ann 5 id=out", 1, 2, "POSTED ; INSUFFICIENT_FUNDS")
     assert isinstance(explain(history_of(funding), ()), Mismatch)
     competing = ("post pool ann 5 id=a ; post pool ann 4 id=b", 4, 5, "INSUFFICIENT_FUNDS ; POSTED")

@@ -24,7 +24,7 @@ SCRIPTS = {
 @pytest.mark.long
 @pytest.mark.parametrize("action", ["kill", "restart", "deliver-late"])
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_only_one_transfer_posts_under_an_id(name: str, action: str) -> None:
+def test_globally_unique_id_posts_only_once_if_reused_while_its_transfer_is_interrupted(name: str, action: str) -> None:
     script = f"unique-ids{ACCOUNTS}{SCRIPTS[name].format(action=action)}"
     for verdict in sweep(parse_script(script), seed=1, allowed=()):
         assert verdict.violation is None, verdict.history.format()

@@ -48,7 +48,7 @@ def test_cross_group_protocol_invariants_hold_in_every_reachable_state(scenario:
 
 
 @pytest.mark.parametrize("fault", planted(), ids=title_of)
-def test_a_planted_fault_is_found(fault: Fault) -> None:
+def test_planted_bugs_are_found(fault: Fault) -> None:
     found = explore(fault.scenario)
     assert found.violation.startswith(fault.invariant), f"found: {found.violation or 'nothing'}"
     assert found.trace
@@ -63,7 +63,7 @@ def test_model_checker_is_deterministic() -> None:
     assert explore(fault.scenario) == explore(fault.scenario)
 
 
-def test_cross_group_transfer_logs_two_debit_side_records_and_one_credit_side() -> None:
+def test_each_cross_group_transaction_type_logs_the_expected_number_of_records_per_group() -> None:
     assert {cost.title: cost.records for cost in costs()} == {
         "plain transfer, posted": (2, 1),
         "plain transfer, refused by its debtor": (1, 1),

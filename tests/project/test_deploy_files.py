@@ -122,7 +122,7 @@ def test_kubernetes_tls_readiness_probe_waits_until_the_replica_has_caught_up() 
     assert parameters == {"config_path": Path("/etc/posting-engine/cluster.yml"), "group": 0, "replica": "$POD"}
 
 
-def test_the_image_installs_every_extra_except_beancount() -> None:
+def test_container_image_installs_every_optional_dependency_except_beancount() -> None:
     extras = tomllib.loads((DEPLOY.parent / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     (installed,) = re.findall(r"posting-engine\[(.+)\]", (DEPLOY / "Containerfile").read_text())
     assert set(installed.split(",")) == set(extras) - {"beancount"}

@@ -36,11 +36,11 @@ def test_kubernetes_rollout_with_the_all_flag_restarts_every_replica(tmp_path: P
     assert roll_out(tmp_path, ["new ready"] * 3, "--all") == (0, [0, 1, 2])
 
 
-def test_an_outdated_replica_that_is_down_is_restarted_first(tmp_path: Path) -> None:
+def test_kubernetes_rollout_first_restarts_an_outdated_replica_that_is_down(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["old ready", "old down", "old ready"]) == (0, [1, 0, 2])
 
 
-def test_no_healthy_replica_is_restarted_while_another_stays_down(tmp_path: Path) -> None:
+def test_kubernetes_rollout_restarts_no_healthy_replica_while_another_stays_down(tmp_path: Path) -> None:
     assert roll_out(tmp_path, ["new down", "old ready", "old ready"], timeout_s=0) == (1, [])
 
 

@@ -241,7 +241,7 @@ def test_scrape_targets_have_identity_labels_and_reachable_addresses(tmp_path: P
 
 
 @pytest.mark.parametrize("url", ["ftp://192.0.2.9:21", "192.0.2.9", "0.0.0.0:80", "192.0.2.9:x", "192.0.2.9:80/v1"])
-def test_an_unusable_gateway_address_is_rejected(url: str) -> None:
+def test_scrape_targets_command_rejects_an_invalid_gateway_address(url: str) -> None:
     result = CliRunner().invoke(posting_engine, ["targets", "--gateway", url])
     assert result.exit_code == ExitCode.USAGE and "--gateway" in result.output
 

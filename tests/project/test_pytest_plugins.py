@@ -47,7 +47,7 @@ def test_pytest_plugin_marks_parametrized_cases_beyond_the_quick_quota_as_long(r
     run_pytest("-m", "extra_seed", summary="4 passed, 5 deselected")
 
 
-def test_a_test_that_misses_the_deadline_fails_the_run(run_pytest):
+def test_pytest_run_fails_if_tests_are_still_unreached_at_the_deadline(run_pytest):
     output = run_pytest("-n1", "--deadline=1", summary="9 unreached", exit_code=1)
     assert "UNREACHED tests in test_sample.py" in output
 

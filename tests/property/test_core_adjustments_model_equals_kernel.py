@@ -59,5 +59,5 @@ def test_model_and_kernel_agree_on_extra_seeds(numbers: range) -> None:
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 20))
-def test_adjusted_reservations_survive_a_cutover(seed: int) -> None:
+def test_kernel_matches_the_model_on_adjusted_reservations_across_resharding(seed: int) -> None:
     run_cut_history(Random(seed), 20, Adjusting)

@@ -62,7 +62,7 @@ def test_kernel_matches_the_model_on_many_random_histories() -> None:
 
 
 @pytest.mark.parametrize("seeds", extra_seed_ranges())
-def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
+def test_kernel_matches_the_model_on_random_histories_from_extra_seeds(seeds: range) -> None:
     assert any(play(seeds, history).values())
 
 

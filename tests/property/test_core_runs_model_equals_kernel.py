@@ -76,7 +76,7 @@ def test_kernel_matches_the_model_on_many_histories_of_batched_cross_group_trans
 
 
 @pytest.mark.parametrize("seeds", extra_seed_ranges())
-def test_model_and_kernel_agree_on_extra_seeds(seeds: range) -> None:
+def test_kernel_matches_the_model_on_cross_group_batch_histories_from_extra_seeds(seeds: range) -> None:
     assert any(play(seeds, play_in_memory).values())
 
 

@@ -155,7 +155,7 @@ def played(random: Random) -> tuple[Twins, Auditor, list[Event]]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_books_balance_limits_hold_and_balances_are_sums_of_entries(seed: int) -> None:
+def test_random_histories_keep_the_ledger_balanced_within_limits_and_consistent_with_the_journal(seed: int) -> None:
     twins, auditor, _ = played(Random(seed))  # I1, I5, I6 and I14 are asserted after every record
     held = auditor.held_by_reservations()
     for account, one in auditor.accounts.items():

@@ -72,7 +72,7 @@ def test_random_bytes_never_crash_the_batch_parser(data: bytes) -> None:
 
 
 @given(st.integers(0, (1 << 64) - 1), REQUESTS, st.integers(0, (1 << 32) - 1))
-def test_stream_message_parsing_preserves_number_batch_and_timeout(
+def test_stream_request_parser_preserves_the_batch_and_its_number_and_caps_the_timeout(
     number: int, request: PostTransfersRequest, timeout_ms: int
 ) -> None:
     message = StreamTransfersRequest(batch_number=number, batch=request, timeout_ms=timeout_ms)
@@ -131,14 +131,14 @@ def test_parsed_batch_rows_are_aligned_and_writable() -> None:
     assert words.shape == (2, 16)
 
 
-def test_attempt_number_is_clamped_between_one_and_the_maximum() -> None:
+def test_batch_parser_clamps_the_attempt_number_between_one_and_the_maximum() -> None:
     words = bytes(128)
     for given_attempt, kept in ((0, 1), (7, 7), (1 << 31, ATTEMPT_MAX)):
         data = PostTransfersRequest(packed=words, attempt=given_attempt).SerializeToString()
         assert read_batch(data).attempt == kept
 
 
-def test_a_log_line_is_json_with_the_fields_that_apply() -> None:
+def test_json_log_formatter_includes_time_level_message_group_replica_and_log_index() -> None:
     record = logging.LogRecord("engine", logging.INFO, "", 0, "applied %d", (3,), None)
     record.log_index, record.created = 12, 1_700_000_000.0625
     line = json.loads(JsonFormatter({"group": 0, "replica": "a"}).format(record))

@@ -50,7 +50,7 @@ def with_changes(records: list[bytes], rng: np.random.Generator) -> list[bytes]:
 
 @pytest.mark.quick_cases(1, long=3)
 @pytest.mark.parametrize("seed", seeds(12, 200))
-def test_restarts_merges_and_checkpoints_change_no_response(seed: int) -> None:
+def test_store_responses_match_the_model_despite_random_restarts_merges_and_checkpoints(seed: int) -> None:
     records = with_changes(make_records(seed, RECORDS), np.random.default_rng(seed))
     with scratch_folder() as scratch:
         rng, answers = np.random.default_rng((seed, 1)), Answers()

@@ -17,7 +17,7 @@ RECORDS = 36
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(4, 40))
-def test_restarts_change_no_hash_response_or_known_id(seed: int) -> None:
+def test_store_restarts_preserve_state_hashes_responses_and_ids_in_cross_group_histories(seed: int) -> None:
     """Each seed restarts three groups a dozen times, and verifies them."""
     options = {"splits": seed % 2 == 1, "sends_runs": seed % 4 >= 2}
     with scratch_folder() as scratch, world(scratch, seed, RECORDS, **options) as lived:

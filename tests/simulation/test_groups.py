@@ -60,7 +60,7 @@ def test_invariants_hold_during_resharding_with_process_crashes(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("seed", "grows"), SEEDS_OF_FAULTS)
-def test_resharding_regression_seeds_pass(seed, grows):
+def test_resharding_simulation_passes_on_seeds_where_a_stale_placement_once_refused_payments(seed, grows):
     story = run_seed(seed, 1.5, Shape(grows=grows))
     assert story.told and story.steps
 

@@ -7,7 +7,7 @@ but was once true, and groups ignore steps that no longer fit. Any number of dri
 transaction at once.
 
 Each rule below comes with the race that it prevents. The names in parentheses are switches of the model in
-`tests/model`, where `test_a_planted_fault_is_found` turns the rule off. "Different rows" means that callers used one id
+`tests/model`, where `test_planted_bugs_are_found` turns the rule off. "Different rows" means that callers used one id
 for two different transfers.
 
 1. Decide only after every participant has prepared the same plan (`decided_after_all`, `plans_compared`). Otherwise the

@@ -23,7 +23,7 @@ transaction that opened it stays HELD.
 
 If the tables have no entry for a step, the group logs nothing and responds with its state on record. That makes late,
 repeated and reordered messages harmless. The rules below follow, each with the race that it prevents. The names in
-parentheses are the switches of the model in `tests/model`, where `test_a_planted_fault_is_found` turns each rule off.
+parentheses are the switches of the model in `tests/model`, where `test_planted_bugs_are_found` turns each rule off.
 
 1. The coordinator's first state is final (`first_state_final`). A router and a recovery worker both send DECIDE for 30.
    Without the rule, the payee would receive 60.

@@ -575,7 +575,8 @@ def _has_outdated_route(tables: LedgerTables, work: WorkArrays, record_index: I6
     A router that knows of the split runs the transfer in one group, unless it follows an original transfer that ran
     here. The participant must not store a refusal for such a step, because a retry on the new route may never come
     here. The id would then be refused in this group and posted in the other. See
-    `test_a_commit_that_is_read_as_refused_is_never_posted`. Before format version 12, balancing transfers were exempt.
+    `test_capture_interrupted_by_a_router_crash_is_not_read_as_refused_and_posts_on_retry`.
+    Before format version 12, balancing transfers were exempt.
     """
     last_word, debit, credit = (
         work.batch[record_index, LAST_WORD],

@@ -209,7 +209,7 @@ class ReplicaConnectionPool:
                     self._warn_once(address, why(error))
                 connection.abort()
                 # The greeting may have registered the connection just before the timeout cancelled `dial`
-                # (`test_a_connection_whose_dial_timed_out_after_the_greeting_is_not_used`).
+                # (`test_connection_pool_discards_a_connection_whose_dial_timed_out_after_the_handshake`).
                 connection.connection_lost(error)
             if key in self._links:
                 return

@@ -39,7 +39,7 @@ LONG_SEEDS = sorted({60, 385, 400}.union(*(seeds for _, seeds in FINDING_SEEDS.v
     "seed",
     [*QUICK_SEEDS, *(pytest.param(seed, marks=[pytest.mark.long, pytest.mark.extra_seed]) for seed in LONG_SEEDS)],
 )
-def test_every_response_and_event_matches_the_model(seed):
+def test_randomized_histories_produce_the_responses_and_events_of_the_reference_model(seed):
     assert main(["--seed", str(seed)]) == 0
 
 

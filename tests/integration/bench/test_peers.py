@@ -130,7 +130,7 @@ def run(per_s: float, kept: Sequence[bool] = (), differences: int = 0) -> Measur
     )
 
 
-def test_metrics_report_medians_ratios_and_the_last_sustained_rate() -> None:
+def test_benchmark_report_has_medians_ratios_between_systems_and_the_last_sustained_rate() -> None:
     runs = {
         "alone": {
             "posting-engine": [run(10), run(30), run(20, [True, True, False])],

@@ -6,7 +6,7 @@ from apps.bench.local_cluster import BenchCluster
 from bench.uniform_load import UniformLoad
 
 
-async def test_the_load_posts_the_requested_batches_and_notices_refusals_and_wrong_balances(
+async def test_uniform_load_generator_posts_all_batches_and_detects_refusals_and_wrong_balances(
     posting_engine, monkeypatch
 ):
     monkeypatch.setattr("bench.uniform_load.BATCH_TRANSFERS", 10)  # Other tests share the engine.

@@ -230,7 +230,7 @@ async def test_each_command_succeeds_or_explains_its_refusal_in_every_cluster_st
             assert "which bypasses roles" in enforced.output
 
 
-async def test_restore_of_a_cluster_midway_to_tls_warns_that_access_is_closed(tmp_path: Path) -> None:
+async def test_restore_of_a_cluster_migrating_to_tls_warns_that_it_needs_new_certificates(tmp_path: Path) -> None:
     config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(plain=PlainTextMode.PREFERRED))
     async with running(secure_cluster(write_cluster(config, tmp_path)), None):
         assert (await asyncio.to_thread(offered, "backup FOLDER/archive", tmp_path, CALL_S)).exception is None

@@ -15,7 +15,7 @@ from tests.support.security.secure_cluster import secured, shop
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_secure", [False, True], ids=["plain", "secure"])
-async def test_the_probe_reports_whether_a_replica_has_caught_up(
+async def test_probe_command_succeeds_only_if_the_replica_is_running_and_has_caught_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_secure: bool
 ) -> None:
     config = secured(cluster(tmp_path), tmp_path) if is_secure else cluster(tmp_path)

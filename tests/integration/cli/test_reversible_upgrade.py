@@ -107,7 +107,7 @@ def test_reversible_upgrade_stops_if_a_group_does_not_confirm_keeping_the_old_fo
 
 
 @pytest.mark.parametrize(("replica", "problem"), [(OLD, "runs version 1"), (DOWN, "does not respond")])
-def test_an_unfinished_upgrade_is_not_finalized(replica, problem):
+def test_upgrade_is_not_finalized_while_a_replica_is_outdated_or_unresponsive(replica, problem):
     with pytest.raises(EngineStopped, match=problem):
         list_finalizable_pins(serve(describe([NEW, NEW, replica], pinned=[0])), "2")
 

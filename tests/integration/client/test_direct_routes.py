@@ -102,7 +102,7 @@ async def session(
 @pytest.mark.quick_cases(1)
 @both_clients
 @pytest.mark.parametrize("is_secure", [False, True])
-async def test_a_card_payment_within_a_group_goes_directly_to_its_leader(
+async def test_client_posts_single_group_transfers_directly_to_the_groups_leader(
     tmp_path: Path, client_type: Any, is_secure: bool
 ) -> None:
     async with session(tmp_path, client_type, is_secure=is_secure) as current:
@@ -165,7 +165,7 @@ async def test_direct_post_falls_back_to_the_router_if_the_account_needs_funds_f
 
 @pytest.mark.quick_cases(1)
 @both_clients
-async def test_a_post_under_an_outdated_placement_is_posted_once_through_the_router(
+async def test_direct_post_with_a_stale_placement_falls_back_to_the_router_and_posts_once(
     tmp_path: Path, client_type: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with session(tmp_path, client_type) as current:
@@ -183,7 +183,9 @@ async def test_a_post_under_an_outdated_placement_is_posted_once_through_the_rou
 
 @pytest.mark.long
 @both_clients
-async def test_a_client_that_does_not_spread_load_always_uses_the_router(tmp_path: Path, client_type: Any) -> None:
+async def test_client_with_load_spreading_disabled_always_posts_through_the_router(
+    tmp_path: Path, client_type: Any
+) -> None:
     async with session(tmp_path, client_type, spread_load=False) as current:
         (debit, credit, _), _ = current.accounts
         for _ in range(30):

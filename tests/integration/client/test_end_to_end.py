@@ -125,7 +125,7 @@ def test_reversing_a_balancing_transfer_returns_the_amount_actually_moved(client
     assert (client.balance(payee).posted, client.balance(saver).posted) == (0, 30)
 
 
-def test_a_chain_takes_effect_as_a_whole_or_not_at_all(client: Client) -> None:
+def test_linked_transfers_post_atomically_or_not_at_all(client: Client) -> None:
     a, b, poor = accounts(client, AccountFlag.NONE, AccountFlag.NONE, LIMITED)
     done = client.post_chain([Transfer(a, b, 5, 1), Transfer(b, a, 3, 1)])
     assert [one.outcome for one in done] == [Outcome.POSTED] * 2
@@ -277,7 +277,9 @@ def test_non_stale_reads_include_the_clients_own_writes(client: Client) -> None:
 
 
 @pytest.mark.long
-async def test_an_asyncio_client_posts_thousands_at_a_time(posting_engine: Engine, client: Client) -> None:
+async def test_async_client_posts_thousands_of_concurrent_transfers_once_each(
+    posting_engine: Engine, client: Client
+) -> None:
     a, b = accounts(client, AccountFlag.NONE, AccountFlag.NONE)
     async with posting_engine.async_client() as one:
         results = await asyncio.gather(*(one.post(a, b, 1, ledger=1) for _ in range(5000)))

@@ -111,7 +111,7 @@ async def test_account_totals_period_includes_both_endpoints_by_booking_time_and
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", list(Basis))
-async def test_totals_balance_while_payments_cross_groups_and_pages(
+async def test_paginated_account_totals_stay_balanced_during_concurrent_cross_group_payments(
     books: Books, basis: Basis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(finding, "PAGE_ITEMS", 2)

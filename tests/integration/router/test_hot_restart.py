@@ -36,7 +36,7 @@ def sleeping(*words: str) -> "Iterator[subprocess.Popen[bytes]]":
             process.kill()
 
 
-async def test_successor_can_bind_a_port_only_after_sharing_is_enabled() -> None:
+async def test_new_router_can_bind_the_old_routers_port_only_after_sharing_is_enabled() -> None:
     address = split_address(free_address())
     (own,) = await bind_sockets(*address)
     with own:
@@ -61,7 +61,7 @@ def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.so
     return found
 
 
-async def test_new_connections_go_only_to_the_successor_after_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_connections_go_only_to_the_new_router_after_a_hot_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would be reset."""
     monkeypatch.setattr(hot_restart, "ACCEPT_GRACE_S", 0)
     monkeypatch.setattr(Predecessor, "_send_signal", lambda *_: None)
@@ -91,7 +91,7 @@ async def test_port_is_not_shareable_before_its_owner_enables_sharing() -> None:
         assert not await hot_restart._can_share_port(address)
 
 
-async def test_predecessor_without_hot_restart_support_is_terminated_first() -> None:
+async def test_old_router_without_hot_restart_support_is_terminated_before_the_takeover() -> None:
     with sleeping("router") as before:
         assert not await Predecessor(before.pid).request_port_sharing(RouterConfig(grpc=free_address()), END_S_MAX)
         assert before.wait(END_S_MAX) == -signal.SIGTERM
@@ -105,7 +105,7 @@ async def test_successor_with_a_missing_certificate_leaves_the_old_router_runnin
         assert before.poll() is None
 
 
-async def test_takeover_succeeds_if_the_predecessor_has_already_exited() -> None:
+async def test_hot_restart_succeeds_if_the_old_router_has_already_exited() -> None:
     with sleeping("router") as before:
         before.kill()
         before.wait()

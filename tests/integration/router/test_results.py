@@ -254,7 +254,9 @@ async def test_node_in_a_sharded_cluster_accepts_posts_but_requires_a_router_for
 
 
 @pytest.mark.parametrize("layout", ["node", "one group", "two groups"])
-async def test_invalid_requests_for_balances_post_nothing(servers: Servers, layout: str) -> None:
+async def test_invalid_requests_for_post_transfer_balances_are_rejected_and_post_nothing(
+    servers: Servers, layout: str
+) -> None:
     server, bank, _, shop = await servers.accounts(layout)
     payment = pay(bank, shop, 1)
     for form in ({"transfers": [payment] * 1001}, {"packed": transfers_to_rows([payment], Texts())[0].tobytes()}):
@@ -274,7 +276,9 @@ async def test_invalid_requests_for_balances_post_nothing(servers: Servers, layo
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("layout", ["node", "one group", "split"])
-async def test_totals_show_both_sides_for_a_period_and_reject_bad_requests(servers: Servers, layout: str) -> None:
+async def test_totals_report_debits_and_credits_for_a_period_and_reject_invalid_requests(
+    servers: Servers, layout: str
+) -> None:
     code = 100 + LAYOUTS.index(layout)
     server, bank, payer, shop = await servers.accounts(layout, code=code)
     (first,), (second,) = await server.post(pay(bank, payer, 1 << 100)), await server.post(pay(payer, shop, 30))

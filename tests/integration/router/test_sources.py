@@ -84,7 +84,9 @@ async def test_multi_account_hold_is_captured_in_funding_account_order_or_releas
 
 
 @pytest.mark.long
-async def test_a_refused_commit_is_replayed_after_its_hold_has_changed(checkout: Checkout) -> None:
+async def test_refused_multi_account_capture_stays_refused_on_retry_after_the_hold_is_increased(
+    checkout: Checkout,
+) -> None:
     client, sources, shop = checkout
     hold, refused, capture = (identity(next(NUMBERS)) for _ in range(3))
     await client.reserve_from(sources, shop, 40, ledger=1, id=hold)
@@ -125,7 +127,9 @@ async def test_a_refused_payment_cannot_be_refunded(checkout: Checkout) -> None:
 
 
 @pytest.mark.long
-async def test_a_refund_that_is_resent_with_other_amounts_is_a_conflict(checkout: Checkout) -> None:
+async def test_proportional_refund_retried_with_a_different_prior_refund_total_is_an_id_conflict(
+    checkout: Checkout,
+) -> None:
     client, sources, shop = checkout
     payment, refund = (identity(next(NUMBERS)) for _ in range(2))
     await client.post_from(sources, shop, 50, ledger=1, id=payment)

@@ -149,7 +149,7 @@ def test_subscription_waits_for_a_slow_groups_start_position(late_s: float) -> N
     assert first.value.args == (place,)
 
 
-def test_slow_events_are_delivered_after_a_fast_initial_position_response() -> None:
+def test_event_stream_tolerates_slow_events_after_a_fast_initial_position_response() -> None:
     def stream(*_: object) -> SimpleNamespace:
         told = (SubscribeResponse(next=[GroupPosition(position=7)], packed=b"e" * bool(at)) for at in range(99))
 

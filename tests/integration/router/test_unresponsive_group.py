@@ -97,7 +97,7 @@ class Moved:
         raise CallFailed(stale_placement("accounts have moved"))
 
 
-async def test_created_account_is_reported_although_another_has_a_stale_placement() -> None:
+async def test_account_batch_reports_a_created_account_although_another_item_has_a_stale_placement() -> None:
     """Asked for again as a whole, the first group might be busy, and deny it."""
     made = messages.CreateAccountsResponse(results=[AccountResult(outcome=OUTCOME_ACCOUNT_CREATED)])
     directory = cast(Any, HalfMoved(LeaderResponse(made.SerializeToString(), follows_lost_attempt=False)))

@@ -33,7 +33,9 @@ run_benchmark(main)
         (signal.SIGTERM, signal.SIG_IGN),  # as shells start what runs in the background
     ],
 )
-def test_a_benchmark_that_is_stopped_leaves_no_folder(by: signal.Signals, of_ctrl_c: Any, tmp_path: Path) -> None:
+def test_benchmark_interrupted_by_a_signal_removes_its_cluster_folder(
+    by: signal.Signals, of_ctrl_c: Any, tmp_path: Path
+) -> None:
     handler = signal.signal(signal.SIGINT, of_ctrl_c)
     try:
         process = subprocess.Popen(

@@ -196,7 +196,7 @@ def test_payroll_impact_is_p99_during_divided_by_p99_before() -> None:
     assert figures["payroll_live_samples_during"] == 100
 
 
-def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
+def test_benchmark_plot_is_valid_svg_with_every_point_inside_the_view_box() -> None:
     lines = [PlotSeries("<a>", [(0, 1), (5, 1000)]), PlotSeries("b", [(1, 3), (2, 20), (4, 7)])]
     svg = ElementTree.fromstring(plot(lines, Axes("s", "ms", log_y=True, bands=[ShadedBand("x", 1, 2)])))
     drawn = [one.attrib["points"].split() for one in svg.iter("polyline")]

@@ -6,7 +6,7 @@ from tests.support.apps.bench_run import MAINS, RunBenchmark
 from tests.support.ports import free_address
 
 
-def test_help_names_the_command_and_every_default(bench_run: RunBenchmark) -> None:
+def test_benchmark_help_shows_the_command_and_the_default_of_every_option(bench_run: RunBenchmark) -> None:
     for module in MAINS:
         shown = bench_run(module, "--help").stdout
         assert shown.startswith(f"usage: python -m {module}")

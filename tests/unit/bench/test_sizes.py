@@ -22,7 +22,7 @@ from postingengine.faults import ErrorStatus
         (lambda size: Cost(size, size // 500), (10, 0.5), False),
     ],
 )
-def test_only_measurable_superlinear_growth_is_reported(measure, ratios, is_superlinear):
+def test_size_benchmark_flags_only_measurable_superlinear_cpu_or_memory_growth(measure, ratios, is_superlinear):
     growth = measure_growth(measure, 1000, runs=1)
     assert ((growth.cpu_ratio, growth.memory_ratio), growth.is_superlinear) == (ratios, is_superlinear)
 

@@ -5,7 +5,7 @@ import numpy as np
 from bench.slow import CAUSE_CPU_CONTENTION, CAUSE_DISK, count_slow_causes
 
 
-def test_each_slow_post_is_attributed_to_its_cause() -> None:
+def test_benchmark_attributes_each_slow_post_to_a_busy_thread_cpu_contention_or_the_disk() -> None:
     took_ms, ran_ms, waited_ms = np.ones(20), np.tile([0.6, 0.0], (20, 1)), np.zeros((20, 2))
     took_ms[:5] = 4, 4, 4, 4, 1.9
     ran_ms[0, 1] = ran_ms[4, 1] = 2.5

@@ -35,7 +35,7 @@ async def connect(table, *, is_listed=True):
                 yield *caller, *callee
 
 
-async def test_a_one_way_partition_holds_back_one_direction_and_then_delivers_all_of_it(table):
+async def test_one_way_partition_blocks_one_direction_and_delivers_the_buffered_data_after_it_heals(table):
     request = random.Random(1).randbytes(3 * HELD_BYTES_MAX)
     async with connect(table) as (caller_reader, caller_writer, server_reader, server_writer):
         table.set_network_delay([CALLER], [SERVER], math.inf)
@@ -56,7 +56,7 @@ async def test_the_proxy_connects_only_to_the_addresses_of_its_cluster(table):
             pass
 
 
-async def test_the_end_of_one_partition_does_not_repair_another(table):
+async def test_healing_one_network_partition_leaves_an_overlapping_partition_in_place(table):
     faults = {str(fault): fault for fault in delay_faults(table, random.Random(1))}
 
     def read_delays():

@@ -245,7 +245,7 @@ for _ in sys.stdin:
 """
 
 
-def test_faulty_machine_applies_and_clears_the_configured_faults(tmp_path: Path) -> None:
+def test_fault_injection_library_applies_and_clears_clock_skew_sync_errors_and_a_full_disk(tmp_path: Path) -> None:
     try:
         library = compile_fault_library(tmp_path)
     except RuntimeError as error:

@@ -105,7 +105,7 @@ def test_every_generated_feature_and_read_operation_is_covered_by_a_model_checke
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("name", limits.FIELD_LIMITS)
-def test_fields_are_generated_at_and_just_beyond_their_limit(name):
+def test_history_generator_produces_transfer_fields_at_and_just_above_their_size_limits(name):
     limit = limits.FIELD_LIMITS[name]
     generators = (start_generator(seed, {Feature.FIELD_LIMITS}) for seed in range(20))
     history = (operation for generator in generators for operation in generator.generate_history(6))
@@ -113,7 +113,7 @@ def test_fields_are_generated_at_and_just_beyond_their_limit(name):
     assert {limit.size_max, limit.size_max + 1} <= sizes
 
 
-def test_account_fields_names_and_filters_are_generated_at_and_just_beyond_their_limit():
+def test_history_generator_produces_account_fields_names_and_filters_at_and_just_above_their_limits():
     for kind, measure, size_max in (
         *((operations.Opening, limit.measure, limit.size_max) for limit in limits.ACCOUNT_FIELD_LIMITS.values()),
         (operations.Consume, lambda consume: len(consume.subscription), limits.SUBSCRIPTION_NAME_MAX),
@@ -124,7 +124,7 @@ def test_account_fields_names_and_filters_are_generated_at_and_just_beyond_their
 
 
 @pytest.mark.long
-def test_requests_are_generated_at_and_just_beyond_their_limit():
+def test_history_generator_produces_requests_at_and_just_above_their_item_limits():
     sizes = set()
     for seed in range(100):
         for operation in start_generator(seed, {Feature.LARGE_REQUESTS}).generate_history(1):

@@ -24,7 +24,7 @@ from tests.support.chaos.histories import ACCOUNTS, PAYMENT, call, judged
 
 
 @pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED", "DEBIT_DAY_MAX_EXCEEDED"])
-def test_externally_frozen_or_closed_account_is_unverified_not_a_violation(outcome: str) -> None:
+def test_history_checker_treats_refusals_due_to_external_account_changes_as_unverified(outcome: str) -> None:
     found = judged(call(1, POST, [LegResult(outcome, 17, 0, 1, False)], legs=(PAYMENT,)))
     assert not found.broken
     account = "b" if outcome.startswith("DEBIT") else "a"
@@ -55,7 +55,7 @@ def test_history_checker_flags_a_refusal_that_the_workload_could_not_have_caused
     assert Promise.REFUSAL in found.broken
 
 
-def test_externally_granted_overdraft_is_unverified_not_a_violation() -> None:
+def test_history_checker_treats_an_externally_granted_overdraft_as_unverified_not_a_violation() -> None:
     spent = PAYMENT._replace(debit="a", credit="b")
     lines = [RecordedStatementLine(spent.id, "DEBIT", 100, -100, 17, 0, 1)]
     found = judged(
@@ -73,7 +73,9 @@ def test_history_checker_skips_the_available_balance_check_for_a_split_account()
 
 
 @pytest.mark.parametrize(("rest", "is_broken"), [(100, False), (70, False), (69, True), (101, True)])
-def test_remaining_reservation_amount_must_fit_its_possible_commits(rest: int, is_broken: bool) -> None:
+def test_history_checker_flags_a_remaining_reservation_amount_that_no_possible_commit_explains(
+    rest: int, is_broken: bool
+) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
     part = RecordedLeg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
     committing = call(2, POST, [], legs=(part,))
@@ -111,7 +113,7 @@ POSTED, LATE, LOST = "POSTED", "RESERVATION_EXPIRED", None
         ([(PART, POSTED), (FULL, LOST), (RELEASE, LOST)], {"COMMITTED", "RELEASED", "EXPIRED"}),
     ],
 )
-def test_reported_reservation_end_state_must_match_its_history(
+def test_history_checker_flags_a_final_reservation_state_that_its_commits_and_releases_rule_out(
     followers: list[tuple[tuple[str, int, bool], str | None]], right: set[str]
 ) -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
@@ -165,7 +167,7 @@ def test_reservation_read_must_reflect_previously_acknowledged_transfers(
     )
 
 
-def test_overdue_reservation_read_may_omit_a_partial_commit() -> None:
+def test_history_checker_lets_a_reservation_read_omit_a_partial_commit_only_after_the_expiry_time() -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
     part = RecordedLeg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
     look = call(3, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,))
@@ -247,7 +249,7 @@ def test_entry_on_an_account_outside_the_payment_is_a_violation() -> None:
         assert (Promise.MONEY in judge(History("r", third, calls)).broken) is is_broken
 
 
-def test_transfer_acknowledged_after_the_final_statements_is_unverified() -> None:
+def test_history_checker_marks_a_transfer_acknowledged_after_the_final_statement_read_as_unverified() -> None:
     found = judged(
         call(1, STATEMENT, [], names=("a",)),
         call(2, STATEMENT, [], names=("b",)),
@@ -257,7 +259,7 @@ def test_transfer_acknowledged_after_the_final_statements_is_unverified() -> Non
     assert any("1 transfers were answered after the statements had been read" in one for one in found.unverified)
 
 
-def test_reservation_that_was_never_read_back_is_unverified() -> None:
+def test_history_checker_marks_a_reservation_that_was_never_read_back_as_unverified() -> None:
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
     made = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))
     assert any("1 holds were never read" in one for one in judged(made).unverified)
@@ -335,7 +337,7 @@ def test_subscriber_events_must_match_acknowledged_outcomes(events: list[Recorde
     assert set(found.broken) == broken
 
 
-def test_unfinished_subscription_is_a_violation_only_if_it_was_rejected() -> None:
+def test_history_checker_flags_an_unfinished_subscription_only_if_the_server_rejected_it() -> None:
     following = call(2, EVENTS, [])
     following.result = None
     posted = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
@@ -359,7 +361,7 @@ def test_read_must_include_own_writes_and_respect_its_reported_staleness(
 
 
 @pytest.mark.parametrize("is_read_first", [True, False])
-def test_a_missing_reservation_is_lost_only_if_the_read_followed_its_acknowledgement(is_read_first):
+def test_history_checker_reports_a_reservation_as_lost_only_if_missing_after_its_acknowledgement(is_read_first):
     hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
     posted = call(2, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))
     lookup = call(1 if is_read_first else 3, HOLDS, [ObservedReservation("NONE", 0)], names=(hold.id,))
@@ -375,7 +377,7 @@ def test_history_checker_resolves_a_timed_out_chain_if_its_retry_is_rejected_as_
 
 
 @pytest.mark.parametrize(("group", "is_broken"), [(0, True), (1, False)])
-def test_history_checker_judges_early_expiry_in_a_chain_only_by_the_reservations_group_clock(
+def test_history_checker_flags_early_expiry_in_a_chain_only_if_the_reservations_group_reported_it(
     group: int, is_broken: bool
 ) -> None:
     reservation = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=4)

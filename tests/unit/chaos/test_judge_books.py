@@ -20,7 +20,7 @@ EARLIER, LATER = PAYMENT, PAYMENT._replace(id="02" * 16, amount=7)
         (OWN, ("b", "a"), 100, False),
     ],
 )
-def test_history_checker_allows_booking_order_visibility_only_in_multi_account_strong_reads(
+def test_history_checker_lets_only_multi_account_strong_reads_see_booking_instead_of_commit_order(
     operation: str, names: tuple[str, ...], debits: int, is_valid: bool
 ) -> None:
     balances = [ObservedBalance(debits, 0, 0, 0, 0, None), ObservedBalance(0, 100, 0, 0, 100, None)]

@@ -77,7 +77,7 @@ def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS)
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 3, first=1))
-def test_correct_ledger_passes_despite_lost_responses(tmp_path: Path, seed: int) -> None:
+def test_history_checker_passes_a_correct_ledger_despite_lost_responses(tmp_path: Path, seed: int) -> None:
     found = judged(PlainLedger(seed=seed, lost_answers=0.1), tmp_path / "history", seed)
     assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
     legs = [leg for payment in found.facts.payments if payment.took_effect for leg in payment.legs]

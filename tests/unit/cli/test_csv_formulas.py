@@ -27,7 +27,7 @@ def unserved_file(folder: Path, text: str) -> str:
 
 
 @pytest.mark.parametrize("text", TEXTS)
-def test_no_export_has_a_formula_under_any_separator(text: str, tmp_path: Path) -> None:
+def test_csv_exports_contain_no_spreadsheet_formula_under_any_field_separator(text: str, tmp_path: Path) -> None:
     ledger = Ledger(ledger=1, code=text, scale=2)
     entry = Entry(transfer_id=b"t" * 16, counter_account=b"c" * 16, reference_text=text, description=text)
     entry.metadata.update({text: text, "note": text})
@@ -50,7 +50,7 @@ def test_exported_unpaid_payroll_lines_parse_back_with_their_original_texts(text
     assert payroll.describe_line(0) == {"account": "7", "reference": text, "description": text}
 
 
-def test_apostrophes_in_a_users_own_payroll_are_kept() -> None:
+def test_payroll_reader_keeps_apostrophes_that_are_not_formula_escapes() -> None:
     payroll = read_payroll("account,amount,description\n7,1.00,size|'-5'\n", AccountCurrency("EUR", 2), parse_id)
     assert payroll.describe_line(0)["description"] == "size|'-5'"
 

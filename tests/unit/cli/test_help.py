@@ -67,7 +67,7 @@ def test_the_main_help_groups_the_commands_by_task() -> None:
 @pytest.mark.parametrize(
     ("alias", "name"), [("reservations", "holds"), ("pending", "open"), ("set-voters", "replicas")]
 )
-def test_an_alias_is_the_same_command_and_is_listed_with_it(alias: str, name: str) -> None:
+def test_command_alias_resolves_to_the_same_command_and_is_listed_next_to_it_in_help(alias: str, name: str) -> None:
     by_path = dict(ALL)
     assert by_path[alias,] is by_path[name,]
     assert help_at_80_columns(alias).startswith(f"Usage: posting-engine {alias} [OPTIONS]")

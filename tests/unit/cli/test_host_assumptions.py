@@ -26,7 +26,9 @@ NEW_PID_NAMESPACE: Final = ("unshare", "--pid", "--fork", "--kill-child")
 WAIT_S_MAX: Final = 120
 
 
-def test_the_id_filter_works_without_transparent_huge_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_id_filter_is_allocated_on_a_host_without_transparent_huge_pages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rejected = []
 
     class MapWithoutHugePages(mmap.mmap):
@@ -40,7 +42,7 @@ def test_the_id_filter_works_without_transparent_huge_pages(monkeypatch: pytest.
     assert len(segment) * id_filter.KEYS_PER_BLOCK == id_filter.SEGMENT_KEYS
 
 
-def test_the_kernel_keeps_autotuning_socket_buffers() -> None:
+def test_socket_setup_enables_tcp_nodelay_and_leaves_buffer_sizes_to_os_autotuning() -> None:
     with socket.socket() as tuned, socket.socket() as untouched:
         sockets.configure_socket(tuned)
         assert tuned.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
@@ -56,7 +58,9 @@ def test_lmdb_map_size_beyond_the_address_space_is_a_configuration_error(tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("map_bytes", [64 << 30, 7 << 29], ids=["does not fit", "leaves too little room"])
-def test_a_replica_with_limited_address_space_suggests_a_setting_that_works(tmp_path: Path, map_bytes: int) -> None:
+def test_replica_whose_lmdb_map_exceeds_the_address_space_limit_suggests_a_size_that_works(
+    tmp_path: Path, map_bytes: int
+) -> None:
     config_path = write_cluster(cluster(tmp_path, store_map_bytes_max=map_bytes), tmp_path)
     command = [*LIMITED_ADDRESS_SPACE, *POSTING_ENGINE, "node", "--config", str(config_path), "--replica", "a"]
     refused = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S_MAX, check=False)

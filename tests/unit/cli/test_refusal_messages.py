@@ -31,7 +31,7 @@ def test_refusal_message_gives_the_reason_and_advises_a_new_id() -> None:
 
 
 @pytest.mark.parametrize("outcome", [outcome for outcome in Outcome if is_conflict(outcome)])
-def test_a_conflict_warns_that_money_may_have_moved_and_suggests_no_new_id(outcome: Outcome) -> None:
+def test_id_conflict_message_warns_that_money_may_have_moved_and_does_not_suggest_a_new_id(outcome: Outcome) -> None:
     message = str(build_transfer_refusal(ID, outcome))
     assert message == f"{ID_TEXT} was refused, {outcome.name}: {explain_outcome(outcome)}; {CONFLICT_WARNING}"
     assert outcome.name.startswith(CONFLICT_NAME_PREFIX), "jobs and imports recognize a conflict by its name"

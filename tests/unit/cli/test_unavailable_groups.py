@@ -134,7 +134,7 @@ def reservation(group: int, remaining: int) -> messages.OpenReservation:
     )
 
 
-def test_cross_group_reservation_is_listed_once_with_remaining_and_committed() -> None:
+def test_open_command_lists_a_cross_group_reservation_once_with_committed_and_remaining_amounts() -> None:
     """Group 1 ends it, and has committed a part that group 0 has yet to hear of."""
     page = messages.ListOpenResponse(reservations=[reservation(0, 3000), reservation(1, 1800)])
     asked = {"DescribeCluster": described(leader(0)), "ListOpen": page}
@@ -154,7 +154,7 @@ def test_cross_group_reservation_is_listed_once_with_remaining_and_committed() -
         (ChainState.CHAIN_STATE_POSTED, "posted", "POSTED"),
     ],
 )
-def test_a_transfer_between_groups_is_shown_with_its_amount_and_its_decision(
+def test_open_command_shows_an_in_flight_cross_group_transfer_with_its_amount_and_commit_decision(
     state: ChainState.ValueType, said: str, known: str | None
 ) -> None:
     everything = Uint128(low=(1 << 64) - 1, high=(1 << 64) - 1)

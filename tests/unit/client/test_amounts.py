@@ -38,7 +38,7 @@ def test_decimal_is_converted_to_minor_units_by_the_ledger_scale(amount: str, sc
     ("amount", "scale"),
     [("12.505", 2), ("0.001", 2), ("1.5", 0), ("1E-39", 38), ("1E-999999999", 2), ("10.1E-2", 2)],
 )
-def test_an_inexact_decimal_is_refused(amount: str, scale: int) -> None:
+def test_decimal_with_more_precision_than_the_ledger_scale_is_rejected(amount: str, scale: int) -> None:
     with pytest.raises(ValueError, match="not exact"):
         minor_units(Decimal(amount), scale)
 

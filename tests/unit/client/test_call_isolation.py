@@ -64,7 +64,7 @@ class RejectingWholeBatches(FakePosting):
         return await super().PostTransfers(request, context)
 
 
-async def test_a_batch_that_is_rejected_as_a_whole_fails_only_the_invalid_call() -> None:
+async def test_server_rejection_of_an_entire_coalesced_batch_fails_only_the_invalid_call() -> None:
     fake, ids = RejectingWholeBatches(), [new_id().bytes for _ in range(9)]
     ids[3] = fake.invalid_id
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -99,7 +99,7 @@ async def client_of_size_limited_server(fake: FakePosting) -> AsyncIterator[Asyn
 
 
 @pytest.mark.long
-async def test_a_chain_above_the_grpc_size_limit_fails_alone() -> None:
+async def test_chain_above_the_grpc_size_limit_fails_without_affecting_concurrent_posts() -> None:
     fake = FakePosting()
     async with client_of_size_limited_server(fake) as client:
         oversized, *neighbors = await asyncio.gather(
@@ -114,7 +114,7 @@ async def test_a_chain_above_the_grpc_size_limit_fails_alone() -> None:
 
 
 @pytest.mark.long
-async def test_a_request_above_the_size_limit_of_either_side_is_not_retried() -> None:
+async def test_request_above_the_client_or_server_message_size_limit_is_not_retried() -> None:
     async with client_of_size_limited_server(FakePosting()) as client:
         with pytest.raises(InvalidRequest, match="too large for gRPC") as by_server:
             await client.post_batch([Transfer(A, B, 5, 1) for _ in range(20)])

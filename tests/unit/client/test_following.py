@@ -7,7 +7,7 @@ from postingengine.following import _stream_responses
 from postingengine.v1.event_pb2 import SubscribeRequest
 
 
-async def test_a_cancellation_that_arrives_together_with_a_response_ends_the_stream() -> None:
+async def test_event_subscription_is_cancelled_even_if_a_response_arrives_at_the_same_time() -> None:
     response: asyncio.Future[bytes] = asyncio.Future()
     call = Mock(read=Mock(return_value=response))
     responses = _stream_responses(Mock(subscribe=AsyncMock(return_value=call)), SubscribeRequest(), 60)

@@ -13,7 +13,7 @@ from postingengine import IdBytes, as_id, id_of_name, new_id
 from postingengine.ids import IdSource
 
 
-def test_bytes_uuids_and_ints_name_the_same_id() -> None:
+def test_bytes_uuid_and_integer_forms_convert_to_the_same_id() -> None:
     value = uuid.uuid4()
     assert as_id(value) == as_id(value.bytes) == as_id(value.int) == value.bytes
 
@@ -36,7 +36,7 @@ def test_new_ids_ascend_bytewise_and_never_repeat() -> None:
     assert ids == sorted(set(ids))
 
 
-def test_new_ids_are_uuids_of_version_7_with_the_time_in_front() -> None:
+def test_new_ids_are_uuid_v7_with_the_current_timestamp_as_prefix() -> None:
     before, made, after = time.time_ns() // 1_000_000, new_id(), time.time_ns() // 1_000_000
     assert (made.version, made.variant) == (7, uuid.RFC_4122)
     assert before <= made.int >> 80 <= after + 1
@@ -82,7 +82,7 @@ def test_client_and_cli_derive_the_same_id_from_a_name() -> None:
     assert str(id_of_name("Trading:USD")) == "d8ff8031-175a-8cc5-86a9-2b51269ac6c4"
 
 
-def test_names_are_unicode_normalized_and_padded_or_prefixed_ones_rejected() -> None:
+def test_id_of_name_normalizes_unicode_and_rejects_surrounding_whitespace_or_a_name_prefix() -> None:
     assert id_of_name("Caf\N{LATIN SMALL LETTER E WITH ACUTE}") == id_of_name("Cafe\N{COMBINING ACUTE ACCENT}")
     for name in ("alice ", "\talice", "name:alice"):
         with pytest.raises(ValueError, match="write 'alice'"):

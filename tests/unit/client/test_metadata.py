@@ -93,7 +93,7 @@ def test_older_server_without_metadata_support_cannot_silently_drop_metadata() -
     assert {index: fault.reason for index, fault in faults.items()} == dict.fromkeys(range(3), "METADATA_IGNORED")
 
 
-def test_metadata_that_was_read_is_an_immutable_dictionary() -> None:
+def test_metadata_object_is_an_immutable_serializable_dictionary() -> None:
     metadata = Metadata({"order": "17"})
     with pytest.raises(TypeError, match="cannot be modified"):
         metadata["order"] = "18"

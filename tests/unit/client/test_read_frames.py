@@ -33,7 +33,7 @@ def test_largest_batched_read_frame_fits_the_binary_transport_message_limit():
     assert len(frames.encode_requests(0, 0, [1] * len(requests), requests)) < MESSAGE_BYTES_MAX
 
 
-async def test_large_results_use_several_frames_and_an_oversized_result_is_declined():
+async def test_large_read_results_span_several_frames_and_an_oversized_result_is_marked_as_failed():
     sent, large = [], bytes(range(256)) * (frames.RESULTS_BYTES_MAX // 256)
     writer, decoder, results = ResultWriter(sent.append), frames.ResultDecoder(), (large, b"a", b"x" + large * 2, b"b")
     for number, result in enumerate((*results, bytes(frames.RESULT_BYTES_MAX + 1))):

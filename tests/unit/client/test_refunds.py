@@ -25,7 +25,7 @@ def test_partial_refund_reverses_every_leg_proportionally_and_in_reverse_order()
     assert reversals[-1].reference == "order-1"
 
 
-def test_the_order_of_the_legs_does_not_change_the_refund() -> None:
+def test_proportional_refund_amounts_do_not_depend_on_the_order_of_the_payment_legs() -> None:
     for legs in itertools.permutations(ORDER):
         reversals = refund_in_proportion(legs, 50, id=99)
         assert {leg.followed: leg.amount for leg in reversals} == {14: 3, 13: 20, 12: 30, 11: 50}
@@ -44,7 +44,7 @@ def test_an_excessive_refund_is_reported_in_major_units_if_the_scale_is_known() 
         refund_in_proportion(ORDER, 101, id=99, scale=2)
 
 
-def test_a_retry_repeats_the_ids_and_another_refund_has_new_ids() -> None:
+def test_refund_leg_ids_are_stable_for_one_refund_id_and_distinct_across_refund_ids() -> None:
     first, retry, other = (refund_in_proportion(ORDER, 50, id=refund_id) for refund_id in (98, 98, 99))
     assert first == retry
     assert len({leg.id for leg in first + other}) == 8
@@ -92,7 +92,7 @@ def test_partial_refunds_keep_escrow_at_zero_and_together_reverse_every_leg_exac
 
 
 @pytest.mark.parametrize(("amount", "refunded_before"), [(0, 0), (101, 0), (41, 60)])
-def test_a_refund_must_fit_in_what_remains_of_the_order(amount: int, refunded_before: int) -> None:
+def test_refund_of_zero_or_more_than_the_unrefunded_amount_is_rejected(amount: int, refunded_before: int) -> None:
     with pytest.raises(InvalidItem, match=f"at most {100 - refunded_before} minor units"):
         refund_in_proportion(ORDER, amount, id=99, refunded_before=refunded_before)
 

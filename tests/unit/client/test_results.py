@@ -69,7 +69,7 @@ async def test_client_retries_to_fetch_a_missing_moved_amount_without_marking_th
     assert (result.moved, result.replayed) == (7, False)
 
 
-async def test_a_batch_keeps_each_amount_with_its_item_across_attempts() -> None:
+async def test_batch_results_keep_each_transfers_moved_amount_across_partial_retries() -> None:
     fake, transfers = ScriptedServer([[3, 0, 0], [9, 0], []]), [sweep(), sweep(), Transfer(A, B, 4, 1)]
     for transfer, failures in zip(transfers[1:], (1, 2), strict=True):
         fake.item_faults[as_id(transfer.id)] = deque([BUSY] * failures)

@@ -166,7 +166,7 @@ def test_thread_waits_for_queue_space_until_its_deadline(background: Background)
         assert all(post.result().posted for post in posts)
 
 
-def test_closing_ends_the_thread_and_later_posts_are_refused(background: Background) -> None:
+def test_closing_the_sync_client_stops_its_background_thread_and_rejects_later_posts(background: Background) -> None:
     of_others = set(threading.enumerate())
     client = Client(background.address)
     client.post(A, B, 5, ledger=1)

@@ -96,17 +96,17 @@ def test_invalid_account_field_is_rejected_with_its_name(field: str, value: obje
         account_message(Account(1, **{"ledger": 1, field: value}), 0)  # type: ignore[arg-type]
 
 
-def test_a_business_date_is_exact_to_the_microsecond() -> None:
+def test_effective_at_datetime_is_packed_with_exact_microseconds() -> None:
     one = transfer(effective_at=datetime(2024, 2, 29, 23, 59, 59, 999_999, UTC))
     assert int(np.frombuffer(pack_transfer(one, 5), RECORD_DTYPE)[0]["effective_at"]) == 1_709_251_199_999_999_000
 
 
-def test_a_business_date_without_a_time_zone_is_refused() -> None:
+def test_effective_at_datetime_without_a_time_zone_is_rejected() -> None:
     with pytest.raises(ValueError, match="effective_at has no time zone"):
         pack_transfer(transfer(effective_at=datetime(2024, 2, 29)), 5)
 
 
-def test_dependent_transfers_copy_accounts_and_ledger_and_refer_to_the_original() -> None:
+def test_commit_release_and_reverse_copy_accounts_and_ledger_and_refer_to_the_original_transfer() -> None:
     hold = transfer(kind=ClientKind.RESERVE)
     for one in (hold.commit(3), hold.release(), hold.reverse(2)):
         assert (one.debit, one.credit, one.ledger, one.followed) == (hold.debit, hold.credit, hold.ledger, hold.id)

@@ -38,7 +38,7 @@ def test_spreadsheet_formulas_in_user_text_are_escaped(text: str) -> None:
     assert escape_cell(text) == f"'{text}"
 
 
-def test_a_formula_after_a_space_is_escaped_whether_the_space_is_trimmed_or_splits_the_cell() -> None:
+def test_csv_cell_escapes_a_spreadsheet_formula_that_follows_a_leading_space() -> None:
     assert escape_cell(" =1") == "' '=1"
 
 

@@ -140,7 +140,7 @@ class SlowLeader(Group):
         return await super().describe(address, timeout_s)
 
 
-def test_busy_leader_timeout_advises_a_longer_deadline() -> None:
+def test_day_report_timeout_on_a_busy_leader_advises_a_longer_deadline() -> None:
     with pytest.raises(CallFailed, match="allow a longer deadline"):
         surveyed(lambda survey, caller: survey.report_day(ReportDayRequest(), caller), SlowLeader(0, "l", 60.0))
 
@@ -150,7 +150,7 @@ def test_slow_leader_with_fast_followers_is_not_treated_as_missing() -> None:
     assert len(told.groups) == 1
 
 
-def test_settings_change_waits_for_a_slow_group_if_none_is_faster() -> None:
+def test_settings_change_waits_for_a_slow_leader_if_its_group_is_the_only_one() -> None:
     async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.CloseDayResponse:
         config: Any = SimpleNamespace(groups=())
         settings = ClusterSettingsHandlers(survey, config, lambda: PlacementSummary(1, frozenset({0})))
@@ -161,14 +161,14 @@ def test_settings_change_waits_for_a_slow_group_if_none_is_faster() -> None:
     assert surveyed(ask, SlowLeader(0, "l", 1.4))[0] == messages.CloseDayResponse()
 
 
-def test_too_slow_leader_is_reported_before_the_caller_deadline() -> None:
+def test_audit_reports_a_group_with_a_slow_leader_as_unreachable_before_the_caller_deadline() -> None:
     answer, took_s = surveyed(audit(), Group(0), Group(1, "lff", answer_s=99.0))
     assert [one.group for one in answer.unreachable] == [1]
     assert "did not respond in time: allow a longer deadline" in answer.groups[1].fault.message
     assert took_s < DEADLINE_S
 
 
-def test_day_report_error_names_the_unresponsive_group_not_the_waiting_one() -> None:
+def test_day_report_error_names_the_unresponsive_group_instead_of_the_group_that_it_blocks() -> None:
     class Waits(Group):
         async def call(self, method: str, request: bytes, deadline_s: float, metadata: object) -> bytes:
             raise CallFailed(faults.deadline_passed("group 2 has not said how it ended")._replace(group=2))
@@ -224,7 +224,7 @@ def test_audit_waits_for_a_leader_election() -> None:
 
 
 @pytest.mark.parametrize(("deadline_s", "is_told"), [(DEADLINE_S, False), (60.0, True)])
-def test_long_deadline_waits_for_a_restarting_group(deadline_s: float, is_told: bool) -> None:
+def test_day_report_waits_for_a_restarting_group_only_if_the_deadline_is_long(deadline_s: float, is_told: bool) -> None:
     class Restarts(Group):
         async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
             if now_s() < 10:

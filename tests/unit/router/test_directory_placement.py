@@ -15,7 +15,7 @@ def placement(*slots: SlotRange) -> Placement:
     return Placement(Settings(cluster_id="0" * 32, hash_seed=SEED, ledgers=(), slots=slots, placement_epoch=3))
 
 
-def test_accounts_go_to_the_group_that_owns_their_slot() -> None:
+def test_placement_maps_each_account_to_the_group_that_owns_its_hash_slot() -> None:
     two = placement(SlotRange(0, 0, 1023), SlotRange(1, 1024, 4095))
     ids = [os.urandom(16) for _ in range(200)]
     assert two.groups_of_ids(ids).tolist() == [int(compute_account_slot(one, SEED) >= 1024) for one in ids]
@@ -35,6 +35,6 @@ def test_placement_with_one_group_reports_it_as_the_single_group() -> None:
     assert placement(SlotRange(2, 0, 4095)).single_group == 2
 
 
-def test_every_slot_must_have_a_group() -> None:
+def test_placement_with_unassigned_hash_slots_is_rejected() -> None:
     with pytest.raises(ValueError, match="slot"):
         placement(SlotRange(0, 0, 4000))

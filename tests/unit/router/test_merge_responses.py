@@ -84,7 +84,9 @@ def test_unresponsive_replica_unknown_to_its_peers_is_not_named_as_a_member() ->
         ("bc", (None, 9, 9), "no leader yet"),
     ],
 )
-def test_only_voters_with_their_data_count_for_an_election(voters: str, records: tuple[int | None], why: str) -> None:
+def test_no_leader_diagnosis_counts_only_running_voters_that_still_have_their_data(
+    voters: str, records: tuple[int | None], why: str
+) -> None:
     answers = [
         ReplicaStatus(
             0, f"{name}:1", None if last is None else said(0, replica(name, voters=voters, last_log_index=last))
@@ -108,7 +110,7 @@ def test_unresponsive_group_is_reported_with_its_last_metrics_and_their_age() ->
     assert (silent.last.role, silent.last.applied_index, silent.last_heard_ms) == (LEADER, 15, 12_000)
 
 
-def test_missing_ledger_is_not_reported_for_a_new_or_copying_group() -> None:
+def test_cluster_status_reports_a_missing_ledger_unless_the_group_is_starting_or_still_copying() -> None:
     euro, dollar = Ledger(ledger=1, code="EUR", scale=2), Ledger(ledger=2, code="USD", scale=2)
     whole, young = said(0, replica("z", role=LEADER)), said(1, replica("a", role=LEADER))
     whole.ledgers.extend((euro, dollar))

@@ -165,7 +165,7 @@ async def test_shared_batch_does_not_wait_for_accounts_being_resharded() -> None
     assert fault_from_status(fault.status) == ACCOUNTS_MOVING._replace(item=1), "not what is told once all time is over"
 
 
-async def test_a_group_that_is_down_fails_its_own_items_only() -> None:
+async def test_unavailable_group_fails_only_the_transfers_routed_to_it() -> None:
     directory = Directory(placement(1), placement(1))
     directory.down.add(1)
     answer = await post(directory, row("t1", debit=A1, credit=A2), row("t2", debit=B1, credit=B2))
@@ -175,7 +175,7 @@ async def test_a_group_that_is_down_fails_its_own_items_only() -> None:
     assert (failed.value.fault.reason, failed.value.fault.item) == (Reason.GROUP_UNREACHABLE, None)
 
 
-async def test_deferred_item_of_a_shared_batch_is_retried_and_not_counted_as_failed() -> None:
+async def test_transfer_deferred_from_a_multi_caller_batch_posts_on_retry_and_is_not_counted_as_failed() -> None:
     directory, told = Directory(placement(1), placement(1)), list[object]()
     buckets = NoSplits(directory)  # type: ignore[arg-type]
     failures = SimpleNamespace(transfers=lambda *failed: told.append(failed))
@@ -205,7 +205,7 @@ async def test_a_router_with_an_old_placement_refreshes_it_and_posts_again() -> 
     assert directory.clients[0].sent == [] and sum(directory.clients[1].sent) == 2
 
 
-async def test_unrefreshable_stale_placement_fails_at_the_deadline() -> None:
+async def test_post_fails_with_placement_stale_if_the_router_cannot_refresh_before_the_deadline() -> None:
     directory = Directory(placement(1), placement(2))
     directory.refresh_shared = _nothing  # type: ignore[method-assign]
     with pytest.raises(CallFailed) as failed:
@@ -242,7 +242,7 @@ async def test_streamed_batch_uses_the_caller_timeout_or_the_default_deadline() 
 @pytest.mark.parametrize(
     ("count", "margin_s"), [(SMALL_CALL_ROWS_MAX, 0.0), (SMALL_CALL_ROWS_MAX + 1, BULK_MARGIN_S_MAX)]
 )
-async def test_a_bulk_call_leaves_time_to_report_a_fault_for_each_transfer(count, margin_s):
+async def test_router_shortens_group_deadlines_of_a_bulk_call_to_leave_time_for_per_transfer_faults(count, margin_s):
     directory, deadlines_s = Directory(placement(1), placement(1)), []
 
     async def fail(_method, _request, deadline_s, *_):

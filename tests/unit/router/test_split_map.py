@@ -83,7 +83,9 @@ def test_chain_that_uses_a_system_account_is_confined_to_one_group() -> None:
     assert sides.tolist() == [[2, 2], [2, 2], [0, 1]]
 
 
-async def test_cancelling_the_periodic_refresh_cancels_its_pending_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cancelling_the_periodic_split_account_refresh_cancels_its_pending_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """It would find its channels closed, and nobody would hear of that."""
     directory, asked = SimpleNamespace(placement=SimpleNamespace(single_group=None)), asyncio.Future[None]()
     buckets, is_asked = BucketManager(cast(Any, directory)), asyncio.Event()

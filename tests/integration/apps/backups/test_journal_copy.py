@@ -214,7 +214,7 @@ async def test_unavailable_group_does_not_block_incremental_backup_of_other_grou
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("is_told", [False, True])
 @pytest.mark.parametrize("is_new", [False, True])
-async def test_new_group_that_cannot_copy_its_accounts_is_archived_from_the_source(
+async def test_backup_builds_a_new_groups_archive_from_the_source_group_if_the_new_group_is_down(
     replicas: dict[str, Replica], tmp_path: Path, is_told: bool, is_new: bool
 ) -> None:
     archive, path = tmp_path / "archive", tmp_path / "new"

@@ -248,7 +248,7 @@ async def test_import_into_a_closed_day_requires_the_late_flag(importing: Import
 
 
 @pytest.mark.long
-async def test_a_dry_run_says_what_it_would_reverse_and_posts_nothing(importing: Importing) -> None:
+async def test_beancount_import_dry_run_lists_planned_reversals_and_posts_nothing(importing: Importing) -> None:
     await importing(HOME + BREAD)
     path = importing.folder / "edited.beancount"
     path.write_text(HOME)

@@ -43,7 +43,7 @@ async def test_every_page_that_mentions_an_account_shows_its_name(tmp_path: Path
 
 
 @pytest.mark.long
-async def test_an_auditor_without_the_read_role_sees_no_names(tmp_path: Path) -> None:
+async def test_console_hides_account_names_from_an_auditor_without_the_read_role(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)
     assert isinstance(config.security, SecurityConfig)

@@ -48,7 +48,7 @@ def test_unloadable_roles_are_reported_as_unreachable_not_as_a_missing_role() ->
         visitor.require_any_role()
 
 
-async def test_visitors_see_what_their_roles_allow(tmp_path: Path) -> None:
+async def test_console_authenticates_users_and_restricts_each_page_by_their_roles(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)
     assert isinstance(config.security, SecurityConfig)

@@ -93,7 +93,7 @@ def books(http: httpx.Client, request: pytest.FixtureRequest) -> Books:
     return books
 
 
-def test_a_payment_needs_only_names_a_ledger_code_and_a_decimal_string(
+def test_http_payment_needs_only_id_and_account_names_a_currency_and_a_decimal_amount(
     http: httpx.Client, cluster: GatewayCluster
 ) -> None:
     for name in ("alice", "shop"):
@@ -107,7 +107,7 @@ def test_a_payment_needs_only_names_a_ledger_code_and_a_decimal_string(
     assert (shop.name, shop.balance.posted) == ("shop", 1250)
 
 
-def test_a_retry_returns_the_stored_outcome_and_other_fields_conflict(books: Books) -> None:
+def test_http_retry_replays_the_stored_outcome_and_a_changed_field_returns_409(books: Books) -> None:
     first = books.post("/v1/transfers", books.payment("order", "12.5"))
     assert (first["id"], first["amount"], first["replayed"]) == (books.uuid("order"), "12.50", False)
     assert books.post("/v1/transfers", books.payment("order", "12.50")) == first | {"replayed": True}
@@ -152,7 +152,7 @@ def test_http_retry_of_a_modified_chain_returns_409_naming_the_leg_that_differs(
             assert conflict["field"] == f"transfers[1].{field}"
 
 
-def test_errors_use_the_names_of_the_http_api(books: Books) -> None:
+def test_gateway_errors_use_http_api_terms_instead_of_grpc_field_names(books: Books) -> None:
     assert books.get("/v1/accounts", 400, cursor="null")["detail"].startswith("cursor is invalid")
     assert "open_holds" not in books.get("/v1/transfers", 400, reference="x", side="debit")["detail"]
     assert "`from`" in books.get("/v1/events", 400, after="0:1:17983,1:0:0", duration_s=0)["detail"]
@@ -165,7 +165,7 @@ def test_errors_use_the_names_of_the_http_api(books: Books) -> None:
     assert "one of 'EUR', 'JPY'; got 'XXX'" in unknown_ledger["detail"]
 
 
-def test_a_missing_resource_is_reported_by_the_name_that_was_sent(books: Books) -> None:
+def test_http_404_error_quotes_the_resource_name_that_the_caller_sent(books: Books) -> None:
     paths = (
         "accounts/name:nobody",
         "accounts/name%3Anobody/statement",
@@ -181,7 +181,7 @@ def test_a_missing_resource_is_reported_by_the_name_that_was_sent(books: Books) 
     assert "%2F" not in books.get("/v1/acounts/name:a", 404)["detail"]
 
 
-def test_a_refusal_is_final_even_after_the_money_has_arrived(books: Books) -> None:
+def test_http_retry_of_a_refused_payment_stays_refused_after_the_account_is_funded(books: Books) -> None:
     refusal = books.post("/v1/transfers", books.payment("order", "150"), 422)
     assert (refusal["code"], refusal["field"], refusal["retryable"]) == ("INSUFFICIENT_FUNDS", "amount", False)
     books.post("/v1/transfers", books.payment("more", "100", debit=books.id("bank"), credit=books.id("customer")))
@@ -235,7 +235,7 @@ def test_an_invalid_request_names_the_field_and_leaves_the_id_unused(books: Book
     assert not books.post("/v1/transfers", books.payment("order", "1"))["replayed"]
 
 
-def test_a_hold_is_committed_in_parts_released_and_reversed(books: Books) -> None:
+def test_http_hold_can_be_partly_captured_then_released_and_its_capture_reversed(books: Books) -> None:
     hold = f"/v1/holds/{books.id('hold')}"
     books.post("/v1/holds", books.payment("hold", "30", expires_after_s=3600))
     assert books.balances() == ("100.00", "70.00")
@@ -268,7 +268,7 @@ def test_a_balancing_transfer_reports_the_amount_that_moved(books: Books) -> Non
     assert books.post("/v1/transfers", sweep | {"id": books.id("again")})["amount"] == "0.00"
 
 
-def test_a_chain_posts_all_or_nothing_and_a_batch_posts_each_transfer_alone(books: Books) -> None:
+def test_http_chain_is_atomic_but_transfers_in_an_http_batch_have_independent_outcomes(books: Books) -> None:
     refusal = books.post("/v1/chains", {"transfers": [books.payment("a", "60"), books.payment("b", "60")]}, 422)
     assert (refusal["code"], refusal["field"]) == ("INSUFFICIENT_FUNDS", "transfers[1].amount")
     invalid = {"transfers": [books.payment("c", "1"), books.payment("d", "1", description="\x00")]}
@@ -315,7 +315,7 @@ def test_http_retry_of_a_modified_split_payment_or_refund_conflicts_and_names_th
     assert books.balances() == ("95.00", "95.00")
 
 
-def test_a_refund_of_several_chains_takes_each_leg_once_and_in_booking_order(books: Books) -> None:
+def test_http_refund_of_several_chains_reverses_each_leg_once_in_booking_order(books: Books) -> None:
     for id, debit, credit, amount in (("paid", "customer", "shop", "10"), ("passed-on", "shop", "bank", "8")):
         accounts = {"debit": books.id(debit), "credit": books.id(credit)}
         payment = {"id": books.id(id), "amount": amount, "ledger": "EUR", "reference": "order 7", **accounts}
@@ -357,7 +357,7 @@ def test_http_api_distinguishes_a_multi_account_hold_from_its_first_reservation(
     assert books.post(f"/v1/holds/{books.id('single')}/commit", {"id": books.id("capture")})["amount"] == "10.00"
 
 
-def test_concurrent_requests_get_their_own_outcomes(books: Books) -> None:
+def test_concurrent_gateway_requests_each_get_their_own_outcome(books: Books) -> None:
     variants: list[tuple[dict[str, object], int]] = [
         ({}, 201),
         ({"amount": "500"}, 422),
@@ -578,7 +578,7 @@ def test_an_account_without_a_limit_cannot_get_an_overdraft_limit(books: Books) 
     assert books.post(f"/v1/accounts/{books.id('shop')}/updates", update, 400)["field"] == "overdraft_limit"
 
 
-def test_an_idempotency_key_gives_an_account_its_name(books: Books) -> None:
+def test_http_account_created_without_an_id_is_named_after_its_idempotency_key(books: Books) -> None:
     receipt = books.post("/v1/accounts", {"ledger": "EUR"}, Idempotency_Key="Sellers:by-key")
     assert books.get(f"/v1/accounts/{receipt['account']}")["name"] == "Sellers:by-key"
 
@@ -634,7 +634,9 @@ def test_gateway_serves_a_readiness_probe_and_request_metrics(books: Books) -> N
     assert 'posting_engine_gateway_request_seconds_count{operation="create_transfer",status="201"}' in metrics
 
 
-def test_the_runbooks_commands_show_the_leaders_and_list_the_gateway_for_prometheus(cluster: GatewayCluster) -> None:
+def test_gateway_alert_runbook_commands_show_the_leaders_and_list_the_gateway_scrape_target(
+    cluster: GatewayCluster,
+) -> None:
     assert "leader" in cluster.run(*advised("GatewaysDown", "GatewayErrors"))
     target = json.loads(cluster.run(*advised("GatewayBusy")[:-1], cluster.url))[-1]
     (address,), labels = target["targets"], target["labels"]
@@ -663,7 +665,7 @@ def test_a_generated_client_completes_a_checkout(cluster: GatewayCluster, books:
     assert books.balances() == ("80.00", "80.00")
 
 
-def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(tmp_path: Path) -> None:
+def test_schemathesis_finds_no_server_error_or_openapi_schema_violation_in_the_gateway(tmp_path: Path) -> None:
     # The generated requests create and close arbitrary accounts, so they get a cluster of their own.
     with gateway_cluster(tmp_path, "--groups", "1", "--replicas", "1") as cluster, cluster.connect() as http:
         payment = {"debit": "name:dana", "credit": "name:bakery", "amount": "12.50", "ledger": "EUR"}
@@ -680,7 +682,9 @@ def test_schemathesis_finds_no_server_error_and_no_departure_from_the_document(t
         assert len(stored) > 20, "too few generated requests reached the engine"
 
 
-def test_the_reference_page_loads_nothing_else_and_fits_on_a_phone(cluster: GatewayCluster, http: httpx.Client) -> None:
+def test_gateway_docs_page_lists_all_routes_loads_no_other_resource_and_fits_a_phone(
+    cluster: GatewayCluster, http: httpx.Client
+) -> None:
     playwright = pytest.importorskip("playwright.sync_api")
     if shutil.which("chromium") is None:
         pytest.skip("chromium is not installed: `make debian` installs it")

@@ -140,7 +140,7 @@ def test_permission_denied_error_suggests_a_workaround_or_the_grant_command(call
     assert detail.endswith("--ledger USD`")
 
 
-def test_a_missing_role_fails_only_its_row_of_a_batch(callers: Callers) -> None:
+def test_gateway_returns_403_only_for_the_batch_item_whose_ledger_the_caller_may_not_use(callers: Callers) -> None:
     dollars = {"id": "name:row-2", "debit": "name:dollars", "credit": "name:more-dollars", "ledger": "USD"}
     response = callers.post("till", "/v1/batches", transfers=[PAYMENT | {"id": "name:row-1"}, PAYMENT | dollars])
     posted, denied = response.json()["results"]
@@ -185,7 +185,7 @@ def test_concurrent_callers_keep_their_own_identities(callers: Callers) -> None:
     assert recorded == expected
 
 
-def test_a_secure_cluster_without_a_token_port_gets_no_gateway(tmp_path: Path) -> None:
+def test_gateway_refuses_to_start_on_a_tls_cluster_without_a_token_port(tmp_path: Path) -> None:
     init_cluster(tmp_path)
     for arguments in (("up", "--secure", "--http", str(free_port())), ("gateway", "--listen", free_address())):
         command = [executable(), *arguments, "--folder", str(tmp_path)]

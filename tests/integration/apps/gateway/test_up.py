@@ -39,7 +39,7 @@ def test_sigterm_ends_event_streams_and_finishes_a_request_in_progress(cluster: 
     assert "the gateway ended with 0" in (cluster.folder / "up.txt").read_text()
 
 
-def test_a_reload_restarts_the_gateway(cluster: GatewayCluster) -> None:
+def test_cluster_reload_restarts_the_gateway(cluster: GatewayCluster) -> None:
     old_pid = cluster.state()["gateway"]["pid"]
     cluster.run("up", "--reload")
     assert cluster.state()["gateway"]["pid"] not in (None, old_pid)

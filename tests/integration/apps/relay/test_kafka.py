@@ -63,7 +63,9 @@ def told(brokers: str, topic: str, count: int) -> list[tuple[int, bytes, dict[st
 
 
 @pytest.mark.long
-def test_events_of_one_key_stay_in_order_and_come_once(posting_engine: Engine, client: Client, brokers: str) -> None:
+def test_kafka_relay_delivers_events_once_and_in_order_per_message_key(
+    posting_engine: Engine, client: Client, brokers: str
+) -> None:
     payers, shop, invoice = [new_id() for _ in range(5)], new_id(), new_id()
     client.create_accounts([Account(one, 1) for one in (*payers, shop)])
     named = [option for one in payers for option in ("--account", str(one))]

@@ -60,7 +60,7 @@ def test_refusals_are_written_to_separate_files_only_when_enabled(
 
 
 @pytest.mark.long
-def test_files_per_ledger_and_day_are_complete_and_sum_to_the_balances(
+def test_parquet_files_per_ledger_and_day_are_complete_and_sum_to_the_balance(
     posting_engine: Engine, client: Client, tmp_path: Path
 ) -> None:
     alice, shop = new_id(), new_id()
@@ -133,7 +133,7 @@ class Killed(BaseException):
 
 @pytest.mark.long
 @pytest.mark.parametrize("step", range(7))
-def test_a_relay_that_is_killed_at_any_step_leaves_each_event_in_one_file(
+def test_parquet_relay_killed_at_any_sync_step_exports_each_event_exactly_once(
     step: int, posting_engine: Engine, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     alice, shop = new_id(), new_id()

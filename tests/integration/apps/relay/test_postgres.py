@@ -237,7 +237,7 @@ def test_empty_schema_name_is_a_usage_error(what: str) -> None:
     assert "the name is empty; give a name, such as posting_engine" in done.output
 
 
-def test_relay_once_exits_with_an_error_if_it_cannot_start_by_the_deadline(
+def test_one_shot_postgres_relay_fails_if_it_cannot_start_by_the_deadline(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
     def refusal(url: str) -> str:

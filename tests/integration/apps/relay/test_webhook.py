@@ -267,7 +267,7 @@ def test_endless_response_body_is_abandoned_after_the_drain_timeout(monkeypatch:
 
 
 @pytest.mark.long
-def test_relay_once_fails_at_the_deadline_if_the_receiver_stays_down(
+def test_one_shot_webhook_relay_fails_at_the_deadline_if_the_receiver_stays_down(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses = list[float]()
@@ -346,7 +346,7 @@ def test_relay_with_a_ledger_filter_retries_until_the_engine_is_reachable(
 
 
 @pytest.mark.long
-def test_relay_once_fails_if_another_instance_holds_the_subscription(
+def test_one_shot_webhook_relay_fails_if_another_instance_holds_the_subscription(
     hook: Hook, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runner, "SUBSCRIPTION_RELEASE_S", 0.0)

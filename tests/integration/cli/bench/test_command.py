@@ -108,7 +108,9 @@ def test_benchmark_creates_nothing_in_an_existing_cluster_without_confirmation(e
     assert "use a new --run" in run_bench(*arguments, "--yes").stderr
 
 
-def test_two_generators_share_a_split_hot_account_and_their_results_merge(engine: Engine, tmp_path: Path) -> None:
+def test_two_load_generators_share_a_split_hot_account_and_their_results_can_be_merged(
+    engine: Engine, tmp_path: Path
+) -> None:
     start_at = (datetime.now(UTC) + timedelta(seconds=START_LEAD_S)).isoformat()
     shared = ("hot-account", *connect(engine), *SHORT, "--yes", "--run", "pair", "--start-at", start_at, "--buckets", 2)
     paths = [tmp_path / "1.json", tmp_path / "2.json"]
@@ -129,7 +131,7 @@ def test_two_generators_share_a_split_hot_account_and_their_results_merge(engine
     assert stream["phases"][0]["calls"] == 100
 
 
-def test_a_transfer_that_the_benchmark_did_not_make_fails_the_check(engine: Engine) -> None:
+def test_benchmark_balance_check_fails_after_an_outside_transfer_between_its_accounts(engine: Engine) -> None:
     client, bank, hot = engine.client(), id_of_name("bench:spoiled:bank"), id_of_name("bench:spoiled:hot")
     load = ("--rate", 20, "--duration", 3600, "--warm-up", 0, "--accounts", 10, "--run", "spoiled", "--ledger", "EUR")
     with start_bench("hot-account", *connect(engine), "--yes", *load) as process:

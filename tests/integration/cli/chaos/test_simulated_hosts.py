@@ -15,7 +15,7 @@ pytestmark = pytest.mark.long
 NODES, ROUTERS = ["node 0/a"], ["router 0"]
 
 
-def test_a_hung_disk_and_each_one_way_partition_block_writes_until_they_end(tmp_path, monkeypatch):
+def test_simulated_disk_hang_or_one_way_partition_blocks_writes_until_it_ends(tmp_path, monkeypatch):
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     config = load_or_create_config(tmp_path, DEFAULT_LEDGERS, ClusterShape(groups=1, replicas=1))
     with (

@@ -326,7 +326,7 @@ async def test_reload_health_checks_use_the_current_tls_configuration(
     assert asked == [False, True]
 
 
-async def test_a_reload_starts_new_nodes_once_the_router_serves_again(
+async def test_reload_starts_new_nodes_one_by_one_after_the_restarted_router_is_serving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, did = two_groups_of_three(tmp_path), list[str]()
@@ -576,7 +576,7 @@ async def test_reload_leaves_healthy_replicas_running_if_a_down_replica_cannot_s
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("folder", "started"), [("1b", 0), ("elsewhere", 7)])
-async def test_a_reload_restarts_nothing_while_a_disk_is_full(
+async def test_reload_restarts_nothing_while_a_replicas_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str, started: int
 ) -> None:
     (tmp_path / folder).mkdir()

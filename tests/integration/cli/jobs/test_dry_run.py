@@ -44,7 +44,7 @@ async def run_payroll(cluster: Running, folder: Path, lines: list[tuple[int, int
 
 
 @pytest.mark.long
-async def test_a_dry_run_reports_what_the_real_run_then_does(tmp_path: Path) -> None:
+async def test_payroll_dry_run_predicts_the_payments_and_refusals_of_the_real_run(tmp_path: Path) -> None:
     lines = [(ANNA, 4), (FROZEN, 1), (DOLLARS, 1), (UNKNOWN, 1), (BANK, 70)]
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         await create_accounts(client)

@@ -323,7 +323,7 @@ def test_statement_period_covers_the_closed_business_days_of_the_month() -> None
         (["2026-02-02"], "2026-02-03", "no closed business day"),
     ],
 )
-def test_a_month_that_is_not_closed_has_no_statements(closed: list[str], upcoming: str, why: str) -> None:
+def test_statement_job_rejects_a_month_that_is_not_closed(closed: list[str], upcoming: str, why: str) -> None:
     with pytest.raises(EngineStopped, match=why):
         build_closed_period(date(2026, 1, 1), days(closed, upcoming))
 

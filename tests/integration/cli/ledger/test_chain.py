@@ -23,7 +23,7 @@ def list_ids(engine: Engine, *arguments: str) -> list[str]:
     return [transfer["id"] for transfer in json.loads(result.output)]
 
 
-def test_the_legs_of_a_chain_are_found_by_any_leg_and_by_code(posting_engine: Engine) -> None:
+def test_cli_lists_a_chains_legs_by_any_leg_id_and_finds_them_by_transfer_code(posting_engine: Engine) -> None:
     buyer, seller, start = new_id(), new_id(), f"{datetime.now(UTC):%Y-%m-%d}"
     legs = [Transfer(buyer, seller, amount, 1, id=new_id(), code=CODE) for amount in (900, 100)]
     with Client(posting_engine.address) as client:

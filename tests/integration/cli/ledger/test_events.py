@@ -44,7 +44,7 @@ def test_events_command_prints_an_accounts_history_and_exits(posting_engine: Eng
     assert refused[1].endswith("DEBIT_ACCOUNT_FROZEN")
 
 
-def test_refused_full_commit_shows_all_instead_of_an_amount(posting_engine: Engine) -> None:
+def test_events_command_shows_the_amount_of_a_refused_full_commit_as_the_word_all(posting_engine: Engine) -> None:
     alice, shop = new_id(), new_id()
     with posting_engine.client() as client:
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
@@ -67,7 +67,7 @@ def test_json_output_has_one_line_per_event_with_a_resumable_cursor(
     assert json.loads(followed.output)["position"] > created["position"]
 
 
-def test_json_adds_large_amounts_as_strings_and_reservations_list_as_reserved(posting_engine: Engine) -> None:
+def test_cli_adds_large_json_amounts_as_strings_and_lists_reservations_as_reserved(posting_engine: Engine) -> None:
     alice, shop = new_id(), new_id()
     with posting_engine.client() as client:
         client.create_accounts([Account(alice, 1), Account(shop, 1)])

@@ -53,7 +53,7 @@ def shell(posting_engine: Engine) -> Iterator[Shell]:
         yield Shell(posting_engine, client)
 
 
-def test_post_shows_the_amount_and_the_same_balances_on_a_retry(shell: Shell) -> None:
+def test_post_command_shows_the_moved_amount_and_repeats_the_original_balances_on_retry(shell: Shell) -> None:
     sweep = "post @promo @ann 99 --up-to --balances --id @sweep"
     details = "moved 10.00 EUR, debit balance 0.00, credit balance 10.00"
     assert shell.run(sweep).stdout.splitlines()[1:] == [details]
@@ -78,7 +78,7 @@ def test_cli_pays_from_several_accounts_to_several_payees_and_refunds_proportion
     assert len(shell.json("chain @thirds")) == 3
 
 
-def test_a_hold_from_several_sources_is_committed_in_part_or_released(shell: Shell) -> None:
+def test_cli_releases_or_partly_commits_a_hold_on_several_funding_accounts(shell: Shell) -> None:
     assert shell.moved("pay 25 --from @promo --from @cash --to @ann --reserve --id @first") == [1000, 1500]
     assert shell.moved("release @first") == [1000, 1500]
     shell.json("pay 25 --from @promo --from @cash --to @ann --reserve --id @second")
@@ -125,7 +125,7 @@ def test_releasing_a_reservation_leaves_the_other_reservations_of_its_chain(shel
     assert shell.balances() == {"promo": 700, "cash": 5000}
 
 
-def test_a_refused_payment_names_the_reason_and_cannot_be_refunded(shell: Shell) -> None:
+def test_cli_reports_why_a_payment_was_refused_and_refuses_to_refund_it(shell: Shell) -> None:
     for line, text in (
         ("pay 60.01 --from @promo --from @cash --to @ann --id @big", "INSUFFICIENT_FUNDS"),
         ("refund 1 @big", "has not taken effect"),
@@ -154,13 +154,15 @@ def test_a_refused_payment_names_the_reason_and_cannot_be_refunded(shell: Shell)
         ("accounts update @ann --metadata a=1 --clear-metadata", "only one"),
     ],
 )
-def test_bad_arguments_are_explained_and_move_nothing(shell: Shell, line: str, text: str) -> None:
+def test_payment_commands_reject_invalid_arguments_with_a_usage_error_and_move_no_money(
+    shell: Shell, line: str, text: str
+) -> None:
     result = shell.run(line)
     assert (result.exit_code, text in result.output) == (ExitCode.USAGE, True), (result.output, result.exception)
     assert shell.balances() == {"promo": 1000, "cash": 5000}
 
 
-def test_metadata_is_stored_shown_found_and_replaced(shell: Shell) -> None:
+def test_cli_stores_shows_searches_and_replaces_metadata(shell: Shell) -> None:
     order = f"--metadata order={shell.prefix}"
     shell.json(f"post @cash @ann 1 {order} --id @tagged", "--metadata", "note=a=b c")
     shell.json(f"pay 2 --from @cash --to @ann=1 --to @ben=1 {order}")

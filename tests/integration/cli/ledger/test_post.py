@@ -111,7 +111,7 @@ async def test_force_flag_overrides_the_balance_limit(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_transfer_can_be_looked_up(tmp_path: Path) -> None:
+async def test_transfer_command_shows_a_reservations_state_remaining_amount_and_history(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         for name in ("a", "b"):
             await cluster.node.make_accounts(id_of_name(name))

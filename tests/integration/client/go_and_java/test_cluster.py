@@ -24,7 +24,7 @@ async def call(driver: Driver, op: str, **fields: object) -> Json:
     return await asyncio.to_thread(partial(driver.call, op, **fields))
 
 
-async def test_the_checkout_example_charges_once_however_often_it_runs(language: str, tmp_path: Path) -> None:
+async def test_go_and_java_checkout_examples_charge_only_once_when_run_twice(language: str, tmp_path: Path) -> None:
     command = [str(build_go() / "checkout")] if language == "go" else java_command("Checkout")
     config = two_groups(tmp_path)
     bank, alice, seller = (id_of_name(f"{language}-{name}") for name in ("bank", "alice", "shop"))
@@ -74,7 +74,7 @@ async def test_go_and_java_clients_round_trip_descriptions_account_names_and_sea
         assert (await call(driver, "reverse", id=str(id_of_name("refund")), original=missing))["class"] == "not_found"
 
 
-async def test_a_caller_authenticates_with_a_certificate_or_a_token(driver: Driver, tmp_path: Path) -> None:
+async def test_go_and_java_clients_authenticate_with_a_certificate_or_a_token(driver: Driver, tmp_path: Path) -> None:
     plain = two_groups(tmp_path)
     router = msgspec.structs.replace(plain.routers[0], tokens=free_address())
     config = secured(msgspec.structs.replace(plain, routers=(router,)), tmp_path)

@@ -37,7 +37,7 @@ def test_id_derived_from_a_name_with_many_combining_marks_matches_python_or_is_r
     assert response.get("error") == "invalid" or response["id"] == str(id_of_name(name))
 
 
-def test_only_complete_uuids_are_parsed(driver: Driver) -> None:
+def test_go_and_java_clients_parse_only_complete_uuids_as_ids(driver: Driver) -> None:
     expected = id_of_name("alice")
     for text in (str(expected), str(expected).upper(), expected.hex):
         assert driver.call("parse_id", text=text) == {"id": str(expected)}
@@ -45,7 +45,7 @@ def test_only_complete_uuids_are_parsed(driver: Driver) -> None:
         assert driver.call("parse_id", text=text).get("error") == "invalid", text
 
 
-def test_new_ids_are_ascending_uuids_that_begin_with_the_time(driver: Driver) -> None:
+def test_go_and_java_clients_generate_unique_ascending_uuidv7_ids(driver: Driver) -> None:
     before_ms = time.time_ns() // 1_000_000
     ids = [uuid.UUID(text) for text in driver.call("new_ids", count=20_000)["ids"]]
     after_ms = time.time_ns() // 1_000_000

@@ -30,7 +30,7 @@ def test_the_readme_shows_the_checkout_example_which_has_fewer_than_30_lines(cli
     assert len(source.splitlines()) < 30
 
 
-def test_make_debian_installs_the_packages_that_the_builds_need() -> None:
+def test_debian_package_list_includes_the_go_and_java_build_dependencies() -> None:
     listed = {line.split()[0] for line in (ROOT / "requirements/debian.txt").read_text().splitlines()}
     assert {*GO_PACKAGES, *JAVA_PACKAGES} <= listed
 

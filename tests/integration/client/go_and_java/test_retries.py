@@ -143,7 +143,9 @@ def test_client_error_class_reflects_every_retry_attempt_not_only_the_last(
         assert payment["id"] in response["message"]
 
 
-def test_a_batch_resends_only_whole_chains_with_transient_faults(driver: Driver, router: ScriptedRouter) -> None:
+def test_client_retries_only_the_complete_chains_of_a_batch_that_had_transient_faults(
+    driver: Driver, router: ScriptedRouter
+) -> None:
     batch = [transfer(), transfer(linked=True), transfer(), transfer(), transfer(linked=True), transfer()]
     ids = [payment["id"] for payment in batch]
     unknown = item_fault(StatusCode.UNAVAILABLE, "unknown")
@@ -158,7 +160,7 @@ def test_a_batch_resends_only_whole_chains_with_transient_faults(driver: Driver,
     assert (results[3]["field"], results[3]["item"]) == ("amount", 3)
 
 
-def test_a_batch_keeps_its_outcomes_if_the_retry_fails(driver: Driver, router: ScriptedRouter) -> None:
+def test_client_keeps_earlier_batch_outcomes_if_the_retry_request_fails(driver: Driver, router: ScriptedRouter) -> None:
     faults = [item_fault(StatusCode.UNAVAILABLE, logged) for logged in ("unknown", "no")]
     router.steps = [[POSTED, *faults], fault(StatusCode.UNAUTHENTICATED, "no")]
     results = driver.call("batch", transfers=[transfer() for _ in range(3)])["results"]
@@ -172,14 +174,16 @@ def test_a_chain_reports_the_leg_that_caused_its_refusal(driver: Driver, router:
     assert "INSUFFICIENT_FUNDS" in cause["message"]
 
 
-def test_a_chain_with_an_unknown_outcome_names_all_legs(driver: Driver, router: ScriptedRouter) -> None:
+def test_client_reports_the_ids_of_all_legs_if_a_chains_outcome_is_unknown(
+    driver: Driver, router: ScriptedRouter
+) -> None:
     router.steps = [[item_fault(StatusCode.FAILED_PRECONDITION, logged) for logged in ("no", "unknown")]]
     legs = [transfer(), transfer()]
     response = driver.call("chain", transfers=legs)
     assert (response["class"], response["ids"]) == ("outcome_unknown", [leg["id"] for leg in legs])
 
 
-def test_a_router_that_hangs_is_abandoned_for_the_next(driver: Driver, router: ScriptedRouter) -> None:
+def test_client_fails_over_to_the_next_router_if_the_first_hangs(driver: Driver, router: ScriptedRouter) -> None:
     other = ScriptedRouter()
     try:
         router.steps, other.steps = [NO_RESPONSE], [[POSTED]]
@@ -211,7 +215,9 @@ def test_a_closed_client_sends_nothing(driver: Driver, router: ScriptedRouter) -
 
 
 @pytest.mark.parametrize("amount", ["1e999999999", "1e-999999999", "-0.01"])
-def test_an_extreme_amount_of_a_commit_is_rejected(driver: Driver, router: ScriptedRouter, amount: str) -> None:
+def test_client_rejects_a_negative_or_out_of_range_commit_amount_before_sending(
+    driver: Driver, router: ScriptedRouter, amount: str
+) -> None:
     response = driver.call("commit", id=str(new_id()), original=transfer(), amount=amount)
     assert (response["class"], response["field"], router.posts) == ("invalid_request", "amount", [])
 
@@ -242,7 +248,7 @@ def test_post_that_reached_no_router_fails_as_unavailable_instead_of_outcome_unk
     ],
     ids=ascii,
 )
-def test_an_invalid_field_is_named_and_nothing_is_sent(
+def test_client_rejects_an_invalid_field_by_name_before_sending(
     driver: Driver, router: ScriptedRouter, mistake: Json, field: str
 ) -> None:
     router.steps = [[POSTED]]
@@ -251,7 +257,7 @@ def test_an_invalid_field_is_named_and_nothing_is_sent(
     assert not router.posts
 
 
-def test_a_ledger_that_was_added_later_is_used_with_its_own_scale(driver: Driver, router: ScriptedRouter) -> None:
+def test_running_client_uses_the_decimal_scale_of_a_newly_added_ledger(driver: Driver, router: ScriptedRouter) -> None:
     router.steps = [[POSTED]]
     driver.call("post", transfer=transfer(amount="12.500"))
     router.ledgers += [Ledger(ledger=2**32 - 1, code="JPY", scale=0), Ledger(ledger=3, code="ETH", scale=18)]

@@ -266,7 +266,7 @@ async def test_cancelling_a_stream_cancels_its_in_flight_batches() -> None:
         await until(lambda: not served.calls.running and not served.streams._open)
 
 
-async def test_a_server_that_stops_ends_idle_streams_at_once() -> None:
+async def test_stopping_server_ends_idle_streams_immediately() -> None:
     async with serving() as (served, opened):
         call = opened()
         await call.initial_metadata()

@@ -120,7 +120,7 @@ async def test_time_zone_missing_from_the_host_does_not_block_unrelated_account_
 
 
 @pytest.mark.long
-def test_zones_are_known_on_a_host_without_a_time_zone_database() -> None:
+def test_time_zones_load_on_a_host_without_a_system_time_zone_database() -> None:
     runtime_requirements = ROOT / "requirements" / "runtime.txt"
     assert "\ntzdata==" in runtime_requirements.read_text()
     program = "import zoneinfo; zoneinfo.reset_tzpath([]); zoneinfo.ZoneInfo('US/Eastern')"

@@ -85,7 +85,7 @@ def channel_to(config: ClusterConfig) -> grpc.aio.Channel:
 
 
 @pytest.mark.long
-async def test_sigterm_drains_and_exits_with_zero(tmp_path: Path) -> None:
+async def test_node_drains_requests_and_exits_with_code_zero_on_sigterm(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     with process(write_cluster(config, tmp_path)) as running:
         async with channel_to(config) as channel:
@@ -103,7 +103,7 @@ async def test_sigterm_drains_and_exits_with_zero(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_killed_node_keeps_what_it_acknowledged_and_replays_blind_retries(tmp_path: Path) -> None:
+async def test_killed_node_keeps_acknowledged_transfers_and_replays_their_outcomes_on_retry(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     path = write_cluster(config, tmp_path)
     answered: dict[int, int] = {}
@@ -166,7 +166,7 @@ async def test_node_exits_if_its_data_folder_is_in_use(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_data_of_another_cluster_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_node_refuses_to_start_on_another_clusters_data_and_leaves_its_identity_unchanged(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)
@@ -229,7 +229,7 @@ async def test_node_reports_its_running_version_not_a_newly_installed_one(
 
 
 @pytest.mark.long
-async def test_node_exits_with_data_missing_if_its_log_folder_was_deleted(tmp_path: Path) -> None:
+async def test_node_exits_with_the_data_missing_code_if_its_log_folder_was_deleted(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)

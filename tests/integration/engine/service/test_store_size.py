@@ -48,7 +48,7 @@ async def test_default_database_size_limit_is_at_least_a_terabyte_and_is_not_pre
 
 
 @pytest.mark.long
-async def test_metrics_announce_a_full_store_and_a_higher_limit_repairs_it(tmp_path: Path) -> None:
+async def test_metrics_report_a_nearly_full_store_and_raising_its_size_limit_restores_writes(tmp_path: Path) -> None:
     address, ids = free_address(), itertools.count(100)
 
     async def metric(name: str) -> float:
@@ -84,7 +84,7 @@ async def test_metrics_announce_a_full_store_and_a_higher_limit_repairs_it(tmp_p
 
 @pytest.mark.long
 @pytest.mark.parametrize(("callers", "batch_rows"), [(1, 2000), (4, 8000)])
-async def test_a_small_store_under_load_refuses_writes_and_keeps_serving(
+async def test_node_whose_store_fills_under_load_refuses_writes_and_can_still_restart(
     tmp_path: Path, callers: int, batch_rows: int
 ) -> None:
     ids, config = itertools.count(100), cluster(tmp_path, store_map_bytes_max=8 << 20)

@@ -151,7 +151,7 @@ async def test_concurrent_add_ledger_calls_converge_on_one_definition(tmp_path: 
 
 
 @pytest.mark.long
-async def test_no_account_is_made_before_every_group_knows_the_ledger(tmp_path: Path) -> None:
+async def test_account_creation_is_rejected_until_every_group_knows_the_new_ledger(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         await in_group(cluster, 0, AnnounceLedger(3, "GBP", 2))  # and then the operator's connection broke
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
@@ -253,7 +253,7 @@ async def test_ledger_rename_rejects_a_code_in_use_or_an_unknown_ledger(tmp_path
 
 
 @pytest.mark.long
-async def test_a_client_learns_of_a_new_ledger_while_it_runs(tmp_path: Path) -> None:
+async def test_running_client_discovers_a_newly_added_ledger(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster, AsyncClient(cluster.node.address) as client:
         (debit,), (credit,) = cluster.accounts(0), cluster.accounts(1)
         assert set(await client.ledgers()) == {1, 2}

@@ -128,7 +128,7 @@ async def test_cluster_with_the_legacy_placement_hash_keeps_its_account_placemen
         await cluster.command("reconcile")
 
 
-async def test_router_waits_for_a_nodes_placement_before_routing_accounts(
+async def test_router_waits_to_load_the_account_placement_from_a_node_before_routing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("router.directory.create_group_client", lambda *_: None)

@@ -175,7 +175,7 @@ def test_router_in_flight_id_table_keeps_locked_ids_and_drops_released_ones() ->
 
 
 @pytest.mark.long
-async def test_conflicting_ids_post_once_on_real_nodes_singly_and_in_bulk(tmp_path: Path) -> None:
+async def test_only_one_of_two_transfers_sharing_an_id_across_groups_posts_singly_or_in_bulk(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         pairs = [cluster.accounts(group, 2) for group in (0, 1)]
         await cluster.node.make_accounts(*pairs[0], *pairs[1])

@@ -195,7 +195,7 @@ async def test_failure_after_fast_path_fallback_reports_an_unknown_outcome_if_a_
 
 
 @pytest.mark.long
-async def test_an_armed_failpoint_is_reached_on_the_fast_paths(
+async def test_router_fast_paths_trigger_each_enabled_crash_injection_point(
     caller: ShortCaller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     crashed_modules = list[str]()

@@ -134,7 +134,7 @@ async def test_streamed_reads_survive_losing_the_client_to_router_and_router_to_
     await until(lambda: cluster.router._calls.running == 0, "no read is counted as running")
 
 
-async def test_a_blocking_client_reads_without_its_background_thread(cluster):
+async def test_sync_client_reads_over_an_open_stream_without_using_its_background_thread(cluster):
     def read():
         with Client(cluster.node.address, timeout_s=CALL_S, **shop(cluster.config)._asdict()) as client:
             for _ in range(5000):

@@ -206,7 +206,7 @@ async def test_resuming_a_search_from_a_refusals_timestamp_misses_no_refusal(clu
             assert await find(cluster, account=account, with_refusals=True, to_time=time) == whole[:at]
 
 
-async def test_a_split_account_is_searched_in_all_groups(cluster: Running) -> None:
+async def test_transfer_search_on_a_split_account_returns_transfers_from_all_groups(cluster: Running) -> None:
     purse, here, there = await accounts(cluster, 0, 0, 1)
     await cluster.split(purse)
     sent = [cluster.pay(*pair, 5) for pair in ((here, purse), (there, purse), (purse, here), (there, purse))]

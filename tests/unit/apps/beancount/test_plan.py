@@ -62,7 +62,7 @@ def test_imported_transaction_gets_midnight_utc_of_its_date_as_the_value_date() 
     assert plan(coffee()).chains[0][0].effective_at_ns == 1_577_836_800 * 10**9
 
 
-def test_dates_before_the_epoch_keep_their_order() -> None:
+def test_imported_dates_before_1970_keep_their_order_and_round_trip() -> None:
     days = [date(1066, 10, 14), date(1969, 12, 31), date(1970, 1, 1), date(1970, 1, 2)]
     found = [plan(msgspec.structs.replace(coffee(), date=day)).chains[0][0].effective_at_ns for day in days]
     assert found == sorted(found)

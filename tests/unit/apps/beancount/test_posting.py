@@ -70,13 +70,13 @@ def numbers(tally: PostingTally) -> tuple[int, int, int, int]:
     return tally.posted, tally.replayed, tally.refused, tally.unknown
 
 
-def test_batching_never_splits_a_chain() -> None:
+def test_import_never_splits_a_linked_chain_across_batches() -> None:
     chains = [chain(1, 3), chain(2, 3), chain(3, 9), chain(4)]
     assert [[len(one) for one in batch] for batch in split_into_batches(chains, 5)] == [[3], [3], [9], [1]]
     assert [[len(one) for one in batch] for batch in split_into_batches(chains, 6)] == [[3, 3], [9], [1]]
 
 
-async def test_lost_response_is_retried_and_counted_as_unknown() -> None:
+async def test_import_retries_after_a_lost_response_and_counts_the_unknown_outcomes() -> None:
     engine = FakeEngine(grpc.StatusCode.UNAVAILABLE)
     async with served(engine, in_flight_batches=1) as poster:
         tally = await poster.post([chain(1, 2), chain(2)])
@@ -123,7 +123,7 @@ async def test_import_stops_after_the_retry_timeout_and_says_it_is_resumable() -
     assert stopped.value.code == ExitCode.UNREACHABLE
 
 
-async def test_progress_callback_is_awaited_before_the_next_batch() -> None:
+async def test_import_awaits_the_progress_callback_before_sending_the_next_batch() -> None:
     engine, asked = FakeEngine(), list[int]()
 
     async def look() -> None:
@@ -136,7 +136,7 @@ async def test_progress_callback_is_awaited_before_the_next_batch() -> None:
     assert asked == [1, 2, 3]
 
 
-async def test_legs_of_a_transaction_are_linked() -> None:
+async def test_import_sets_the_linked_flag_on_every_leg_of_a_transaction_except_the_last() -> None:
     engine = FakeEngine()
     async with served(engine) as poster:
         await poster.post([chain(1, 3)])

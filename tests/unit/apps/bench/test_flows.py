@@ -89,7 +89,7 @@ async def test_benchmark_measures_a_late_flows_latency_from_its_scheduled_start(
     assert min(tally.latencies_us["post"]) >= 60e6
 
 
-async def test_a_write_without_a_response_is_retried_and_counted_once():
+async def test_flow_benchmark_retries_a_timed_out_write_and_counts_its_amount_once():
     ledger = MemoryLedger()
     flows, ledger.loses_responses = Flows(ledger, WALLET, 1, 1), True
     tally = await run_overdue_flows(flows, "post", 7)

@@ -50,7 +50,7 @@ def test_load_generator_latency_avoids_coordinated_omission_during_a_server_stal
 
 
 @pytest.mark.long
-def test_a_slow_warm_up_is_left_out_of_the_latency() -> None:
+def test_load_generator_excludes_warm_up_calls_from_latency() -> None:
     ledger = SimulatedLedger(lambda now_s: 0.5 if now_s < 0.995 else SERVICE_S)
     (phase,) = run(build_plan(concurrency=100), ledger).streams[0].phases
     assert (phase.calls, phase.latency_ms["max"]) == (1000, 1.0)
@@ -86,7 +86,7 @@ def test_unthrottled_load_generator_keeps_the_configured_number_of_calls_in_flig
     assert summary.check.status == "passed"
 
 
-def test_refusals_are_counted_by_outcome_and_move_no_money() -> None:
+def test_load_generator_counts_refusals_by_outcome_and_its_balance_check_still_passes() -> None:
     ledger = SimulatedLedger()
     summary = run(build_plan(batch=5, opening_balance=200), ledger)
     refused = sum(outcome.name == "INSUFFICIENT_FUNDS" for outcome in ledger.outcomes.values())

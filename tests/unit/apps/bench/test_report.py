@@ -53,7 +53,7 @@ def test_benchmark_timeline_shows_a_stall_in_the_second_that_it_occurred() -> No
     assert [worst_ms[second + 0.5] for second in (3, 4, 5)] == pytest.approx([1, 1500, 1], rel=0.01)
 
 
-def test_a_load_that_was_stopped_during_the_warm_up_still_has_a_report() -> None:
+def test_benchmark_report_is_rendered_even_if_the_load_stopped_during_warm_up() -> None:
     plan = build_plan()
     result = RunResult(plan, [simulate_generator(plan, SimulatedLedger(), stop_after_s=0.1)])
     assert "The load was stopped after 0.0 of 10 s." in render_html(build_load_report(result, summarize(result)))

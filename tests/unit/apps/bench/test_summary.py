@@ -67,7 +67,7 @@ def test_benchmark_is_reported_incomplete_if_unknown_outcomes_prevent_its_balanc
     assert summarize(RunResult(plan, [result])).find_problem()[0] is ExitCode.INCOMPLETE
 
 
-def test_a_saturated_load_process_is_reported() -> None:
+def test_benchmark_warns_if_a_load_generator_process_saturates_its_cpu_core() -> None:
     plan = build_plan(rate=10.0)
     result = simulate_generator(plan, SimulatedLedger())
     result.processes[0].cpu_share = 0.97

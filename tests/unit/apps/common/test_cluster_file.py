@@ -85,7 +85,7 @@ def test_requesting_more_ports_than_the_range_holds_fails() -> None:
         find_free_ports(PORT_LAST - PORT_FIRST + 1)
 
 
-def test_ledgers_are_numbered_from_one() -> None:
+def test_ledger_arguments_are_numbered_from_one_in_the_given_order() -> None:
     assert parse_ledgers(["EUR:2", "BTC:8"]) == (Ledger(1, "EUR", 2), Ledger(2, "BTC", 8))
 
 

@@ -42,7 +42,7 @@ def test_open_reservations_of_all_groups_are_merged_oldest_first_keeping_both_si
     assert not reader().list_open(6, [0, 1]).more_follow
 
 
-def test_in_flight_transfers_fill_the_list_limit_before_reservations() -> None:
+def test_open_items_listing_gives_in_flight_transfers_priority_over_reservations_at_its_limit() -> None:
     found = reader({0: [9], 1: [8, 9]}).list_open(3, [0, 1])
     assert [(one.id[0], one.group) for one in found.chains] == [(8, 1), (9, 0), (9, 1)]
     assert ([one.id[0] for one in found.reservations], found.more_follow) == ([1], True)
@@ -64,7 +64,7 @@ def test_listing_only_in_flight_transfers_stops_paging_at_reservations() -> None
     assert cluster.list_open(2, [0], with_reservations=False).more_follow
 
 
-def test_reservation_resharded_during_the_listing_appears_once() -> None:
+def test_reservation_moved_by_resharding_during_a_listing_is_listed_once() -> None:
     held, epochs = {0: [1, 2], 1: [3]}, {0: 1, 1: 1}
 
     def ask(rpc: str, request: Any) -> Any:

@@ -56,7 +56,7 @@ def test_a_message_above_the_size_limit_fails_without_a_retry(
     assert ("may have taken effect" in str(stopped.value)) == may_have_taken_effect
 
 
-def test_a_timeout_of_the_last_attempt_does_not_hide_a_failure_of_cold_storage():
+def test_cli_reports_an_earlier_cold_storage_error_instead_of_the_last_attempts_timeout():
     cold = fault_to_status(cold_history_unavailable("the object is missing"))
     timeout = fault_to_status(unavailable(Reason.GROUP_UNREACHABLE, "group 0 did not answer"))
     not_ready = fault_to_status(unavailable(Reason.NOT_READY, "the replica is starting"))

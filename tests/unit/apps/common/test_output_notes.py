@@ -35,7 +35,7 @@ def test_describe_warns_about_a_lagging_replica_and_mixed_versions() -> None:
     assert versions.startswith("note: group 0 runs versions 0.0 and ")
 
 
-def test_a_replica_that_lags_because_of_its_disk_does_not_blame_the_network() -> None:
+def test_describe_attributes_replica_lag_to_a_stalled_disk_instead_of_the_network() -> None:
     cluster = described(leader(0))
     cluster.groups[0].replicas.add(replica="b", role="REPLICA_ROLE_FOLLOWER", stale_ms=30_000, sync_stall_ms=30_000)
     output = run("describe", {"DescribeCluster": cluster})[0]

@@ -7,7 +7,7 @@ import pytest
 from apps.common.values import id_of_name, id_text, parse_id
 
 
-def test_a_uuid_and_its_32_digits_are_the_same_id() -> None:
+def test_id_parser_accepts_a_uuid_with_or_without_hyphens() -> None:
     text = "0191d5a0-7c3e-7b1a-9f00-0123456789ab"
     assert parse_id(text) == parse_id(text.replace("-", "").upper()) == uuid.UUID(text).bytes
 

@@ -58,7 +58,7 @@ def test_console_recent_entries_query_includes_the_newest_entry_at_any_posting_r
     assert len(found) <= STATEMENT_PAGE_SIZE or count * apart_ns < NS_PER_S
 
 
-def test_short_statement_is_returned_in_full_and_marked_complete() -> None:
+def test_console_returns_all_entries_of_a_short_statement_and_marks_it_complete() -> None:
     assert read_latest_entries(Statement([5, NOW_NS - 1]), b"a", NOW_NS, None) == (
         [Entry(timestamp=5), Entry(timestamp=NOW_NS - 1)],
         True,

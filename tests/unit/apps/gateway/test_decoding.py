@@ -27,7 +27,7 @@ def test_every_query_parameter_rejects_an_empty_value_as_the_openapi_schema_says
 
 
 @pytest.mark.parametrize("value", [b"17", b"null", b'{"number": "17"}', b'["17"]'])
-def test_a_metadata_value_that_is_not_a_string_is_named_by_its_key(value: bytes) -> None:
+def test_gateway_error_for_a_non_string_metadata_value_names_its_key(value: bytes) -> None:
     fields = b'{"metadata": {"shop": "a", "order": %s}}' % value
     leg = b'{"debit": "name:a", "credit": "name:b", "ledger": "EUR", "metadata": {"order": "1"}}'
     for body, body_type, field in (
@@ -40,7 +40,7 @@ def test_a_metadata_value_that_is_not_a_string_is_named_by_its_key(value: bytes)
 
 
 @pytest.mark.parametrize("rest", [b"17", b'17}, "metadata": {}}', b"[" * 100_000], ids=["cut", "repeated", "deep"])
-def test_an_invalid_metadata_value_in_a_malformed_body_still_names_the_field(rest: bytes) -> None:
+def test_gateway_error_names_the_invalid_metadata_field_even_if_the_json_is_malformed(rest: bytes) -> None:
     with pytest.raises(ProblemError, match=r"^metadata is invalid"):
         decode_body(b'{"metadata": {"order": ' + rest, inputs.NewAccount)
 
@@ -65,6 +65,6 @@ def test_an_invalid_choice_in_a_query_lists_the_choices() -> None:
         decode_query(b"basis=effective", inputs.StatementQuery)
 
 
-def test_a_request_cannot_list_more_flags_than_exist() -> None:
+def test_gateway_rejects_a_flags_list_longer_than_the_number_of_defined_flags() -> None:
     with pytest.raises(ProblemError, match=r"^flags .* length <= 6"):
         decode_body(b'{"flags": [%s]}' % b",".join([b'"late"'] * 7), inputs.NewCommit)

@@ -96,7 +96,7 @@ async def test_gateway_rejects_cross_site_browser_posts(gateway: RunningGateway)
         assert (await gateway.post(Content_Type="application/json; charset=utf-8", **headers))[0] == 201
 
 
-async def test_a_token_that_has_expired_since_its_last_request_cannot_read_the_metrics() -> None:
+async def test_gateway_metrics_endpoint_rejects_a_token_that_expired_after_an_earlier_request() -> None:
     request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer a\r\nConnection: close\r\n\r\n"
     async with running_gateway(needs_tokens=True) as gateway:
         assert (await gateway.exchange(request)).startswith(b"HTTP/1.1 200")
@@ -104,7 +104,7 @@ async def test_a_token_that_has_expired_since_its_last_request_cannot_read_the_m
         assert (await gateway.exchange(request)).startswith(b"HTTP/1.1 401")
 
 
-async def test_malformed_bodies_are_rejected(gateway: RunningGateway) -> None:
+async def test_gateway_rejects_malformed_json_bodies_with_400_and_posts_nothing(gateway: RunningGateway) -> None:
     deep = b"[" * 100_000
     rejected = {
         deep: None,
@@ -132,7 +132,9 @@ async def test_oversized_requests_are_rejected(gateway: RunningGateway) -> None:
     assert (await gateway.exchange(endless_header)).startswith(b"HTTP/1.1 431")
 
 
-async def test_a_stalled_request_is_dropped(gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gateway_closes_a_connection_whose_request_stalls(
+    gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(protocol, "STALL_S_MAX", 0.0)
     for request in (
         b"",
@@ -143,7 +145,7 @@ async def test_a_stalled_request_is_dropped(gateway: RunningGateway, monkeypatch
             assert await gateway.exchange(request) == b""
 
 
-async def test_connections_beyond_the_limit_are_told_to_retry(
+async def test_gateway_returns_429_to_connections_beyond_its_limit(
     gateway: RunningGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "CONNECTIONS_MAX", 0)

@@ -49,13 +49,15 @@ async def test_gateway_requests_share_a_backend_client_only_if_their_bearer_toke
     assert await pool.open_tokens() == ["a", "b"]
 
 
-async def test_the_least_recently_used_idle_session_is_closed(pool: Pool) -> None:
+async def test_full_gateway_session_pool_evicts_the_least_recently_used_idle_session(pool: Pool) -> None:
     for token in "abac":
         await pool.use(token)
     assert await pool.open_tokens() == ["a", "c"]
 
 
-async def test_a_session_in_use_is_never_closed(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_gateway_session_pool_never_closes_a_busy_session_and_returns_429_if_all_are_busy(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     busy = [await pool.acquire(f"Bearer {token}") for token in "ab"]
     with pytest.raises(ProblemError) as error:
         await pool.use("c")
@@ -74,7 +76,7 @@ async def test_invalid_tokens_are_not_cached_and_evict_no_valid_gateway_session(
     assert await pool.open_tokens() == ["a", "b"]
 
 
-async def test_unchecked_tokens_are_bounded_and_do_not_block_known_callers(pool: Pool) -> None:
+async def test_gateway_limits_concurrent_token_verifications_without_blocking_verified_callers(pool: Pool) -> None:
     await pool.use("a")
     requests = [
         asyncio.create_task(pool.use(f"slow{number}")) for number in range(sessions.UNVERIFIED_SESSIONS_MAX + 1)
@@ -87,7 +89,7 @@ async def test_unchecked_tokens_are_bounded_and_do_not_block_known_callers(pool:
         request.cancel()
 
 
-async def test_a_token_that_the_engine_has_since_rejected_is_not_served_from_the_pool(pool: Pool) -> None:
+async def test_gateway_stops_using_a_cached_session_after_the_engine_rejects_its_token(pool: Pool) -> None:
     session = await pool.use("a")
     pool.clients[0].token = "bad"
     with pytest.raises(NotAllowed):

@@ -26,7 +26,7 @@ def test_gateway_derives_the_same_id_from_a_name_as_the_python_client(name: str)
 
 
 @given(st.integers(0, values.AMOUNT_MAX), st.integers(0, 18))
-def test_an_amount_survives_formatting_and_parsing(minor_units: int, scale: int) -> None:
+def test_gateway_amount_round_trips_through_formatting_and_parsing(minor_units: int, scale: int) -> None:
     text = values.format_amount(minor_units, scale)
     assert Decimal(text) == whole_units(minor_units, scale)
     assert values.parse_amount(text, Ledger(1, "X", scale), "amount") == minor_units
@@ -39,7 +39,7 @@ def test_an_ambiguous_inexact_or_huge_amount_is_rejected(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["9" * 40, "0." + "1" * 40])
-def test_an_amount_with_too_many_digits_is_told_the_limit(text: str) -> None:
+def test_gateway_error_for_an_amount_with_too_many_digits_states_the_limit(text: str) -> None:
     with pytest.raises(ProblemError, match="at most 39 digits"):
         values.parse_amount(text, Ledger(1, "EUR", 2), "amount")
 
@@ -52,6 +52,6 @@ def test_gateway_timestamp_round_trips_with_nanosecond_precision(time_ns: int) -
 @pytest.mark.parametrize(
     "text", ["2026-01-31T12:00:00", "2026-01-31T12:00:00+24:00", "0001-01-01T00:00:00+01:00", "2263-01-01T00:00:00Z"]
 )
-def test_a_time_needs_a_valid_offset_and_a_year_that_the_engine_can_store(text: str) -> None:
+def test_gateway_rejects_a_timestamp_with_a_missing_or_invalid_offset_or_an_out_of_range_year(text: str) -> None:
     with pytest.raises(ProblemError):
         values.parse_time(text, "at")

@@ -61,7 +61,7 @@ def test_interest_job_reads_a_group_added_while_it_runs_without_double_counting(
     assert asked(monkeypatch, Adding()) == b"0next 0 1next 1 "
 
 
-def test_invalid_page_token_restarts_the_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interest_job_restarts_reading_entries_after_an_invalid_page_token(monkeypatch: pytest.MonkeyPatch) -> None:
     stale = CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, "accounts have moved"))
     assert asked(monkeypatch, Adding(stale)) == b"0next 0 1next 1 "
 

@@ -84,7 +84,7 @@ def earned_on(day: date, basis: str, *, arrives: bool) -> int:
     ),
     st.integers(0, 120),
 )
-def test_date_weight_equals_the_interest_on_one_unit_since_that_date(
+def test_interest_weight_of_a_date_equals_the_interest_accrued_on_one_minor_unit_since_then(
     changes: list[tuple[int, Decimal, str]], length: int
 ) -> None:
     first = date(2023, 12, 20)
@@ -154,7 +154,9 @@ def test_interest_above_the_maximum_transfer_amount_raises_overflow() -> None:
         (("--since", "0206-12-17"), "is not between 1970 and 2262"),
     ],
 )
-def test_invalid_option_is_a_usage_error_before_any_server_call(options: tuple[str, ...], words: str) -> None:
+def test_invalid_interest_job_option_is_a_usage_error_before_any_server_call(
+    options: tuple[str, ...], words: str
+) -> None:
     asked = ["job", "run", "interest", "--day", "2026-12-17", "--ledger", "EUR", "--code", "7", *options]
     ended = CliRunner().invoke(posting_engine, [*asked, "--server", free_address()])
     assert ended.exit_code == ExitCode.USAGE

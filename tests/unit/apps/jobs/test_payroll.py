@@ -49,7 +49,9 @@ def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
         ('account,amount,description\nname:a,"1,234.50","two\nlines, it seems"\nname:b,1.00,\n', None),
     ],
 )
-def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int] | None) -> None:
+def test_payroll_reader_parses_amounts_in_locale_specific_spreadsheet_formats(
+    text: str, amounts: list[int] | None
+) -> None:
     if amounts is None:
         with pytest.raises(MatchingError, match="line 3: description has the control character"):
             read(text)

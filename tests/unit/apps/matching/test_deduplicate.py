@@ -53,7 +53,7 @@ def test_overlapping_files_import_only_new_lines() -> None:
     assert taken(known, statement(5, line(3, 7))) == []
 
 
-def test_a_second_statement_of_the_same_day_may_repeat_a_line() -> None:
+def test_identical_line_in_a_second_statement_of_the_same_day_is_imported_as_new() -> None:
     known = taken([], statement(1000, line(2, 1)))
     second = taken(known, statement(1001, line(2, 1)))
     assert amounts(second) == [1]
@@ -121,7 +121,7 @@ def test_reimporting_a_file_completes_an_interrupted_import(arrived: int) -> Non
 
 
 @pytest.mark.parametrize("opening", [1004, 900])
-def test_a_statement_is_refused_if_one_is_missing_before_it(opening: int) -> None:
+def test_bank_statement_is_rejected_if_its_opening_balance_differs_from_the_last_closing_balance(opening: int) -> None:
     known = taken([], statement(1000, line(2, 1), line(3, 2)))
     with pytest.raises(MatchingError, match=r"the last imported statement closed with 10\.03: a statement is missing"):
         taken(known, statement(opening, line(5, 7)))

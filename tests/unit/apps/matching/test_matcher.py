@@ -95,7 +95,7 @@ def test_amount_mismatch_is_reported_with_the_difference() -> None:
     assert [one.difference for one in found.items()] == [3]
 
 
-def test_repeat_within_days_is_a_duplicate_but_a_monthly_payment_is_not() -> None:
+def test_matcher_flags_a_payment_repeated_within_days_as_a_duplicate_but_not_a_monthly_one() -> None:
     assert states(lines((2, 100, "A"), (3, 100, "A")), entry(2, 100, "A")) == ([M, D], [M])
     assert states(lines((2, 100, "A"), (9, 1, "")), entry(2, 100, "A"), entry(2, 100, "A")) == ([M, HERE], [M, D])
     bank = lines((2, 100, "rent"), (28, 100, "rent"))
@@ -186,7 +186,9 @@ def by_kind(bank: list[StoredLine], found: MatchResult) -> dict[str, set[MatchSt
     return told
 
 
-def test_a_payout_is_matched_with_the_payments_that_it_sums(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_bank_payout_line_is_matched_to_ledger_payments_through_the_settlement_report(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
     payout = lines((6, 113105, "TX77001XT BATCH 7 SHOP"))
     bank = [*payout, *settlement(tmp_path_factory)]
     payments = [
@@ -312,7 +314,7 @@ def test_reconciliation_suggests_the_ledger_entry_that_explains_an_amount_differ
     assert match_lines(bank, ours, accepted=[(bank[0].id, ours.id(1))]).lines == [G]
 
 
-def test_lump_sum_payout_entry_without_a_reference_is_offered_the_bank_line(
+def test_bank_payout_line_is_suggested_as_the_match_for_a_lump_sum_entry_without_a_reference(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]

@@ -138,7 +138,7 @@ def test_camt_reversal_direction_is_inferred_from_the_balances(tmp_path: Path) -
         read(tmp_path, told("-5.00", "1.00", closing="108.00"))
 
 
-def test_a_payout_adds_up_from_payments_refunds_and_fees(tmp_path: Path) -> None:
+def test_parsed_adyen_payout_equals_payments_minus_refunds_and_fees(tmp_path: Path) -> None:
     (found,) = read(tmp_path, ADYEN, "settlement.csv")
     sums = {kind: sum(one.amount for one in found.lines if one.kind is kind) for kind in LineKind}
     assert sums[LineKind.PAYMENT] == 114000

@@ -140,7 +140,7 @@ def test_identical_unnumbered_bank_statements_count_as_two_only_if_they_are_in_o
         assert [line.amount for line in session.lines] == [10000, -500, 500, -500, 500]
 
 
-def test_empty_later_statement_marks_an_entry_as_missing_at_the_bank(
+def test_in_transit_entry_becomes_missing_at_the_bank_after_a_later_empty_statement(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 500, "F-5")
@@ -239,7 +239,7 @@ def test_statement_reimported_in_another_format_is_deduplicated(session: Matchin
         assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, *new]
 
 
-def test_same_amounts_after_a_statement_gap_are_rejected_not_deduplicated(
+def test_statement_that_repeats_earlier_amounts_after_a_numbering_gap_is_rejected_not_deduplicated(
     session: MatchingSession, tmp_path: Path
 ) -> None:
     assert session.import_files([saved(tmp_path, "a.sta", MT940)]) == {}
@@ -436,7 +436,7 @@ def test_manual_match_rejects_a_ledger_entry_already_matched_to_another_bank_lin
         session.accept(session.reconcile(), second, [one])
 
 
-def test_rematching_a_line_frees_its_previous_entry(
+def test_manually_rematching_a_bank_line_frees_its_previous_ledger_entry(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
@@ -497,7 +497,7 @@ def test_operator_confirmation_books_a_bank_line_with_a_possible_match_but_not_a
     assert session.repair(found, unsure, OTHER, checked=True).amount == 100001
 
 
-def test_difference_is_not_booked_if_an_unmatched_entry_explains_it(
+def test_amount_difference_is_not_written_off_if_an_unmatched_ledger_entry_explains_it(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, rest = pay(client, 798, "F-2"), pay(client, 2, "rounding")
@@ -941,7 +941,7 @@ def test_all_stripe_export_formats_yield_the_same_lines(
     assert session.reconcile().decision.lines[0] is not MatchState.MISSING_HERE
 
 
-def test_payout_report_covers_only_dates_up_to_its_last_payment(
+def test_provider_payout_report_extends_statement_coverage_only_to_its_last_payment_date(
     session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 5000_00, "ORDER-18")
@@ -1233,7 +1233,7 @@ def test_reconciliation_can_book_a_bank_initiated_line_while_payments_are_in_tra
     ],
     ids=["MT940", "camt.053", "BAI2"],
 )
-def test_bank_code_marks_fees_and_legacy_lines_without_it_are_deduplicated(
+def test_bank_transaction_code_identifies_fees_and_lines_stored_without_it_are_not_reimported(
     session: MatchingSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
@@ -1560,7 +1560,7 @@ def test_folder_watcher_rereads_all_entries_after_a_cluster_outage(
     assert f"settled: {id_text(session.lines[-1].id)}" in capsys.readouterr().out
 
 
-def test_reconcile_finds_an_entry_that_reached_its_group_late(
+def test_reconciliation_rereads_the_ledger_to_match_a_late_entry_with_an_earlier_timestamp(
     session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(match_session, "REREAD_WINDOW_NS", 0)

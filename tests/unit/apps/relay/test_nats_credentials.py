@@ -24,7 +24,9 @@ SEED = seed_block(base64.b32encode(USER_SEED_PREFIX + bytes(34)).decode().rstrip
 
 @pytest.mark.long
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-def test_a_relay_with_credentials_connects_and_can_sign_a_challenge(tmp_path: Path, newline: str) -> None:
+def test_nats_relay_connects_with_a_credentials_file_and_can_sign_the_server_nonce(
+    tmp_path: Path, newline: str
+) -> None:
     (tmp_path / "user.creds").write_text(JWT + SEED, newline=newline)
     server = NatsServer(tmp_path)
     server.start()

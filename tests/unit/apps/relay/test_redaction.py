@@ -99,13 +99,13 @@ def test_a_malformed_kafka_property_is_reported_by_line_number(line: str, tmp_pa
     assert SECRET not in str(error.value)
 
 
-def test_a_usage_error_does_not_repeat_a_secret(unused: str) -> None:
+def test_relay_usage_error_does_not_print_a_token_from_the_url(unused: str) -> None:
     result = CliRunner().invoke(posting_engine, ["relay", "dead", f"http://{unused}/?token={SECRET}"])
     assert "unexpected extra argument" in result.output
     assert SECRET not in result.output
 
 
-def test_a_secret_that_an_earlier_version_stored_is_hidden_and_then_erased(tmp_path: Path) -> None:
+def test_relay_redacts_and_then_erases_a_secret_in_a_dead_letter_stored_by_an_earlier_version(tmp_path: Path) -> None:
     path = tmp_path / "state"
     with closing(RelayStateFile(path)) as state:
         state.open()
@@ -119,7 +119,7 @@ def test_a_secret_that_an_earlier_version_stored_is_hidden_and_then_erased(tmp_p
 
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the command line from /proc")
-def test_the_process_list_does_not_show_the_secret(tmp_path: Path, unused: str) -> None:
+def test_relay_redacts_the_url_token_from_its_process_command_line(tmp_path: Path, unused: str) -> None:
     program = (
         "import atexit; atexit.register(lambda: print(open('/proc/self/cmdline').read()));"
         "from cli.main import main; main()"

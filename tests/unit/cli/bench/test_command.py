@@ -150,7 +150,7 @@ def test_bench_command_does_not_import_numba() -> None:
     assert subprocess.run([sys.executable, "-c", script], check=False, timeout=120).returncode == 0
 
 
-def test_a_port_in_use_is_refused_with_the_name_of_the_flag():
+def test_bench_command_fails_on_a_port_in_use_and_suggests_the_port_option():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         result = invoke("--port", listener.getsockname()[1])
     assert result.exception.code == ExitCode.ADDRESS_IN_USE

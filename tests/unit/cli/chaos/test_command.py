@@ -275,7 +275,7 @@ def test_chaos_pass_verdict_carries_a_caveat_if_no_fault_was_injected(tmp_path, 
     assert ("not injected before the load ended: kill" in result.stdout) == bool(caveat)
 
 
-def test_each_fault_is_labelled_with_its_duration_and_the_longest_wait_until_recovery(tmp_path):
+def test_chaos_report_labels_each_fault_with_its_duration_recovery_time_and_longest_call_latency(tmp_path):
     path, second_ns, fault = history(tmp_path / "run.jsonl"), 10**9, "slow the disk of node 0/a"
     with HistoryWriter.reopen(path)[0] as writer:
         writer.write_note(10 * second_ns, fault, "slow the disk of")
@@ -302,7 +302,7 @@ def test_each_fault_is_labelled_with_its_duration_and_the_longest_wait_until_rec
         ("--start new --fault hung-disk", "use --faults hung-disk"),
     ],
 )
-def test_an_impossible_choice_of_faults_is_refused_before_anything_starts(tmp_path, monkeypatch, options, advice):
+def test_chaos_command_rejects_invalid_fault_options_before_starting_anything(tmp_path, monkeypatch, options, advice):
     monkeypatch.chdir(tmp_path)
     error = CliRunner().invoke(posting_engine, ["chaos", *options.split()]).exception
     assert error.code is ExitCode.USAGE

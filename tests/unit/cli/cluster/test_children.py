@@ -108,7 +108,7 @@ async def test_a_process_that_does_not_stop_is_killed_at_the_deadline(tmp_path: 
     assert one.pid is None
 
 
-async def test_a_process_that_waits_to_start_again_can_be_stopped(tmp_path: Path) -> None:
+async def test_supervisor_can_stop_a_crashed_process_that_is_waiting_to_restart(tmp_path: Path) -> None:
     fell = asyncio.Event()
     one = child("raise SystemExit(1)", tmp_path)
     one.start(lambda *_: fell.set())
@@ -117,7 +117,7 @@ async def test_a_process_that_waits_to_start_again_can_be_stopped(tmp_path: Path
     assert one.pid is None
 
 
-async def test_a_process_that_is_still_being_started_can_be_stopped(tmp_path: Path) -> None:
+async def test_supervisor_can_stop_a_process_whose_launch_has_not_finished(tmp_path: Path) -> None:
     launched = asyncio.Event()
 
     async def never(*_: object) -> ProcessHandle:

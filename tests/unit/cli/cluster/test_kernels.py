@@ -40,7 +40,7 @@ def test_kernel_compilation_reports_progress_and_runs_only_once(nothing_compiled
 
 
 @pytest.mark.long
-def test_the_progress_does_not_count_functions_that_an_earlier_version_compiled(nothing_compiled):
+def test_compilation_progress_ignores_functions_cached_by_an_earlier_version(nothing_compiled):
     nothing_compiled.mkdir()
     for name in ("apply", "replay"):
         (nothing_compiled / f"{name}-1.nbi").touch()

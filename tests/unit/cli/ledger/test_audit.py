@@ -57,7 +57,7 @@ def test_audit_detects_sums_that_differ_only_above_128_bits() -> None:
         require_balanced([GroupAudit(balanced=True, trial_balances=[uneven])])
 
 
-def test_equal_wide_sums_stay_equal_for_clients_that_read_only_128_bits() -> None:
+def test_equal_audit_sums_beyond_128_bits_stay_equal_for_clients_that_read_only_the_low_128_bits() -> None:
     """They read the lower 128 bits alone."""
     sums = trial_balance_message(TrialBalance(1, 4, 5 << 128, 5 << 128, 0, 0), 0)
     assert sums.debits_posted == sums.credits_posted == Uint128()

@@ -23,7 +23,7 @@ LARGE_RESPONSE = (grpc.StatusCode.RESOURCE_EXHAUSTED, "CLIENT: Received message 
         ([OUTAGE, LARGE_REQUEST], ExitCode.UNREACHABLE, "the money may have moved"),
     ],
 )
-def test_the_message_size_limit_ends_the_retries(
+def test_post_command_stops_retrying_an_oversized_message_and_reports_whether_money_may_have_moved(
     failures: list[tuple[grpc.StatusCode, str]], exit_code: ExitCode, advice: str
 ) -> None:
     requests: list[bytes] = []

@@ -88,12 +88,12 @@ def test_three_group_chain_is_reconciled_per_pair_of_groups() -> None:
     assert unexplained(audits, opened(1, *legs)) == [0, 0]
 
 
-def test_in_flight_reversal_counts_negatively_and_a_reservation_as_zero() -> None:
+def test_reconcile_counts_an_in_flight_reversal_as_negative_and_a_reservation_as_zero() -> None:
     assert unexplained([audit(0, g1=0), audit(1, g0=30)], opened(0, (0, 1, 30), kind=REVERSE)) == [0]
     assert unexplained([audit(0, g1=0), audit(1, g0=0)], opened(0, (0, 1, 30), kind=RESERVE)) == [0]
 
 
-def test_pair_with_an_unavailable_group_is_not_compared() -> None:
+def test_reconcile_does_not_compare_transit_balances_with_an_unavailable_group() -> None:
     (state,) = reconcile_pairs([audit(0, g1=30)], [opened(0, (0, 1, 5), state=OPEN)], missing=[1])
     assert (state.lower, state.higher, state.difference, state.unexplained) == (30, None, None, None)
     assert (state.on_its_way, state.undecided, state.moves) == (None, None, None), "it may have more open"

@@ -10,7 +10,7 @@ from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Tran
 HOUR_S = 3600
 
 
-def test_expired_reservation_is_shown_as_waiting_for_its_coordinator() -> None:
+def test_transfer_command_shows_an_open_reservation_past_its_expiry_as_awaiting_its_coordinator() -> None:
     def waits(age_s: int, timeout_s: int) -> str:
         held = StoredTransfer(
             transfer=Transfer(timeout_s=timeout_s),

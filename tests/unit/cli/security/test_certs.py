@@ -174,7 +174,9 @@ def test_revocation_covers_all_earlier_certificates_of_the_client(tmp_path: Path
 
 
 @pytest.mark.long
-def test_existing_client_certificates_are_renewed_when_needed(tmp_path: Path, config: ClusterConfig) -> None:
+def test_certs_command_renews_certificates_near_expiry_or_all_of_them_with_the_renew_option(
+    tmp_path: Path, config: ClusterConfig
+) -> None:
     certs(tmp_path, "--client", "shop", "--days", "10")
     assert "Made" in certs(tmp_path).output, "they expire within 30 days"
     assert "Nothing was made" in certs(tmp_path).output
@@ -227,7 +229,7 @@ def test_regenerating_signing_requests_keeps_the_private_keys(tmp_path: Path, co
     assert (place / "node-0-a.key").read_bytes() == key
 
 
-def test_explicit_client_certificate_uses_the_cluster_ca_only_for_its_servers(
+def test_cli_with_an_explicit_client_certificate_trusts_the_cluster_ca_only_for_cluster_addresses(
     tmp_path: Path, config: ClusterConfig
 ) -> None:
     secure = secure_cluster(tmp_path / FILE_NAME)

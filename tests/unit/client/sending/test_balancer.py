@@ -59,7 +59,7 @@ async def post_until(client: AsyncClient, condition: Callable[[], object], calls
             await post_concurrently(client, calls)
 
 
-async def test_concurrent_calls_reach_every_router_but_no_node_and_no_other_cluster() -> None:
+async def test_client_balances_concurrent_calls_over_its_clusters_routers_and_skips_other_servers() -> None:
     async with (
         router(identity()) as (first, first_fake),
         router(()) as (node, node_fake),
@@ -119,7 +119,7 @@ async def test_a_router_that_cannot_reach_a_group_is_avoided_and_later_used_agai
 
 
 @pytest.mark.parametrize(("cluster", "moves"), [("ours", True), ("theirs", False)])
-def test_single_blocking_posts_move_only_to_a_router_of_the_same_cluster(
+def test_sync_client_rebalances_single_posts_only_to_a_router_of_the_same_cluster(
     monkeypatch: pytest.MonkeyPatch, cluster: str, moves: bool
 ) -> None:
     monkeypatch.setattr(direct, "pick_index", lambda count: count - 1)
@@ -135,7 +135,7 @@ def test_single_blocking_posts_move_only_to_a_router_of_the_same_cluster(
         assert client._running_loop is None, "a post left the caller's thread"
 
 
-async def test_concurrent_calls_leave_a_far_router_and_return_only_if_the_near_routers_fail(distances) -> None:
+async def test_client_prefers_low_latency_routers_and_uses_a_distant_one_only_if_they_fail(distances) -> None:
     async with router(identity()) as (far, far_fake), AsyncExitStack() as region:
         near_routers = dict([await region.enter_async_context(router(identity())) for _ in range(2)])
         distances[far] = 0.03
@@ -152,7 +152,9 @@ async def test_concurrent_calls_leave_a_far_router_and_return_only_if_the_near_r
 @pytest.mark.parametrize(
     ("first_s", "second_s", "moves"), [(0.001, 0.03, False), (0.03, 0.07, False), (0.07, 0.03, True)]
 )
-def test_single_blocking_posts_use_the_nearest_router(monkeypatch, distances, first_s, second_s, moves) -> None:
+def test_sync_client_sends_single_posts_to_the_lowest_latency_router(
+    monkeypatch, distances, first_s, second_s, moves
+) -> None:
     monkeypatch.setattr(direct, "pick_index", lambda count: 0 if moves else count - 1)
     with Served(identity()) as first, Served(identity()) as second, Client([first.address, second.address]) as client:
         distances.update({first.address: first_s, second.address: second_s})
@@ -162,7 +164,7 @@ def test_single_blocking_posts_use_the_nearest_router(monkeypatch, distances, fi
 
 
 @pytest.mark.parametrize("spread_load", [True, False])
-def test_a_router_that_is_cut_off_gets_no_second_attempt(spread_load) -> None:
+def test_client_fails_over_after_one_attempt_if_a_router_reports_that_it_is_partitioned(spread_load) -> None:
     transfer_id, fault = bytes([7]) * 16, faults.Fault(faults.UNAVAILABLE, faults.Reason.ROUTER_CUT_OFF, "cut off")
     with (
         Served(identity()) as first,

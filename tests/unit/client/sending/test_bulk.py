@@ -66,7 +66,7 @@ async def test_item_fault_does_not_affect_other_outcomes_in_the_batch() -> None:
         answers.results()
 
 
-async def test_results_raises_unknown_outcomes_in_preference_to_other_faults() -> None:
+async def test_batch_results_method_raises_an_unknown_outcome_fault_in_preference_to_other_faults() -> None:
     fake, batch = FakePosting(), transfers(4)
     lost = faults.outcome_unknown("group 1 does not answer")._replace(retry_after_ms=60_000)
     fake.item_faults = {id_of(batch[0]): deque([INVALID])} | {id_of(one): deque([lost]) for one in batch[2:]}
@@ -93,7 +93,7 @@ async def test_only_items_with_transient_faults_are_retried() -> None:
     assert [one.id for one in answers if isinstance(one, Result)] == [one.id for one in batch[:5]]
 
 
-async def test_an_item_still_failing_at_the_deadline_holds_its_last_fault() -> None:
+async def test_batch_item_still_failing_at_the_deadline_returns_its_last_fault_as_its_result() -> None:
     fake, batch = FakePosting(), transfers(2)
     fake.item_faults = {id_of(batch[0]): deque([NO_LEADER, NO_LEADER._replace(retry_after_ms=60_000)])}
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -122,7 +122,7 @@ async def test_batch_raises_unavailable_if_every_attempt_fails() -> None:
 
 
 @pytest.mark.parametrize(("size", "told"), [(0, "1 to 8190"), (8191 * 128, "1 to 8190"), (129, "multiple of 128")])
-async def test_a_batch_of_a_wrong_size_is_refused_before_anything_is_sent(size: int, told: str) -> None:
+async def test_empty_oversized_or_misaligned_packed_batch_is_rejected_before_sending(size: int, told: str) -> None:
     async with AsyncClient("127.0.0.1:1") as client:
         with pytest.raises(ValueError, match=told):
             await client.post_batch(bytes(size))

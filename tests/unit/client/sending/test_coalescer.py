@@ -241,7 +241,7 @@ async def test_decimal_amounts_use_the_ledger_scale_fetched_once() -> None:
     assert fake.ledger_calls == 2, "one reading, of two pages"
 
 
-async def test_an_inexact_decimal_is_refused_before_anything_is_sent() -> None:
+async def test_post_rejects_an_overprecise_decimal_an_unknown_ledger_or_a_float_before_sending() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(address) as client:
         with pytest.raises(ValueError, match="not exact"):

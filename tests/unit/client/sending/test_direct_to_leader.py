@@ -276,7 +276,7 @@ async def test_client_fast_path_post_times_out_at_its_deadline_with_an_unknown_o
         await post_at_once(client, 1)
 
 
-async def test_async_client_leaves_a_leader_that_no_longer_has_all_accounts(there):
+async def test_async_client_stops_posting_directly_to_a_leader_after_a_stale_placement_fault(there):
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
         there.fake.call_faults.append(faults.stale_placement("this group has only some of the accounts"))
@@ -284,7 +284,7 @@ async def test_async_client_leaves_a_leader_that_no_longer_has_all_accounts(ther
         assert used_by(client) != "leader"
 
 
-def test_leader_ends_a_direct_connection_after_accounts_have_moved(there):
+def test_leader_closes_a_direct_client_connection_after_resharding_without_causing_a_retry(there):
     with Client(there.served.address) as client:
         post_until(client, "leader")
         there.leader.terms = lambda: ConnectionTerms(greeting_number=1)

@@ -98,7 +98,9 @@ with Client(sys.argv[1], credentials=token_credentials(fetch_token, sys.argv[2])
 
 @pytest.mark.long
 @pytest.mark.parametrize("library", PATCHES)
-async def test_a_token_function_may_wait_for_another_greenlet(library: str, tmp_path: Path) -> None:
+async def test_token_callback_can_wait_for_another_greenlet_without_deadlocking_the_client(
+    library: str, tmp_path: Path
+) -> None:
     if find_spec(library) is None:
         pytest.skip(f"{library} is not installed: `make setup` does it")
     issue_certificates(tmp_path, "a" * 32, [CertificateSpec(router_name(0), ("127.0.0.1",))], 1)
@@ -111,7 +113,7 @@ async def test_a_token_function_may_wait_for_another_greenlet(library: str, tmp_
 
 
 @pytest.mark.long
-async def test_eventlet_works_without_the_private_names_that_python_3_13_removed() -> None:
+async def test_client_works_under_eventlet_without_the_threading_internals_removed_in_python_3_13() -> None:
     if find_spec("eventlet") is None:
         pytest.skip("eventlet is not installed: `make setup` does it")
     source = """

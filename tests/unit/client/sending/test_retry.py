@@ -103,7 +103,7 @@ async def test_transient_item_fault_retries_only_that_item() -> None:
     assert fake.attempts == [1, 2, 3]
 
 
-async def test_an_invalid_item_raises_for_its_own_caller_only() -> None:
+async def test_invalid_transfer_in_a_coalesced_batch_fails_only_its_own_caller() -> None:
     fake, ids = FakePosting(), [new_id().bytes for _ in range(4)]
     fake.item_faults = {ids[2]: deque([INVALID])}
     async with serving(fake) as address, AsyncClient(address) as client:
@@ -137,7 +137,7 @@ async def test_transient_fault_on_one_leg_retries_the_entire_chain() -> None:
     assert ids_of(fake)[1] == [leg.id for leg in legs]
 
 
-async def test_outcome_is_not_unknown_if_no_attempt_was_admitted() -> None:
+async def test_post_fails_definitively_if_admission_control_rejected_every_attempt() -> None:
     fake = FakePosting()
     fake.call_faults = deque([OVERLOADED, OVERLOADED, TOO_LATE])
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
@@ -261,7 +261,7 @@ async def test_attempt_timeout_doubles_after_each_timed_out_attempt(
     assert allowed[-1] == 0.08
 
 
-async def test_a_read_whose_items_time_out_gets_a_longer_attempt(monkeypatch):
+async def test_read_is_retried_with_a_longer_timeout_after_a_per_item_timeout(monkeypatch):
     """A split account's balance takes two round trips to a slow group, and a router reports its timeout per item."""
     monkeypatch.setattr("postingengine.sending.retry.ATTEMPT_S_MAX", 3.0)
     needed_s, timeouts_s = 2 * 1.4, []
@@ -342,14 +342,14 @@ async def test_missing_role_fails_without_a_retry() -> None:
     assert len(fake.batches) == 1
 
 
-async def test_the_second_address_serves_when_the_first_is_down() -> None:
+async def test_client_uses_the_second_address_if_the_first_is_down_at_startup() -> None:
     fake = FakePosting()
     async with serving(fake) as address, AsyncClient(["127.0.0.1:1", address]) as client:
         assert (await client.post(A, B, 5, ledger=1)).posted
         assert (await client.ledgers())[1].code == "EUR"
 
 
-async def test_the_second_address_takes_over_when_the_first_dies() -> None:
+async def test_client_fails_over_to_the_second_address_after_the_first_server_stops() -> None:
     first, second = FakePosting(), FakePosting()
     async with serving(second) as survivor:
         async with serving(first) as victim:

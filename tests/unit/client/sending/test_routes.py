@@ -57,7 +57,7 @@ def test_client_never_bypasses_the_router_for_reversals_chains_sweeps_or_interna
 @pytest.mark.parametrize(
     "header", ["", "c 1 1 9 0/0-4095/a:1", "c 1 1 1 0/0-4094/a:1", "c 1 1 1 0/0-4096/a:1", "c 1 x"]
 )
-def test_routes_that_are_incomplete_or_from_a_later_release_are_ignored(header: str) -> None:
+def test_client_ignores_a_routes_header_that_is_malformed_incomplete_or_from_a_later_release(header: str) -> None:
     assert Routes.parse(header) is None
 
 

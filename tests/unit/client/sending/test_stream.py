@@ -167,7 +167,7 @@ async def test_batch_on_a_broken_stream_is_retried_and_posted_once() -> None:
     assert fake.attempts == [1, 1, 2] and len(fake.timeouts_ms) == 1, "by a call"
 
 
-async def test_a_stream_that_ended_is_opened_again_after_a_while() -> None:
+async def test_client_reopens_a_stream_that_the_server_ended() -> None:
     fake = FakePosting()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -271,7 +271,7 @@ async def test_post_batch_uses_the_stream_only_for_small_batches() -> None:
         assert len(fake.timeouts_ms) == 1
 
 
-async def test_closing_ends_the_stream_at_the_server() -> None:
+async def test_closing_the_client_ends_its_stream_on_the_server() -> None:
     fake = FakePosting()
     async with ServingStreams(fake) as server:
         async with AsyncClient(server.address) as client:

@@ -35,14 +35,14 @@ def link(event: Event) -> Event:
     return event._replace(flags=event.flags | Flag.LINKED)
 
 
-def test_a_conflict_names_the_first_field_that_differs() -> None:
+def test_transfer_id_uniqueness_check_reports_the_first_field_that_differs() -> None:
     stored = StoredRecord(PAYMENT, Outcome.POSTED, 0, 0, RecordedChain(), PAYMENT.amount)
     for fields in (fields for count in (0, 1, 2) for fields in combinations(CHANGES, count)):
         other = PAYMENT._replace(**{field: CHANGES[field] for field in fields})
         assert find_conflicts(claims_of(other), claims_of(PAYMENT))[0] == (find_id_conflict(other, stored) or 0), fields
 
 
-def test_a_leg_conflicts_with_the_same_transfer_alone_or_in_another_chain() -> None:
+def test_id_uniqueness_check_rejects_a_linked_transfer_reused_alone_or_in_another_chain() -> None:
     chain = claims_of(link(FEE), PAYMENT)
     other_chain = claims_of(link(FEE._replace(amount=6)), PAYMENT)
     assert find_conflicts(claims_of(PAYMENT), chain[1:]).tolist() == [Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN]

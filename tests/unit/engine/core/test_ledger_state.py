@@ -67,7 +67,7 @@ def restored(ledger_state: LedgerState) -> LedgerState:
     )
 
 
-def test_tables_grow_between_batches_and_every_account_is_found() -> None:
+def test_ledger_state_finds_every_account_after_its_tables_grow() -> None:
     group = Group()
     names = group.accounts(20_000)
     assert len(names) > 19_000
@@ -117,7 +117,7 @@ def test_reservations_expire_in_order_of_deadline_then_of_age() -> None:
 
 
 @pytest.mark.long
-def test_stale_deadlines_are_swept_before_they_fill_the_heap() -> None:
+def test_expiry_heap_drops_entries_of_released_reservations_and_stays_bounded() -> None:
     group = Group()
     alice, bob = group.accounts(6)[:2]
     for turn in range(12):
@@ -160,7 +160,7 @@ def test_account_count_mismatch_on_restore_stops_the_engine() -> None:
         assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
-def test_only_chunks_of_touched_accounts_are_dirty() -> None:
+def test_transfer_marks_only_the_table_chunks_of_its_accounts_dirty_for_the_checkpoint() -> None:
     group = Group()
     names = group.accounts(10_000)
     assert group.ledger_state.dirty_account_chunks() == [0, 1, 2]

@@ -159,7 +159,7 @@ def test_golden_cases_for_each_transfer_kind_follow_the_refusal_precedence() -> 
     assert all(places == sorted(places) for places in told.values())
 
 
-def test_the_precedence_and_the_golden_table_hold_every_refusal_once() -> None:
+def test_refusal_precedence_lists_each_reason_once_and_each_has_a_golden_case() -> None:
     refusals = {o for o in Outcome if o and not took_effect(o) and not is_conflict(o)}
     assert len(set(PRECEDENCE)) == len(PRECEDENCE)
     assert refusals - set(PRECEDENCE) == {Outcome.CHAIN_FAILED, Outcome.CHAIN_ABORTED, Outcome.WITHDRAWN}

@@ -89,7 +89,7 @@ def linked(number: int, **fields: Any) -> Event:
 
 
 @pytest.mark.parametrize("event", VALID)
-def test_valid_request_has_no_fault(event: Event) -> None:
+def test_valid_request_passes_validation(event: Event) -> None:
     assert told(event) == [Fault.NONE]
 
 
@@ -98,7 +98,7 @@ def test_invalid_item_does_not_affect_other_items_in_the_batch(fault: Fault, eve
     assert told(POST, event, POST) == [Fault.NONE, fault, Fault.NONE]
 
 
-def test_every_item_fault_has_a_test_case_a_field_and_a_message() -> None:
+def test_every_validation_error_has_a_test_case_a_field_and_a_message() -> None:
     of_chains = {Fault.CHAIN_OPEN, Fault.ID_TWICE_IN_CHAIN, Fault.ADJUST_IN_CHAIN, Fault.CHAIN_INVALID}
     retired = {Fault.BALANCING_BOTH, Fault.BALANCING_IN_CHAIN}
     assert {fault for fault, _ in INVALID} == set(Fault) - of_chains - retired - {Fault.NONE}
@@ -135,7 +135,7 @@ def test_account_command_after_a_linked_leg_leaves_the_chain_open_and_invalid() 
     ]
 
 
-def test_one_id_twice_in_a_chain_is_invalid_and_twice_in_a_batch_is_not() -> None:
+def test_validation_rejects_a_duplicate_id_within_a_chain_but_not_across_chains_of_a_batch() -> None:
     assert told(linked(1), linked(2), linked(1, flags=0)) == [
         Fault.CHAIN_INVALID,
         Fault.CHAIN_INVALID,
@@ -144,7 +144,7 @@ def test_one_id_twice_in_a_chain_is_invalid_and_twice_in_a_batch_is_not() -> Non
     assert told(linked(1), linked(2, flags=0), linked(1), linked(2, flags=0)) == [Fault.NONE] * 4
 
 
-def test_a_leg_of_a_chain_can_be_balancing() -> None:
+def test_validation_accepts_a_balancing_transfer_inside_a_chain() -> None:
     balancing = linked(2, flags=Flag.LINKED | Flag.BALANCING_DEBIT)
     assert told(linked(1), balancing, linked(3, flags=0)) == [Fault.NONE] * 3
 

@@ -35,7 +35,7 @@ def count_page_faults(**settings):
     return map(int, subprocess.run(command, env=environment, capture_output=True, check=True).stdout.split())
 
 
-def test_a_thread_reuses_the_buffer_that_another_thread_has_freed():
+def test_allocator_lets_a_thread_reuse_memory_freed_by_another_thread_with_few_page_faults():
     first, second = count_page_faults()
     assert second < first / 4
 

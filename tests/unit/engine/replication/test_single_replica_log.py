@@ -142,7 +142,7 @@ async def test_replica_staleness_is_unknown_until_its_log_is_replayed(tmp_path: 
     await replica.log.stop()
 
 
-async def test_nothing_is_applied_before_it_is_on_the_disk(replica: Replica) -> None:
+async def test_single_replica_log_applies_a_record_only_after_it_is_durable(replica: Replica) -> None:
     answer = replica.propose(b"one")
     assert replica.applied == []
     await asyncio.sleep(0)
@@ -204,7 +204,7 @@ async def test_oversized_record_raises_value_error(replica: Replica) -> None:
     assert await soon(replica.propose(b"next")) == 1
 
 
-async def test_a_barrier_waits_for_what_was_proposed_before_it(replica: Replica) -> None:
+async def test_read_barrier_completes_only_after_earlier_proposals_are_applied(replica: Replica) -> None:
     replica.propose(b"one")
     first, second = replica.barrier(), replica.barrier()
     replica.propose(b"two")
@@ -316,7 +316,7 @@ async def test_a_record_that_cannot_be_applied_ends_the_process(tmp_path: Path) 
     await replica.log.stop()
 
 
-async def test_a_full_disk_refuses_before_anything_is_logged(tmp_path: Path) -> None:
+async def test_log_on_a_full_disk_rejects_proposals_but_still_serves_read_barriers(tmp_path: Path) -> None:
     class FullDisk(Disk):
         full = False
 

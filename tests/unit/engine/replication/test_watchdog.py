@@ -32,7 +32,7 @@ def test_disk_stall_is_logged_once_when_it_starts_and_once_when_it_ends(caplog):
     assert "responds again after 3 s" in end
 
 
-def test_a_hung_disk_ends_the_process_at_the_limit():
+def test_disk_watchdog_stops_the_process_if_an_fsync_hangs_for_the_maximum_stall_time():
     assert poll(["sync"] * (POLLS_UNTIL_EXIT - 1)) == (STALL_S_MAX - POLL_INTERVAL_S, [])
     assert poll(["sync"] * POLLS_UNTIL_EXIT) == (STALL_S_MAX, [ExitCode.SYNC_FAILED])
 

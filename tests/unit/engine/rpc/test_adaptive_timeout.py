@@ -126,7 +126,7 @@ def test_long_deadline_waits_for_a_slow_group_on_the_first_request(late_s: float
 
 
 @pytest.mark.parametrize(("others_s", "within_s"), [((LATEST_S, LATEST_S), 25.0), ((0.001, LATEST_S), 1.0)])
-def test_call_leaves_a_hung_leader_once_another_replica_names_a_new_one(
+def test_call_fails_over_from_a_hung_leader_after_another_replica_reports_a_new_leader(
     others_s: tuple[float, float], within_s: float
 ) -> None:
     async def work() -> None:
@@ -140,7 +140,9 @@ def test_call_leaves_a_hung_leader_once_another_replica_names_a_new_one(
 
 
 @pytest.mark.parametrize(("rpc", "reason"), [("Audit", Reason.PLACEMENT_STALE), ("Step", Reason.FATE_UNKNOWN)])
-def test_stale_placement_after_a_lost_attempt_fails_without_more_retries(rpc: str, reason: Reason) -> None:
+def test_group_client_stops_retrying_on_a_stale_routing_error_after_a_connection_reset(
+    rpc: str, reason: Reason
+) -> None:
     with pytest.raises(CallFailed) as old:
         require_epoch(1, mock.Mock(settings=lambda: SimpleNamespace(placement_epoch=2)))
     stale = faults.fault_to_status(old.value.fault).SerializeToString()

@@ -11,7 +11,7 @@ class Waiting(NamedTuple):
     deadline_s: float
 
 
-def test_each_submission_expires_at_its_own_deadline_unless_it_has_ended() -> None:
+def test_deadline_watcher_expires_each_request_at_its_own_deadline_unless_it_was_removed() -> None:
     loop, expired = VirtualLoop(), list[tuple[float, float]]()
     start_s = loop.time()
     watch = DeadlineWatch(loop, lambda one: expired.append((one.deadline_s - start_s, round(loop.time() - start_s, 3))))

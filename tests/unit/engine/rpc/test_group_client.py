@@ -200,7 +200,7 @@ async def test_missing_response_leaves_the_outcome_unknown() -> None:
     assert failed.value.fault.logged == "unknown"
 
 
-async def test_a_request_that_expired_before_it_was_sent_does_not_blame_the_group() -> None:
+async def test_request_that_expires_before_it_is_sent_does_not_mark_the_group_as_unresponsive() -> None:
     client = GroupClient(0, [free_address()])
     with pytest.raises(CallFailed) as failed:
         await client.call(METHOD, b"", soon(-1.0))

@@ -110,7 +110,7 @@ async def test_stale_reads_avoid_a_follower_that_lags_or_fails():
 @pytest.mark.parametrize("partition", [DROPPED, REJECTED])
 @pytest.mark.parametrize("next_leader", ["a", "b"])
 @in_virtual_time
-async def test_a_router_that_is_cut_off_fails_quickly_until_it_reaches_a_leader(partition, next_leader):
+async def test_partitioned_router_fails_fast_until_it_can_reach_a_leader_again(partition, next_leader):
     group = Group(partition, 0.001, 0.001)
     for logged in (Logged.UNKNOWN, Logged.NO):
         with pytest.raises(CallFailed) as failure:

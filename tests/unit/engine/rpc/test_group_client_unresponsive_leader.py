@@ -186,7 +186,7 @@ def test_peers_are_polled_repeatedly_until_a_new_leader_is_reported() -> None:
     virtually(work())
 
 
-def test_leader_claim_for_an_unknown_replica_is_ignored() -> None:
+def test_group_client_does_not_fail_over_if_a_peer_reports_an_unknown_replica_as_leader() -> None:
     async def work() -> None:
         watched = Watched({"c": LeaderClaim(2, "z")})
         assert await watched.answer("a", 1) == b"x"

@@ -44,7 +44,9 @@ def may_be_placed_anew(*unapplied: bytes) -> bool:
     return Replica._may_have_unapplied_change(follower)
 
 
-def test_placement_change_is_detected_anywhere_in_the_unapplied_records(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_leader_detects_a_resharding_cutover_anywhere_in_its_unapplied_log_records(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(replica, "UNAPPLIED_BYTES_MAX", 4 * len(TICK))
     assert not may_be_placed_anew()
     assert not may_be_placed_anew(TICK, TICK, NO_OP)

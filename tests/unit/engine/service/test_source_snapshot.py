@@ -104,7 +104,7 @@ async def test_resharding_snapshot_transfer_survives_a_lost_chunk_and_a_source_r
     assert not site.faults and not site.source_path().exists()
 
 
-async def test_a_damaged_snapshot_is_fetched_again(site: Site) -> None:
+async def test_corrupt_resharding_snapshot_is_not_installed_and_the_next_attempt_succeeds(site: Site) -> None:
     site.faults = {2: "damaged"}
     with pytest.raises(EngineStopped) as failure:
         await site.copier.copy()
@@ -119,7 +119,9 @@ async def test_resharding_falls_back_to_journal_copy_if_the_source_is_too_old_to
     assert not site.installed
 
 
-async def test_only_a_snapshot_from_before_the_cutover_is_served(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_source_group_serves_a_resharding_snapshot_only_if_it_predates_the_cutover(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await site.read_when_written()
     apply_all(site.machine, [CUTOVER])
     site.machine.save()

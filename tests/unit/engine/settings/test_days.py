@@ -271,7 +271,7 @@ async def test_calendar_change_cannot_reset_velocity_limits_twice(before, after,
         assert (await groups.changes().change_calendar(second)).calendar == second.calendar
 
 
-async def test_first_day_of_a_cluster_stays_next_to_close_until_it_is_closed() -> None:
+async def test_first_business_day_remains_the_next_day_to_close_even_after_later_days_pass() -> None:
     groups = Groups(Random(1), days=CalendarState(CHRISTMAS))
     groups.begun_ns = NOON
     for days in range(3):

@@ -137,7 +137,9 @@ def test_account_name_skip_scan_finds_the_same_accounts_as_a_full_scan(
         assert found_count > 1000
 
 
-def test_a_search_by_prefix_does_not_read_the_other_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_account_name_search_by_prefix_does_not_scan_non_matching_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(account_metadata, "NAME_KEYS_PER_PAGE_MAX", 40)
     wallets = [(number_id(number), AccountMetadata(1, f"Wallet:{number}")) for number in range(1000, 3000)]
     with opened(tmp_path, ROOMY) as machine:
@@ -147,7 +149,7 @@ def test_a_search_by_prefix_does_not_read_the_other_names(tmp_path: Path, monkey
         assert page == ([number_id(2999)], b"")
 
 
-def test_altered_name_is_detected_and_a_store_without_names_is_readable(tmp_path: Path) -> None:
+def test_verify_detects_a_deleted_account_name_and_a_store_without_names_is_readable(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*make_records(5, 20), beside_record(FIRST)])
         machine.close()

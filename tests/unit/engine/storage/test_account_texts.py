@@ -94,7 +94,7 @@ def check_folder(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_metadata_survives_a_kill_a_snapshot_a_restore_and_a_replay(tmp_path: Path) -> None:
+def test_metadata_survives_a_crash_snapshot_install_backup_restore_and_journal_replay(tmp_path: Path) -> None:
     with opened(tmp_path / "killed", ROOMY) as machine:
         apply_history(machine)
         assert machine.store.account_metadata.texts.read([A, B, C]) == EXPECTED
@@ -128,7 +128,7 @@ def test_verify_detects_a_deleted_account_metadata_or_description_record(tmp_pat
         verify(tmp_path)
 
 
-def test_the_stored_form_of_metadata_never_changes() -> None:
+def test_stored_metadata_encoding_matches_its_golden_bytes() -> None:
     value = encode_metadata_text(TextKind.METADATA, bytes(range(16)), "rent", {"b": "2", "a": "="})
     assert value == b"\x04" + bytes(range(16)) + b"rent\0a==\0b=2"
     assert (

@@ -92,7 +92,7 @@ def test_lmdb_page_of_the_wrong_type_fails_startup_as_data_damaged(folder: Path)
     assert codes == {ExitCode.DATA_DAMAGED}
 
 
-def test_segfault_makes_the_next_start_check_the_store(folder: Path) -> None:
+def test_startup_after_a_segfault_checks_the_store_for_corrupt_lmdb_pages(folder: Path) -> None:
     fell = subprocess.run([sys.executable, "-c", FALLS, str(folder)], check=False, timeout=60)
     assert fell.returncode < 0
     assert "Segmentation fault" in (folder / FATAL_ERROR_FILE).read_text()

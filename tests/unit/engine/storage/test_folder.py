@@ -26,7 +26,7 @@ def test_new_data_folder_records_its_replica_identity_and_can_be_reopened(tmp_pa
     "other",
     [FolderIdentity("1" * 32, 0, "g0r0"), FolderIdentity("0" * 32, 1, "g0r0"), FolderIdentity("0" * 32, 0, "x")],
 )
-def test_a_folder_of_another_cluster_group_or_replica_is_refused_and_left_alone(
+def test_data_folder_of_another_cluster_group_or_replica_is_refused_and_left_unchanged(
     tmp_path: Path, other: FolderIdentity
 ) -> None:
     open_folder(tmp_path, OURS).close()

@@ -101,7 +101,7 @@ def test_prefetched_duplicate_check_is_redone_if_another_log_record_uses_the_tra
 
 
 @pytest.mark.long
-def test_a_damaged_record_of_one_transfer_stops_the_replica(tmp_path: Path) -> None:
+def test_corrupt_single_transfer_log_record_stops_the_replica(tmp_path: Path) -> None:
     records = make_single_records(1)
     with opened(tmp_path) as machine:
         apply_all(machine, records[:2])
@@ -136,7 +136,7 @@ def test_single_two_phase_commit_message_is_logged_in_the_same_bytes_as_a_batch_
     )
 
 
-def test_a_single_transfer_is_valid_exactly_if_a_batch_of_it_is() -> None:
+def test_single_transfer_fast_path_accepts_only_simple_transfers_that_pass_batch_validation() -> None:
     rng, validator, verdicts = np.random.default_rng(1), SingleTransferValidator(), Counter[bool]()
     for rows in filter(len, (decode_log_record(record).rows for record in make_single_records(1)[2:])):
         row = bytearray(rows[0].tobytes())

@@ -46,7 +46,7 @@ def machine(tmp_path: Path) -> Iterator[StateMachine]:
         yield one
 
 
-def test_a_record_delivered_again_changes_nothing(machine: StateMachine) -> None:
+def test_state_machine_ignores_a_log_record_that_it_has_already_applied(machine: StateMachine) -> None:
     records = make_records(1, 5)
     apply_all(machine, records)
     before = machine.head
@@ -64,7 +64,7 @@ def test_applied_log_records_reach_the_on_disk_store_only_when_it_is_flushed(mac
     assert machine._store.head() == machine.head
 
 
-def test_the_running_hash_depends_on_every_record(tmp_path: Path) -> None:
+def test_state_hash_differs_for_different_log_records(tmp_path: Path) -> None:
     hashes = set()
     for seed in range(3):
         with opened(tmp_path / str(seed)) as machine:

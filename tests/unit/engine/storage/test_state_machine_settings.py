@@ -111,7 +111,7 @@ def test_settings_changes_survive_a_restart_and_the_data_folder_passes_verificat
     verify(tmp_path / "data")
 
 
-def test_a_replaced_replica_gets_the_settings_and_their_history(tmp_path: Path) -> None:
+def test_installed_snapshot_includes_the_settings_and_their_change_history(tmp_path: Path) -> None:
     with opened(tmp_path / "data", TINY) as machine:
         apply_with_changes(machine)
         machine.save()
@@ -149,7 +149,7 @@ def test_unknown_settings_change_stops_the_engine_with_upgrade_advice() -> None:
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_an_engine_stops_at_a_kind_of_record_that_it_does_not_know(
+def test_unknown_log_record_kind_stops_the_engine_with_upgrade_advice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record = change_record(POUNDS)

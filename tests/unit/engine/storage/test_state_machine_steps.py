@@ -120,7 +120,9 @@ def test_reversal_sees_the_commit_or_abort_of_its_original_earlier_in_the_same_l
     assert found[1] == (reversal, True)
 
 
-def test_open_transaction_saved_without_a_field_hash_can_still_commit(machine: StateMachine) -> None:
+def test_prepared_transaction_stored_without_a_hash_of_its_transfer_fields_can_still_commit(
+    machine: StateMachine,
+) -> None:
     state_after(machine, RESERVE)
     machine.ledger_state.tables.transactions[:, FIELD_HASH] = 0
     assert state_after(machine, COMMIT) is State.COMMITTED

@@ -108,7 +108,7 @@ def test_transfer_skipped_by_a_bulk_request_posts_once_via_per_transfer_two_phas
     run(work())
 
 
-def test_refusals_at_either_group_are_reported_and_leave_nothing_reserved() -> None:
+def test_bulk_cross_group_refusals_by_either_group_are_reported_and_leave_no_funds_reserved() -> None:
     async def work() -> None:
         cluster = FourGroups()
         groups = cluster.network.groups
@@ -133,7 +133,7 @@ def test_reservation_in_a_bulk_cross_group_batch_uses_per_transfer_two_phase_com
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_a_retry_is_replayed_and_a_reused_id_is_a_conflict(attempt: int) -> None:
+def test_bulk_cross_group_retry_is_replayed_and_an_id_reused_with_another_amount_is_a_conflict(attempt: int) -> None:
     async def work() -> None:
         cluster = FourGroups()
         first = await post(cluster, THREE_POSTS[:2])
@@ -257,7 +257,7 @@ def test_slow_coordinator_does_not_delay_commits_of_the_batchs_transfers_to_othe
 
 
 @pytest.mark.parametrize("slow_group", [0, 1])
-def test_the_prepared_transfers_of_a_cancelled_call_are_finished(slow_group: int) -> None:
+def test_router_commits_prepared_bulk_transfers_even_if_their_call_is_cancelled(slow_group: int) -> None:
     async def work() -> None:
         cluster = FourGroups()
         cluster.network.down.add(slow_group)
@@ -271,7 +271,7 @@ def test_the_prepared_transfers_of_a_cancelled_call_are_finished(slow_group: int
     run(work())
 
 
-def test_two_routers_that_post_the_same_ids_report_each_as_new_once() -> None:
+def test_ids_posted_concurrently_by_two_routers_are_new_on_one_and_replayed_on_the_other() -> None:
     async def work() -> None:
         cluster, other, rows = FourGroups(), FourGroups(), between_all_pairs("a")
         other.network, other.router = cluster.network, cluster.network.router()

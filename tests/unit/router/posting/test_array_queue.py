@@ -104,7 +104,7 @@ class Router:
         return await self.fake.post_local(group, transfers, deadline_s)
 
 
-def test_calls_share_one_request_per_group_and_keep_their_order() -> None:
+def test_router_coalesces_concurrent_calls_into_one_request_per_group_preserving_transfer_order() -> None:
     async def work() -> None:
         router, payer, payee = Router(), *ACCOUNTS[0][:2]
         spend_all, spend_more = (row(name, debit=payer, credit=payee, amount=FUNDS) for name in ("all", "more"))
@@ -140,7 +140,7 @@ def test_router_forwards_a_call_without_coalescing_if_its_only_group_is_idle(row
     run(work())
 
 
-def test_transfers_in_doubt_are_sent_again_in_order_and_delay_only_their_call() -> None:
+def test_in_doubt_transfers_of_a_coalesced_request_are_resent_in_order_and_delay_only_their_call() -> None:
     async def work() -> None:
         router = Router()
         router.in_doubt = {"a2", "a5"}
@@ -172,7 +172,7 @@ def test_a_slow_group_delays_only_the_calls_that_touch_it() -> None:
     run(work())
 
 
-def test_a_rejected_merged_request_is_sent_again_per_call() -> None:
+def test_router_resends_each_call_separately_after_their_coalesced_request_is_rejected() -> None:
     async def work() -> None:
         router = Router()
         router.merged_fault = invalid(Reason.BATCH_TOO_LARGE, "the request is too large")
@@ -201,7 +201,7 @@ def test_router_reports_an_unknown_outcome_if_a_coalesced_request_may_have_been_
 
 
 @pytest.mark.parametrize("is_sent", [False, True])
-def test_a_cancelled_call_sends_nothing_further_and_leaves_the_others_alone(is_sent: bool) -> None:
+def test_cancelled_call_is_not_sent_or_retried_and_does_not_affect_calls_coalesced_with_it(is_sent: bool) -> None:
     async def work() -> None:
         router = Router()
         router.in_doubt, router.fake.delays_s[0] = {"gone0"}, 1
@@ -216,7 +216,7 @@ def test_a_cancelled_call_sends_nothing_further_and_leaves_the_others_alone(is_s
 
 @pytest.mark.long
 @pytest.mark.parametrize(("response_delay_s", "is_saturated"), [(0.03, True), (0.002, False)])
-def test_all_callers_share_one_request_only_on_a_saturated_cluster(
+def test_router_coalesces_all_callers_into_one_request_only_if_the_group_is_saturated(
     response_delay_s: float, is_saturated: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
@@ -236,7 +236,7 @@ def test_all_callers_share_one_request_only_on_a_saturated_cluster(
     run(work())
 
 
-def test_bulk_calls_share_requests_of_a_bounded_size_and_never_with_small_calls(
+def test_router_coalesces_bulk_calls_up_to_a_size_limit_and_separately_from_small_calls(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def work() -> None:

@@ -80,7 +80,7 @@ def run(work: Coroutine[Any, Any, None]) -> None:
     virtually(work, to_the_end=True)
 
 
-def test_local_transfer_in_a_shared_batch_is_not_delayed_by_a_down_group() -> None:
+def test_single_group_transfer_in_a_multi_caller_batch_is_not_delayed_by_another_groups_outage() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -143,7 +143,7 @@ def test_failing_cross_group_transfer_delays_no_other_transfer_between_the_same_
     run(work())
 
 
-def test_shared_batch_blocked_entirely_by_a_down_group_returns_promptly() -> None:
+def test_multi_caller_batch_returns_promptly_even_if_all_its_transfers_need_an_unavailable_group() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
@@ -185,7 +185,7 @@ def test_first_result_of_a_background_transfer_is_not_marked_as_replayed() -> No
 
 
 @pytest.mark.parametrize("attempt", [1, 2])
-def test_result_already_returned_to_one_call_is_a_replay_for_later_calls(attempt: int) -> None:
+def test_background_transfer_is_marked_as_replayed_after_its_result_was_returned_once(attempt: int) -> None:
     """Also where the router remembers how the first one ended, and whether or not other callers share a batch."""
 
     async def work() -> None:

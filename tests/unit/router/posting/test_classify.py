@@ -47,7 +47,7 @@ def test_single_transfers_between_any_groups_are_batched_together() -> None:
     }
 
 
-def test_a_chain_whose_legs_lie_in_one_group_is_local() -> None:
+def test_router_classifies_a_chain_with_all_legs_in_one_group_as_a_single_group_transaction() -> None:
     found = classify_batch(batch(True, False, False), sides((1, 1), (1, 1), (0, 1)))
     assert rows_of(found) == {"local": {1: [0, 1]}, "batched": [2], "individual": []}
 

@@ -35,7 +35,7 @@ def flags(batch: BatchResults) -> list[int]:
 (A1, A2, A3, A4), (B1, B2, B3, B4) = NAMES[2]
 
 
-def test_a_transfer_between_two_groups_is_reserved_posted_and_committed() -> None:
+def test_cross_group_transfer_prepares_the_debit_posts_the_credit_then_commits_the_debit() -> None:
     net = world()
     router = net.router()
     assert run(post_and_settle(net, router, row("t1", debit=A1, credit=B1))) == [Outcome.POSTED]
@@ -45,7 +45,7 @@ def test_a_transfer_between_two_groups_is_reserved_posted_and_committed() -> Non
     assert not net.groups.open_states() and not net.groups.unbalanced()
 
 
-def test_response_is_sent_after_the_credit_and_before_the_debit_commit() -> None:
+def test_router_responds_to_a_cross_group_transfer_before_its_debit_side_is_committed() -> None:
     async def work() -> None:
         net = world()
         router = net.router()
@@ -124,7 +124,7 @@ def test_cross_group_reservation_is_committed_in_parts_until_exhausted() -> None
     assert not net.groups.open_states() and not net.groups.unbalanced()
 
 
-def test_reversal_responds_only_after_the_money_is_returned() -> None:
+def test_router_responds_to_a_cross_group_reversal_only_after_the_payer_is_credited() -> None:
     async def work() -> None:
         net = world()
         await post_and_settle(net, net.router(), row("t1", debit=A1, credit=B1))
@@ -165,7 +165,7 @@ def test_commit_of_an_unknown_reservation_is_refused_as_original_missing() -> No
     ]
 
 
-def test_chain_of_sweeps_whose_amounts_depend_on_each_other_across_groups_is_rejected_whole() -> None:
+def test_chain_of_sweeps_whose_amounts_depend_on_each_other_across_groups_is_rejected_entirely() -> None:
     async def work() -> None:
         net = world()
         sweeps = enumerate(((A1, B1), (B1, A1), (A1, B3)))
@@ -320,7 +320,7 @@ def test_balances_match_the_reported_outcomes_under_network_faults() -> None:
     run(work())
 
 
-def test_id_conflict_is_compared_with_the_first_transfer_not_a_refused_one() -> None:
+def test_id_conflict_names_the_field_that_differs_from_the_first_transfer_not_from_a_refused_one() -> None:
     async def work() -> None:
         net = world()
         bodies = [(A1, A2), (B1, A2), (A1, B1), (B1, A2), (A1, B1)]

@@ -162,7 +162,7 @@ def test_rerouted_transfer_that_a_group_already_recorded_fails_with_an_unknown_o
     assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
 
 
-def test_rerouted_transfer_does_not_take_the_outcome_of_another_with_its_id() -> None:
+def test_transfer_awaiting_rerouting_does_not_report_the_outcome_of_another_transfer_with_its_id() -> None:
     async def work() -> None:
         cluster = Cluster()
         for rows in (row("t1", debit=B2, credit=B1), SINGLE):

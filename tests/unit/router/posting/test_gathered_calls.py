@@ -147,7 +147,7 @@ async def wait_for_batches(harness, count):
             await asyncio.sleep(0.001)
 
 
-async def test_calls_share_a_batch_while_the_previous_batch_has_no_response(monkeypatch):
+async def test_router_coalesces_new_calls_while_the_previous_batch_is_in_flight(monkeypatch):
     monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
     harness = Harness().make_busy()
     harness.gate.clear()
@@ -161,7 +161,7 @@ async def test_calls_share_a_batch_while_the_previous_batch_has_no_response(monk
     assert [posted.amounts for posted in harness.posted] == [[1], [2, 3, 4]]
 
 
-async def test_a_batch_that_fills_up_stops_waiting_for_the_previous_batch(monkeypatch):
+async def test_router_sends_a_full_coalesced_batch_without_waiting_for_the_previous_batch(monkeypatch):
     monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
     monkeypatch.setattr(gathered_calls, "BATCH_CALLS_MAX", 2)
     harness = Harness().make_busy()
@@ -178,7 +178,7 @@ async def test_a_batch_that_fills_up_stops_waiting_for_the_previous_batch(monkey
 
 
 @pytest.mark.parametrize("has_partial_response", [False, True])
-async def test_a_stuck_batch_does_not_hold_back_the_next_batch(monkeypatch, has_partial_response):
+async def test_stalled_coalesced_batch_does_not_block_the_next_batch(monkeypatch, has_partial_response):
     harness = Harness().make_busy()
     if has_partial_response:  # The response must end the wait without help from the time limit.
         monkeypatch.setattr(gathered_calls, "GATHER_S_MAX", 3600)
@@ -200,7 +200,7 @@ async def test_router_limits_the_number_of_calls_coalesced_into_one_batch(monkey
     assert sorted(posted.amounts for posted in harness.posted) == [[1, 2], [3, 4], [5]]
 
 
-async def test_a_cancelled_call_is_not_posted_and_does_not_affect_the_others() -> None:
+async def test_call_cancelled_before_its_batch_is_sent_is_not_posted_and_other_calls_still_complete() -> None:
     harness = Harness().make_busy()
     harness.gate.clear()
     before, after, other = map(harness.start, (1, 2, 3))
@@ -214,7 +214,7 @@ async def test_a_cancelled_call_is_not_posted_and_does_not_affect_the_others() -
     assert [posted.amounts for posted in harness.posted] == [[2, 3]]
 
 
-async def test_a_slow_transfer_does_not_delay_the_others_and_is_posted_again_by_itself() -> None:
+async def test_slow_transfer_in_a_coalesced_batch_is_retried_alone_without_delaying_the_other_calls() -> None:
     harness = Harness().make_busy()
     harness.faults[2] = [outcome_unknown("still in progress")]
     harness.gate.clear()

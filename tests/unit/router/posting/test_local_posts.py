@@ -45,7 +45,7 @@ async def node(post: Callable[[bytes, Any], Awaitable[bytes]]) -> AsyncIterator[
 
 
 @pytest.mark.parametrize("names_leader", [True, False])
-async def test_items_that_a_follower_could_not_post_are_sent_to_the_leader(names_leader: bool) -> None:
+async def test_router_resends_transfers_to_the_leader_after_a_per_item_not_leader_fault(names_leader: bool) -> None:
     """As those of a shared batch after the old leader's death, whose answer is no failed call."""
     asked = 0
 

@@ -46,7 +46,7 @@ def test_cross_group_batch_needs_one_request_per_group_and_commit_protocol_phase
     run(work())
 
 
-def test_other_transfers_are_committed_while_a_group_is_down() -> None:
+def test_transfers_between_healthy_groups_commit_while_their_batch_waits_for_an_unavailable_group() -> None:
     async def work() -> None:
         cluster = FourGroups()
         await cluster.dispatcher([transfer("used", 0, 1, amount=7)]).run()
@@ -85,7 +85,7 @@ def test_multi_caller_batch_returns_results_of_transfers_that_do_not_touch_the_s
     run(work())
 
 
-def test_nothing_is_reserved_for_a_group_that_the_router_does_not_know() -> None:
+def test_transfer_involving_a_group_unknown_to_the_router_fails_without_reserving_funds() -> None:
     async def work() -> None:
         cluster = FourGroups()
         cluster.network.unknown.add(SLOW_GROUP)

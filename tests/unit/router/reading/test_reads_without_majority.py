@@ -29,7 +29,7 @@ async def ask(rpc: str, _group: int, request: Any, _answer: type[Any], _snapshot
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_leaderless_group_returns_its_data_and_is_marked_as_missing(leads: bool) -> None:
+async def test_listing_includes_a_leaderless_groups_data_but_marks_the_group_as_missing(leads: bool) -> None:
     async def is_led(_group: int) -> bool:
         return leads
 

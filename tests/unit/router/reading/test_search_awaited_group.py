@@ -17,14 +17,16 @@ def told(group: int, *steps: tuple[bytes, TransferStep.ValueType]) -> GetTransfe
 
 
 @pytest.mark.parametrize("step", [TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED])
-def test_coordinator_is_not_awaited_after_it_has_decided(step: TransferStep.ValueType) -> None:
+def test_transfer_is_not_reported_as_awaiting_its_coordinator_after_the_coordinator_decided(
+    step: TransferStep.ValueType,
+) -> None:
     payer = told(0, (HOLD, RESERVED))
     assert awaited_coordinators([payer]) == [1]
     assert awaited_coordinators([payer, told(1, (HOLD, step))]) == []
     assert awaited_coordinators([payer, told(2, (HOLD, step))]) == [1], "another group's word is not the one waited for"
 
 
-def test_pending_commit_awaits_the_coordinator_of_a_decided_reservation() -> None:
+def test_pending_commit_is_reported_as_awaiting_the_coordinator_even_if_its_reservation_is_decided() -> None:
     decided = told(1, (HOLD, TransferStep.TRANSFER_STEP_DECIDED))
     payer = told(0, (HOLD, RESERVED), (HOLD, HELD), (COMMIT, RESERVED))
     assert awaited_coordinators([payer, decided]) == [1]

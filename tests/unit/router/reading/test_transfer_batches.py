@@ -67,7 +67,7 @@ async def test_batched_lookups_of_decided_transfers_do_not_wait_for_an_undecided
     assert batch.first_results[0][0].transfers == [build_record(0, 1, outcome=0)]
 
 
-async def test_only_the_reads_that_need_a_slow_group_keep_calling_it(monkeypatch):
+async def test_batched_lookup_keeps_waiting_for_a_slow_group_only_for_transfers_that_need_it(monkeypatch):
     monkeypatch.setattr(transfer_batches, "SLOW_GROUP_WAIT_S", 0)
     batch = StartedBatch(1, 1, 1)
     batch.respond(0, 0, build_record(0, 0))
@@ -80,7 +80,7 @@ async def test_only_the_reads_that_need_a_slow_group_keep_calling_it(monkeypatch
     assert batch.responses[1].result().transfers == [build_record(1, 1)]
 
 
-async def test_a_read_starts_again_if_accounts_have_moved():
+async def test_batched_transfer_lookup_restarts_after_a_stale_placement_fault():
     batch = StartedBatch(1)
     batch.calls[0][0].finish(faults.stale_placement("a group was added"))
     assert await batch.responses[0] == CONTINUED

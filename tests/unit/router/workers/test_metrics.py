@@ -28,7 +28,7 @@ def test_summed_router_worker_metrics_equal_those_of_one_process_doing_all_the_w
     assert render_metrics(sum_metrics(workers), with_process=False) == render_metrics(single, with_process=False)
 
 
-async def test_counters_survive_a_dead_or_slow_worker_and_its_gauges_end_with_it() -> None:
+async def test_combined_metrics_keep_a_dead_workers_counters_and_drop_its_gauges_but_not_a_slow_workers() -> None:
     shared, channel = SharedState(1), mock.AsyncMock()
     combined = CombinedMetrics([channel], shared)
 

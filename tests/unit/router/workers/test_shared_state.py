@@ -60,7 +60,7 @@ def test_rate_limit_table_counts_callers_with_colliding_hashes_separately_up_to_
     assert [counts.get(key) for key in keys] == [*range(1, PROBES_MAX + 1), 0]
 
 
-async def test_a_worker_reports_readiness_and_new_groups_only_after_all_workers_do() -> None:
+async def test_router_worker_reports_readiness_and_new_groups_only_after_all_workers_have_them() -> None:
     shared, server = SharedState(2), mock.AsyncMock()
     health = SharedHealth(Worker(0, shared), server, lambda: 3)
     await health.set_health_condition("three groups", is_met=True)

@@ -49,7 +49,7 @@ def slow_down(monkeypatch: pytest.MonkeyPatch, folder: str) -> None:
     monkeypatch.setattr(TimedDisk, "sync", slow)
 
 
-async def test_a_transfer_between_groups_is_one_trace_that_shows_the_slow_disk(
+async def test_cross_group_transfer_produces_one_trace_that_identifies_the_slow_disk_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with receiving(monkeypatch) as receiver:

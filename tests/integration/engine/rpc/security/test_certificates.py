@@ -87,7 +87,7 @@ def scraped(address: str, tls: ssl.SSLContext) -> bytes:
 
 
 @pytest.mark.long
-async def test_metrics_say_when_the_certificate_expires(config: ClusterConfig) -> None:
+async def test_node_and_router_metrics_report_the_time_until_certificate_expiry(config: ClusterConfig) -> None:
     async with running(config, shop(config).credentials):
         for one in (config.groups[0].replicas[0], config.routers[0]):
             answer = await asyncio.to_thread(scraped, str(metrics_address(one)), shop(config).context)
@@ -171,7 +171,7 @@ def test_unusable_client_certificate_is_rejected_before_connecting(
         credentials_of(*stranger)
 
 
-def test_a_key_that_others_may_read_is_refused(config: ClusterConfig) -> None:
+def test_private_key_file_readable_by_other_users_is_rejected(config: ClusterConfig) -> None:
     known = shop(config)
     assert known.key is not None
     assert known.key.stat().st_mode & 0o777 == 0o600

@@ -150,7 +150,7 @@ async def test_messages_up_to_the_stream_size_limit_are_accepted(served: Served,
             assert ANSWER in await caller.receive()
 
 
-async def test_connection_without_a_greeting_is_closed_after_a_timeout(
+async def test_binary_transport_closes_a_connection_that_sends_no_handshake_before_the_timeout(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_links, "GREETING_S_MAX", 0.05)

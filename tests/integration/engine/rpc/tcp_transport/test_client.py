@@ -7,7 +7,7 @@ from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import STEP
 
 
-async def test_a_connection_whose_dial_timed_out_after_the_greeting_is_not_used(monkeypatch):
+async def test_connection_pool_discards_a_connection_whose_dial_timed_out_after_the_handshake(monkeypatch):
     has_timed_out = asyncio.Event()
 
     async def dial(connection, *_):

@@ -137,7 +137,7 @@ async def test_state_dependent_refusals_are_stored_and_replayed(node: Node) -> N
     assert again[0].replayed
 
 
-async def test_a_batch_that_cannot_be_read_fails_as_a_call_and_logs_nothing(node: Node) -> None:
+async def test_malformed_empty_or_oversized_batch_fails_the_whole_call_without_being_logged(node: Node) -> None:
     words, _ = transfers_to_rows([transfer(1, ALICE, BOB, 1)], {})
     packed = words.tobytes()
     post = node.raw("PostTransfers")

@@ -149,7 +149,7 @@ async def test_multiplexed_request_is_retried_in_full_after_its_log_append_is_re
     assert read_results(posted)["outcome"].tolist() == [Outcome.POSTED] * 2
 
 
-async def test_only_exact_retries_are_answered_without_a_log_record(leader, monkeypatch):
+async def test_leader_replays_only_exact_retries_without_writing_a_log_record(leader, monkeypatch):
     # A background save would otherwise make the leader log the retries.
     monkeypatch.setattr(leader.replica.applier, "check_at_once", lambda _: True)
     posts, (a, b, c, d) = [leader.build_crossing() for _ in range(2)], (leader.build_local() for _ in range(4))

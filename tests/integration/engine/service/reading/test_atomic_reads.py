@@ -194,7 +194,7 @@ async def failure(call: Callable[[], Any]) -> str:
 
 
 @pytest.mark.long
-async def test_group_books_nothing_before_a_time_it_has_served_a_read_for(tmp_path: Path) -> None:
+async def test_group_books_no_transfer_earlier_than_the_timestamp_of_a_read_it_has_served(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         config = two_groups(tmp_path, courier_grace_ms=NEVER_MS)
         ahead = running_node(config, group=1, clock_ns=lambda: time.time_ns() + 3 * S)

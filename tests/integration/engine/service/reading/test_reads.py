@@ -172,7 +172,7 @@ async def test_statements_page_with_running_balances(node: Node) -> None:
 
 
 @pytest.mark.long
-async def test_a_page_token_is_bound_to_its_arguments(node: Node) -> None:
+async def test_statement_read_rejects_a_mismatched_page_token_and_other_invalid_arguments(node: Node) -> None:
     await node.post(*[transfer(number, ALICE, BOB, 1) for number in range(1, 5)])
     page = await node.posting.ListEntries(posting.ListEntriesRequest(account=ALICE, page_size=2), timeout=10)
     other = posting.ListEntriesRequest(account=BOB, page_size=2, page_token=page.next_page_token)
@@ -213,7 +213,7 @@ async def test_open_reservations_are_listed_oldest_first_in_pages(node: Node) ->
     assert found == [1, 2, 3, 5, 6, 7]
 
 
-async def test_the_audit_balances_and_names_its_log_index(node: Node) -> None:
+async def test_audit_returns_a_balanced_trial_balance_per_ledger_and_a_state_hash(node: Node) -> None:
     await node.make_accounts(identity(1), identity(2), ledger=2)
     await node.post(
         transfer(1, ALICE, BOB, (1 << 100) + 5),
@@ -274,7 +274,7 @@ async def test_reads_show_a_reservation_as_expired_at_its_deadline_without_traff
         assert (joined(answer.stored.moved), joined(answer.stored.given_back)) == (5, 5)
 
 
-async def test_the_available_amount_is_capped_instead_of_wrapping(node: Node) -> None:
+async def test_available_balance_saturates_at_the_int128_maximum_instead_of_overflowing(node: Node) -> None:
     largest = Uint128(low=2**64 - 1, high=2**63 - 1)
     update = AccountUpdate(id=identity(50), account=BOB, ledger=1, expected_version=1, overdraft_limit=largest)
     await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]), timeout=WAIT_S_MAX)

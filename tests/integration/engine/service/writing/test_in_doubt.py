@@ -85,7 +85,7 @@ async def test_failed_retry_of_an_in_doubt_transfer_preserves_other_batch_outcom
 
 
 @pytest.mark.parametrize("reason", ["none", "steps", "term", "chain", "hold"])
-def test_log_uses_order_preserving_records_only_while_funds_may_await_a_cross_group_decision(reason: str) -> None:
+def test_ordered_log_record_is_needed_only_while_funds_may_await_a_cross_group_decision(reason: str) -> None:
     story = Doubts()
     if reason in ("chain", "hold"):
         story.reserve(hold := story.out(1, Kind.RESERVE, timeout_or_version=1))

@@ -35,7 +35,7 @@ def test_a_post_moves_the_amount_from_debit_to_credit() -> None:
     assert (story.balances(alice), story.balances(bob)) == ((30, 0, 0, 0), (0, 30, 0, 0))
 
 
-def test_the_same_request_again_is_replayed_and_moves_nothing() -> None:
+def test_duplicate_transfer_returns_the_stored_outcome_and_moves_no_money() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     event = story.event(Kind.POST, alice, bob, 30)
@@ -201,7 +201,7 @@ def test_empty_log_record_advances_the_minimum_timestamp() -> None:
     assert answer.results[0].timestamp == story.now + 60_000_000_000 + 1
 
 
-def test_total_reversals_cannot_exceed_the_original_amount() -> None:
+def test_sum_of_partial_reversals_cannot_exceed_the_original_amount() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     original = story.event(Kind.POST, alice, bob, 30)
@@ -228,7 +228,7 @@ def test_a_commit_can_be_reversed_and_a_reversal_cannot() -> None:
     ]
 
 
-def test_a_reversal_obeys_the_limit_of_the_account_that_it_debits_unless_forced() -> None:
+def test_reversal_is_refused_for_insufficient_funds_unless_forced() -> None:
     story = Story()
     alice, bob = two_accounts(story, flags=LIMITED)
     story.give(alice, 30)
@@ -303,7 +303,7 @@ def test_failed_chain_moves_no_money_and_records_every_id_as_refused() -> None:
     assert story.tell(follow(story, Kind.COMMIT, hold, 10)) == [POSTED]
 
 
-def test_legs_of_a_chain_see_the_legs_before_them() -> None:
+def test_linked_transfers_can_capture_and_release_a_reservation_made_earlier_in_their_chain() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     hold = story.event(Kind.RESERVE, alice, bob, 10)
@@ -312,7 +312,7 @@ def test_legs_of_a_chain_see_the_legs_before_them() -> None:
     assert story.balances(alice) == (4, 0, 0, 0)
 
 
-def test_a_leg_tried_again_alone_or_in_another_chain_is_a_conflict() -> None:
+def test_linked_transfer_retried_alone_or_in_another_chain_is_an_id_conflict() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     first, second, third = (story.event(Kind.POST, alice, bob, 1) for _ in range(3))
@@ -426,7 +426,7 @@ def test_one_log_record_can_mix_account_creations_and_transfers() -> None:
     assert answers == [created, Outcome.CREDIT_ACCOUNT_UNKNOWN, created, created, POSTED]
 
 
-def test_post_to_an_account_in_a_moved_slot_is_refused_as_in_another_group() -> None:
+def test_transfer_is_refused_after_its_account_is_reassigned_to_another_group() -> None:
     story = Story()
     alice, bob = two_accounts(story)
     story.twins.settings(settings(slots_of_group_1=4096 - 1), story.now)

@@ -71,7 +71,7 @@ def test_duplicate_and_late_two_phase_commit_messages_change_no_balance() -> Non
     assert story.balances(ALICE) == (7, 10, 0, 0)
 
 
-def test_open_transaction_rows_are_reused_after_all_transactions_finish() -> None:
+def test_open_transaction_table_reuses_its_rows_after_all_transactions_finish() -> None:
     """Whoever looks for what is open goes through all rows that were in use: after an outage these may be millions."""
     story = FarStory()
     chains = [story.out(1) for _ in range(5)]
@@ -143,7 +143,7 @@ def test_only_the_coordinator_expires_a_cross_group_reservation() -> None:
     assert story.balances(ALICE) == (0, 10, 8, 0)
 
 
-def test_misrouted_transfer_on_a_reservation_returns_the_reservations_journal_position() -> None:
+def test_misrouted_capture_stores_nothing_and_returns_the_reservations_journal_position() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
     story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))
@@ -154,7 +154,7 @@ def test_misrouted_transfer_on_a_reservation_returns_the_reservations_journal_po
     assert answered.positions == [story.model.history[hold.transaction_id].position]
 
 
-def test_local_request_on_a_cross_group_id_is_redirected_to_the_coordinator() -> None:
+def test_local_transfer_reusing_or_referencing_a_cross_group_id_is_redirected_to_its_coordinator() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
     story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))

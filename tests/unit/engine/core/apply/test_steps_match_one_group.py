@@ -116,7 +116,7 @@ def test_balancing_transfer_from_an_overdrawn_account_moves_zero() -> None:
     assert story.moved(100, Flag.BALANCING_CREDIT) == (POSTED, 5)
 
 
-def test_prepared_balancing_transfers_do_not_exhaust_an_unlimited_account() -> None:
+def test_prepared_balancing_transfers_do_not_block_prepares_on_an_account_without_a_limit() -> None:
     """What is secured for a card's group to measure leaves room for others."""
     story = Story()
     story.create(ALICE)
@@ -157,7 +157,7 @@ def test_cross_group_reverse_all_uses_the_remainder_known_to_the_coordinator() -
     assert (payers.balances(ALICE), shops.balances(BOB)) == ((10, 10, 0, 0), (10, 10, 0, 0))
 
 
-def test_dependent_transfer_with_swapped_accounts_is_refused_as_a_mismatch() -> None:
+def test_capture_with_swapped_or_unknown_accounts_is_refused_at_prepare() -> None:
     story = Story()
     story.create(ALICE)
     hold = story.event(Kind.RESERVE, ALICE, STRANGER, 10)

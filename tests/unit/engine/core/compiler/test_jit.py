@@ -144,7 +144,7 @@ needs_custom_pipeline = pytest.mark.skipif(not IS_SUPPORTED_NUMBA, reason="this 
 
 
 @needs_custom_pipeline
-def test_a_cached_entry_point_runs_without_the_bitcode_of_its_functions(tmp_path):
+def test_jit_function_loaded_from_the_cache_runs_without_its_llvm_bitcode(tmp_path):
     compile_entry = make_entry_decorator(tmp_path)((U64_TYPE, I64_NUMBER))
     compile_entry(add)
     loaded, numbers = compile_entry(add), np.ones(1, np.uint64)

@@ -25,7 +25,7 @@ def logged(state: State, chain: PlannedTransaction) -> TransactionState:
 
 
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.RELEASE])
-def test_reservation_end_is_reported_only_after_every_group_frees_the_money(kind: Kind) -> None:
+def test_capture_or_release_is_reported_only_after_every_group_frees_the_reserved_funds(kind: Kind) -> None:
     """What it frees, or brings, may be needed at once: by who pays the money back, for one."""
     chain = CHAINS[kind]
     told = logged(State.POSTED, chain)

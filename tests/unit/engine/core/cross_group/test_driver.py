@@ -52,7 +52,7 @@ def test_linked_transfers_within_one_group_are_decided_without_a_prepare_phase()
     assert next_steps(LOCAL, {}) == (StepCommand(Step.DECIDE, B, LOCAL),)
 
 
-def test_prepare_is_not_resent_to_a_group_that_responded() -> None:
+def test_two_phase_commit_does_not_resend_a_prepare_to_an_already_prepared_group() -> None:
     assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}) == [(Step.RESERVE, C)]
 
 
@@ -66,16 +66,16 @@ def test_participant_refusal_sends_an_abort_to_the_coordinator() -> None:
     assert next_steps(WIDE, states) == (StepCommand(Step.ABORT, B, WIDE, reason=Outcome.INSUFFICIENT_FUNDS, leg=1),)
 
 
-def test_decided_amount_is_committed_in_the_prepared_group() -> None:
+def test_participant_is_sent_a_commit_with_the_amount_that_the_coordinator_decided() -> None:
     states = {A: logged(State.RESERVED), B: TransactionState(PLAIN, State.POSTED, (20,))}
     assert next_steps(PLAIN, states) == (StepCommand(Step.COMMIT, A, PLAIN, (20,)),)
 
 
-def test_participant_is_told_to_keep_funds_reserved_after_the_coordinator_accepts_a_hold() -> None:
+def test_participant_keeps_funds_reserved_after_the_coordinator_accepts_a_reservation() -> None:
     assert steps(HOLD, {A: logged(State.RESERVED, HOLD), B: logged(State.HELD, HOLD)}) == [(Step.HOLD, A)]
 
 
-def test_coordinator_tombstone_releases_prepared_participants() -> None:
+def test_prepared_participants_are_rolled_back_after_the_coordinator_records_an_abort() -> None:
     states = {A: logged(State.RESERVED, WIDE), B: refused(WIDE, State.TOMBSTONE), C: logged(State.COMMITTED, WIDE)}
     assert steps(WIDE, states) == [(Step.RELEASE, A)]
 
@@ -129,7 +129,7 @@ def test_fully_prepared_chain_is_decided_even_if_overdue() -> None:
     assert steps(WIDE, states, DriverContext(A, is_overdue=True)) == [(Step.DECIDE, B)]
 
 
-def test_recovery_worker_queries_a_reservation_only_after_its_deadline() -> None:
+def test_recovery_queries_the_coordinator_about_a_reservation_only_after_its_deadline() -> None:
     states = {A: logged(State.HELD, HOLD)}
     assert steps(HOLD, states, DriverContext(A)) == []
     assert steps(HOLD, states, DriverContext(A, is_overdue=True)) == [(Step.ASK, B)]
@@ -146,7 +146,7 @@ def test_retry_commits_on_the_groups_the_coordinator_logged_instead_of_its_own_r
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.COMMIT, A, PLAIN)]
 
 
-def test_prepare_made_under_a_routing_that_the_coordinator_did_not_log_is_rolled_back() -> None:
+def test_prepare_is_rolled_back_if_the_coordinator_committed_the_transfer_on_other_groups() -> None:
     states = {B: logged(State.POSTED), C: logged(State.RESERVED, OTHER_PLAN), A: logged(State.COMMITTED)}
     orders = next_steps(OTHER_PLAN, states)
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.RELEASE, C, OTHER_PLAN)]
@@ -159,7 +159,7 @@ def test_id_conflict_in_a_participant_sends_an_abort_to_the_coordinator() -> Non
     assert abort in orders
 
 
-def test_logged_transfer_is_decided_before_a_conflicting_one_is_refused() -> None:
+def test_transfer_with_a_conflicting_id_first_finishes_the_transaction_that_uses_the_id() -> None:
     late = laid_out(row(amount=31), sides=((A, B),))
     on_record = {A: logged(State.RESERVED)}
     assert [(order.step, order.transaction) for order in next_steps(late, on_record)] == [(Step.DECIDE, PLAIN)]
@@ -177,7 +177,7 @@ def test_deadlocked_conflicting_transfers_are_both_aborted() -> None:
     ]
 
 
-def test_driver_aborts_only_its_own_transfer_if_another_chain_uses_the_id() -> None:
+def test_new_transfer_is_aborted_instead_of_the_prepared_chain_that_already_uses_its_id() -> None:
     whole = laid_out(row("first"), row("t1"), sides=((A, B), (A, B)))
     orders = next_steps(PLAIN, {A: logged(State.RESERVED, whole)})
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.ABORT, B, PLAIN)]
@@ -206,7 +206,7 @@ def test_chain_is_reported_only_after_every_credit_is_posted() -> None:
     assert reportable_decision(both, decided | {C: logged(State.COMMITTED, both)}) is not None
 
 
-def test_reservation_is_reported_only_after_every_group_holds_it() -> None:
+def test_reservation_is_reported_to_the_caller_only_after_every_group_confirms_it() -> None:
     held = logged(State.HELD, HOLD)
     assert reportable_decision(HOLD, {A: logged(State.RESERVED, HOLD), B: held}) is None
     assert reportable_decision(HOLD, {A: held, B: held}) == held
@@ -225,7 +225,7 @@ def test_id_conflict_is_reported_only_from_the_coordinator_record() -> None:
     assert leg_outcomes(OTHER_BODY, told) == (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,)
 
 
-def test_transfer_reports_its_own_stored_refusal_if_a_rival_chain_failed_on_the_id_conflict() -> None:
+def test_transfer_reports_its_own_refusal_if_another_chain_was_aborted_for_reusing_its_id() -> None:
     single = laid_out(row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B),))
     chain = laid_out(row("t"), row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B), (A, B)))
     conflict = refused(chain, State.TOMBSTONE, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg=1)
@@ -270,7 +270,7 @@ def test_two_conflicting_routings_of_one_transfer_both_report_the_stored_refusal
         assert steps(own, states) == []
 
 
-def test_lowest_group_refusal_is_reported_if_several_are_logged() -> None:
+def test_refusal_of_the_lowest_numbered_group_is_reported_if_several_groups_refuse() -> None:
     states = {A: refused(PLAIN, reason=Outcome.FOLLOWED_MISSING), B: refused(TURNED)}
     assert [reportable_decision(own, states) for own in (PLAIN, TURNED)] == [states[A]] * 2
 

@@ -231,7 +231,7 @@ def test_identical_leg_in_another_chain_is_a_different_chain_conflict() -> None:
     assert conflict_outcomes(whole, alone) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, Outcome.CHAIN_FAILED)
 
 
-def test_chain_holding_the_referenced_transfer_is_distinguished_from_one_that_reuses_an_id() -> None:
+def test_chain_containing_the_original_transfer_is_distinguished_from_one_reusing_an_id() -> None:
     original = laid_out(row("r1", kind=Kind.RESERVE), row("r2"), sides=((0, 1), (0, 1)))
     follower = laid_out(row("f1"), row("f2", followed="r1", kind=Kind.COMMIT), sides=((0, 0), (0, 0)))
     taken = laid_out(row("f2"), row("r1"), sides=((0, 1), (0, 1)))

@@ -44,7 +44,7 @@ def test_planner_gives_each_linked_capture_or_reversal_the_amount_left_by_earlie
     assert plan_chain().plan.resolved == ((0, 1, 3, 0), (1, 1, 5, 2), (2, 2, 1 << 70, 0))
 
 
-def test_the_group_that_will_refuse_a_leg_coordinates_the_chain() -> None:
+def test_planner_picks_the_group_that_will_refuse_a_leg_as_the_coordinator() -> None:
     assert (plan_chain(reserved=8).coordinator, plan_chain(reserved=7).coordinator) == (2, 1)
 
 

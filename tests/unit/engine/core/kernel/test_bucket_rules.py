@@ -28,7 +28,7 @@ def start_story(rules: int, flags: int = LIMITED) -> Buckets:
 @pytest.mark.parametrize(
     ("rules", "second_flags"), [(LIMIT_EXEMPT_RULES, ResultFlag.NONE), (BUCKET_RULES, ResultFlag.IN_DOUBT)]
 )
-def test_only_dependent_transfers_wait_behind_one_that_needs_funds_from_another_group(
+def test_transfer_awaiting_funds_from_another_group_defers_only_transfers_that_depend_on_it(
     rules: int, second_flags: int
 ) -> None:
     story = start_story(rules)

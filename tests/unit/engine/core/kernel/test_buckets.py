@@ -160,7 +160,7 @@ def test_expiry_heap_rebuild_drops_entries_left_by_rolled_back_reservations() ->
     assert int(ledger_state.tables.counters[DEADLINE_COUNT]) == times
 
 
-def test_id_of_a_transfer_deferred_for_lack_of_local_funds_is_reusable_in_the_same_batch() -> None:
+def test_transfer_deferred_for_lack_of_local_funds_posts_if_repeated_after_a_credit_in_its_batch() -> None:
     story = Buckets()
     event, other = story.event(Kind.POST, SHOP, BOB, 5), story.event(Kind.POST, BOB, SHOP, 5)
     results = story.twins.apply([event, event, other, event], story.now).results

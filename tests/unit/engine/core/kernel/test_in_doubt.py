@@ -39,7 +39,7 @@ def test_in_doubt_transfer_is_refused_after_the_pending_debit_commits() -> None:
     assert story.tell(late) == [Outcome.INSUFFICIENT_FUNDS]
 
 
-def test_funds_under_a_local_reservation_cause_a_definite_refusal() -> None:
+def test_transfer_is_refused_not_deferred_if_a_local_reservation_uses_up_the_funds() -> None:
     story = Doubts()
     assert story.tell(story.event(Kind.RESERVE, ALICE, BOB, 10)) == [Outcome.POSTED]
     assert story.post_of(1) == Outcome.INSUFFICIENT_FUNDS
@@ -197,7 +197,7 @@ def random_call(story: Doubts, random: Random, accounts: list[bytes]) -> list[Ev
 
 @pytest.mark.quick_cases(15, long=5)
 @pytest.mark.parametrize("seed", range(40))
-def test_partly_deferred_batch_has_the_same_outcomes_as_a_fully_deferred_one(seed: int) -> None:
+def test_deferring_in_doubt_transfers_gives_the_same_outcomes_as_deferring_their_entire_batch(seed: int) -> None:
     def play(*, waits: bool) -> tuple[list[int], list[tuple[int, ...]]]:
         story, random = Doubts(), Random(seed)
         free, limited = ([story.new_account() for _ in range(2)] for _ in range(2))
@@ -229,7 +229,7 @@ def test_refusal_is_left_unstored_only_for_transfers_submitted_as_tentative(rule
 
 @pytest.mark.quick_cases(35)
 @pytest.mark.parametrize("seed", range(40))
-def test_tentative_batch_plus_resent_failures_gives_the_same_outcomes_as_one_normal_batch(seed: int) -> None:
+def test_batch_that_stores_no_refusals_matches_a_normal_batch_after_its_failures_are_resent(seed: int) -> None:
     def play(*, is_tentative: bool) -> tuple[list[int], list[tuple[int, ...]]]:
         story, random = Doubts(), Random(seed)
         story.twins.rules = TENTATIVE_RULES

@@ -37,7 +37,7 @@ def there_and_back(story: FarStory) -> PlannedTransaction:
     return story.chain(*(story.event(Kind.POST, *leg) for leg in legs), sides=THERE_AND_BACK, decider=FAR)
 
 
-def test_prepare_reserves_the_peak_amount_of_a_chain_that_returns_money() -> None:
+def test_prepare_reserves_the_peak_net_debit_of_a_chain_that_debits_and_credits_an_account() -> None:
     story = FarStory()
     chain = there_and_back(story)
     assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
@@ -49,7 +49,7 @@ def test_prepare_reserves_the_peak_amount_of_a_chain_that_returns_money() -> Non
     assert story.post(ALICE, BOB, 6) == Outcome.POSTED
 
 
-def test_amount_prepared_under_older_rules_is_freed_exactly() -> None:
+def test_commit_or_abort_frees_exactly_the_amount_prepared_under_an_older_log_format() -> None:
     story = FarStory()
     for step, left in ((Step.RELEASE, (0, 10, 0, 0)), (Step.COMMIT, (14, 20, 0, 0))):
         chain = there_and_back(story)
@@ -60,7 +60,7 @@ def test_amount_prepared_under_older_rules_is_freed_exactly() -> None:
         assert story.balances(ALICE) == left
 
 
-def test_money_that_a_chain_frees_and_spends_is_reserved_once() -> None:
+def test_prepare_does_not_reserve_funds_again_if_a_chain_releases_and_then_spends_them() -> None:
     for kind, kept, spent in ((Kind.RELEASE, 0, 10), (Kind.COMMIT, 3, 7)):
         story = HoldStory()
         chain = story.freeing(kind, kept, spent)
@@ -100,7 +100,7 @@ def test_chain_releasing_a_reservation_waits_for_a_pending_partial_commit() -> N
     assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
 
 
-def test_coordinator_refuses_a_chain_that_expects_to_release_too_much() -> None:
+def test_coordinator_aborts_a_chain_that_expects_to_release_more_than_is_still_reserved() -> None:
     story = FarStory()
     hold = story.incoming(10, Kind.RESERVE)
     part = story.incoming(3, Kind.COMMIT, followed=hold.transaction_id, flags=Flag.KEEP_REST)

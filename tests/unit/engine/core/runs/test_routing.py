@@ -115,7 +115,7 @@ def test_commits_merge_into_a_range_only_with_one_coordinator_and_adjacent_posit
     assert settlements == ([first._replace(length=2)] if is_joined else [first, second])
 
 
-def test_a_transfer_is_not_booked_before_it_was_reserved_if_the_coordinators_clock_is_behind() -> None:
+def test_commit_time_is_not_before_the_prepare_time_if_the_coordinators_clock_lags() -> None:
     posts = build_posts([(0, 1)] * 2)
     record(posts, Phase.RESERVE, [0, 1], 10, 900)
     record(posts, Phase.DECIDE, [0, 1], 0, 300)

@@ -17,12 +17,12 @@ def test_transfer_with_one_split_account_runs_in_the_other_account_home_group() 
     assert route_transfer(AccountPlacement(A), AccountPlacement(B, 1)) == LegGroups(A, A)
 
 
-def test_transfer_between_split_accounts_runs_at_the_home_of_the_later_split() -> None:
+def test_transfer_between_split_accounts_runs_in_the_home_group_of_the_account_split_last() -> None:
     assert route_transfer(AccountPlacement(A, 1), AccountPlacement(B, 2)) == LegGroups(B, B)
     assert route_transfer(AccountPlacement(A, 2), AccountPlacement(B, 1)) == LegGroups(A, A)
 
 
-def test_route_is_stable_after_the_first_split_and_overlaps_the_original_route() -> None:
+def test_transfer_stays_on_one_of_its_original_groups_as_its_two_accounts_are_split_in_turn() -> None:
     for order in permutations((A, B)):
         epochs = {home: epoch for epoch, home in enumerate(order, 1)}
         routes = [

@@ -72,7 +72,7 @@ async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_v
         booted.wal.close()
 
 
-def test_unopened_log_reports_no_state_and_rejects_barriers(tmp_path: Path) -> None:
+def test_unopened_raft_log_reports_no_state_and_rejects_read_barriers(tmp_path: Path) -> None:
     """A node listens before its log is open, which may take long."""
     nobody: Any = None
     log = RaftLog(PLACEMENT, tmp_path, nobody, nobody, stop_process=print)

@@ -154,7 +154,7 @@ def test_peer_match_index_resets_on_disconnect(make_bench):
     assert bench.log.status().peers[1].match_index == 0
 
 
-def test_a_folder_of_another_replica_or_cluster_is_refused(make_bench):
+def test_replica_refuses_to_start_with_the_data_folder_of_another_cluster(make_bench):
     bench = make_bench()
     bench.power_cut()
     other = make_identity("cd" * 16, GROUP, "a", now_ns=1)
@@ -173,7 +173,7 @@ def test_replica_refuses_to_start_with_a_corrupt_identity_file(make_bench):
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
-def test_a_folder_that_lost_its_identity_or_its_segments_is_refused(make_bench):
+def test_replica_refuses_to_start_if_its_identity_file_or_wal_segments_are_missing(make_bench):
     for lost in (IDENTITY_FILE, "segment"):
         bench = make_bench()
         bench.append(1, (0, 0), [(1, b"one")], commit=1)
@@ -195,7 +195,7 @@ def test_replica_refuses_to_start_if_it_has_applied_state_but_no_raft_log(make_b
     assert stopped.value.code is ExitCode.DATA_MISSING
 
 
-def test_the_replacement_step_refuses_a_folder_in_use(tmp_path):
+def test_replica_replacement_creates_a_non_voter_identity_and_refuses_a_used_data_folder(tmp_path):
 
     placement = ReplicaPlacement(CLUSTER, GROUP, "b", ("a", "b", "c"))
     prepare_replacement(placement, tmp_path / "new")

@@ -47,7 +47,7 @@ def test_heartbeat_makes_a_follower_apply_its_buffered_committed_records(followe
 
 
 @pytest.mark.parametrize("timeout_s", [0.005, 0.045, 0.06, 0.175])
-def test_an_election_timeout_is_not_rounded_up_to_a_tick(follower, timeout_s):
+def test_follower_starts_a_pre_vote_at_its_election_timeout_not_at_the_next_periodic_tick(follower, timeout_s):
     follower.log._core.wait_before_campaign(timeout_s)
     follower.log._scheduler.request_turn()
     follower.run(timeout_s - applying.TIMER_RESOLUTION_S)
@@ -70,7 +70,7 @@ def test_follower_receiving_appends_does_not_start_an_election(follower):
     assert not follower.list_sent(PreVoteRequest)
 
 
-def test_follower_stops_reporting_an_unresponsive_leader(follower):
+def test_follower_status_shows_no_leader_while_the_leader_is_unresponsive(follower):
     """What waits for whom is told only while nobody leads (`engine.service.health_monitors`)."""
     assert follower.log.status().leader == "b"
     follower.run(1.0)

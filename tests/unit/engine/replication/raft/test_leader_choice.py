@@ -66,7 +66,7 @@ def group(monkeypatch):
     assert not group.errors
 
 
-def test_a_leader_with_slow_syncs_hands_over_and_waits_longer_the_next_time(group):
+def test_leader_with_slow_fsyncs_transfers_leadership_and_waits_longer_before_doing_so_again(group):
     group.start()
     group.set_sync_s(a=0.2)
     assert group.run(1) == "a"
@@ -138,7 +138,7 @@ def test_preferred_replicas_wait_for_leadership_starts_only_after_it_is_healthy_
     assert group.run(3) == "c"
 
 
-def test_a_record_that_travels_for_several_election_timeouts_causes_no_election(group):
+def test_record_that_takes_several_election_timeouts_to_transmit_causes_no_election(group):
     group.start()
     group.network.distance_s, group.network.bytes_per_s = 0.035, 8000
     group.replicas["a"].propose(large_id := next(group.ids), 12_000)
@@ -147,7 +147,9 @@ def test_a_record_that_travels_for_several_election_timeouts_causes_no_election(
 
 
 @pytest.mark.parametrize(("election_timeout_s", "keeps_leader"), [(0.15, False), (1.0, True)])
-def test_a_longer_election_timeout_outlasts_a_short_outage(group, election_timeout_s, keeps_leader):
+def test_leader_survives_a_short_network_outage_only_with_a_longer_election_timeout(
+    group, election_timeout_s, keeps_leader
+):
     group.start(election_timeout_s)
     group.network.weather.drop = 1.0
     group.run(0.8)

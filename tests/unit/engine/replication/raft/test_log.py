@@ -57,7 +57,7 @@ def leader(make_bench):
 # Proposals and barriers.
 
 
-def test_committing_ack_completes_immediately_and_a_redundant_ack_does_no_work(leader, monkeypatch):
+def test_leader_completes_a_proposal_on_the_quorum_ack_and_does_no_work_on_a_later_ack(leader, monkeypatch):
     answers, turns = [], []
     leader.log.propose(b"record", answers.append)
     leader.run(0.001)
@@ -92,7 +92,7 @@ def rested(make_bench):
     return bench
 
 
-def test_small_record_commits_via_the_faster_follower_and_the_other_is_deferred(rested):
+def test_leader_commits_a_small_record_via_the_faster_follower_and_sends_to_the_other_later(rested):
     answers = []
     rested.log.propose(b"record", answers.append)
     rested.run(0.001)
@@ -109,7 +109,7 @@ def test_small_record_commits_via_the_faster_follower_and_the_other_is_deferred(
     assert appended(rested, "c") == [1, 2, 3]
 
 
-def test_slower_follower_becomes_preferred_if_the_faster_one_does_not_ack(
+def test_leader_replicates_to_the_slower_follower_first_after_the_faster_one_misses_an_ack(
     rested,
 ):
     answers = []
@@ -180,7 +180,7 @@ def test_records_proposed_in_one_event_loop_pass_share_one_write_fsync_and_appen
     assert disk_calls() == (1, 1)
 
 
-def test_the_records_of_one_append_share_a_write_a_sync_and_an_acknowledgement(make_bench):
+def test_follower_handles_all_records_of_an_append_rpc_with_one_write_fsync_and_ack(make_bench):
     follower = make_bench()
     follower.append(1, (0, 0), [(1, b"first")])
     follower.run()
@@ -253,7 +253,7 @@ def test_ack_that_frees_the_send_window_triggers_the_pending_append(make_bench):
     assert [append.previous_index for append in bench.list_sent(Append, "b") if append.lengths] == [3]
 
 
-def test_a_proposal_is_answered_with_its_index_once_a_quorum_has_it(leader):
+def test_proposal_completes_with_its_log_index_after_a_quorum_acknowledges_it(leader):
     answers = []
     leader.log.propose(b"record", answers.append)
     leader.run()
@@ -274,7 +274,7 @@ def test_a_follower_refuses_proposals_and_barriers_and_names_its_leader(make_ben
         assert not refused.value.full
 
 
-def test_a_deposed_leader_answers_every_proposal_and_barrier_with_unknown(leader):
+def test_deposed_leader_reports_an_unknown_outcome_for_pending_proposals_and_read_barriers(leader):
     answers = []
     leader.log.propose(b"one", answers.append)
     leader.log.barrier(answers.append)
@@ -307,7 +307,7 @@ def test_concurrent_barriers_share_one_log_record(leader):
     assert leader.log.status().delivered_index == leader.log.status().commit_index == 2
 
 
-def test_barrier_reuses_a_later_proposal_but_never_an_earlier_one(leader):
+def test_read_barrier_shares_the_log_record_of_a_later_proposal_but_never_an_earlier_one(leader):
     leader.log._sender.connection_changed("b")  # ReadIndex now has no voter to query.
     answers = []
     leader.log.propose(b"before", lambda _: None)
@@ -341,7 +341,7 @@ def test_a_barrier_right_after_an_election_waits_for_a_record_of_the_new_term(ma
     assert [index for index, _, _ in bench.applied] == [1]
 
 
-def test_applying_can_be_paused_and_goes_on_where_it_stopped(leader):
+def test_raft_log_applies_no_committed_records_while_paused_and_catches_up_on_resume(leader):
     answers = []
     leader.log.pause_applying()
     leader.log.propose(b"one", answers.append)
@@ -386,7 +386,7 @@ def test_a_late_pre_vote_starts_no_campaign_after_the_leader_has_responded(make_
     assert bench.list_sent(VoteRequest) == []
 
 
-def test_a_shorter_log_gets_no_pre_vote_and_no_vote(make_bench):
+def test_candidate_with_a_shorter_log_is_denied_pre_votes_and_votes(make_bench):
     bench = make_bench()
     bench.append(3, (0, 0), [(3, b"one"), (3, b"two")], commit=0)
     bench.run(0.5)
@@ -599,7 +599,7 @@ def test_leader_accepts_proposals_again_after_a_leadership_transfer_times_out(ma
     bench.log.propose(b"one", lambda _: None)
 
 
-def test_a_leader_whose_own_disk_hangs_hands_over(leader):
+def test_leader_transfers_leadership_if_its_disk_hangs(leader):
     leader.worker.delay_s = 1e6
     leader.log.propose(b"one", lambda _: None)
     for _ in range(30):
@@ -610,7 +610,7 @@ def test_a_leader_whose_own_disk_hangs_hands_over(leader):
     assert len(leader.list_sent(TimeoutNow)) == 1
 
 
-def test_a_leader_whose_own_disk_is_slow_hands_over_though_it_catches_up(leader, monkeypatch):
+def test_leader_transfers_leadership_if_its_disk_is_slow_even_though_its_writes_complete(leader, monkeypatch):
     monkeypatch.setattr(leader.worker, "_rng", SimpleNamespace(uniform=lambda _, longest: longest, random=lambda: 1.0))
     leader.worker.delay_s = 0.5
     for number in range(3):
@@ -637,7 +637,7 @@ def test_timeout_now_from_the_leader_skips_the_pre_vote(make_bench):
     assert {request.term for request in bench.list_sent(VoteRequest)} == {4}
 
 
-def test_a_record_leaves_the_cache_after_it_is_applied_and_every_follower_has_it(leader):
+def test_leader_evicts_a_cached_record_after_it_is_applied_and_replicated_to_every_follower(leader):
     wal = leader.log._wal.segmented_log
     leader.log.propose(bytes(1000), lambda _: None)
     leader.run()
@@ -655,7 +655,7 @@ def test_a_record_leaves_the_cache_after_it_is_applied_and_every_follower_has_it
 # Snapshots.
 
 
-def test_a_follower_behind_the_log_gets_a_snapshot_in_pieces_and_then_records(make_bench):
+def test_follower_needing_compacted_records_gets_a_chunked_snapshot_and_then_new_records(make_bench):
     settings = RaftSettings(retained_bytes_min=0, retained_bytes_max=0, snapshot_piece_bytes=64, leader_fallback_s=60.0)
     bench = make_bench(settings=settings)
     bench.elect()

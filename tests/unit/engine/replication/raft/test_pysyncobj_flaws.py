@@ -168,7 +168,7 @@ def test_raft_library_bug_07_a_flipped_byte_in_mid_log_is_damage_not_a_torn_tail
 
 @pytest.mark.quick_cases(7)
 @pytest.mark.parametrize("operations", range(12))  # the last ones after all is over
-def test_raft_library_bug_08_trimming_drops_whole_segments_and_never_the_tail(make_bench, operations):
+def test_raft_library_bug_08_crash_during_log_compaction_keeps_the_log_tail(make_bench, operations):
     bench = make_bench(settings=RaftSettings(retained_bytes_min=2000), segment_bytes=16 << 10)
     for number in range(100):
         bench.append(1, (number, min(number, 1)), [(1, bytes(500))], commit=number)
@@ -203,7 +203,7 @@ def test_raft_library_bug_09_log_inconsistent_with_its_store_is_rejected_unmodif
     assert bench.log.status().last_index == 50
 
 
-def test_raft_library_bug_10_a_snapshot_that_does_not_fit_its_digest_is_not_installed(bench, caplog):
+def test_raft_library_bug_10_snapshot_with_a_mismatched_digest_is_not_installed(bench, caplog):
     data = b"not what was promised"
     piece = SnapshotPiece(1, 50, 1, len(data), bytes(32), 0, crc32c(data))
     with caplog.at_level(logging.WARNING):
@@ -215,7 +215,7 @@ def test_raft_library_bug_10_a_snapshot_that_does_not_fit_its_digest_is_not_inst
     assert not [ack for ack in bench.list_sent(SnapshotAck) if ack.installed]
 
 
-def test_raft_library_bug_10_an_install_that_fails_ends_the_process_with_its_code(bench):
+def test_raft_library_bug_10_installing_an_invalid_snapshot_stops_the_process_as_data_damaged(bench):
     data = b"no store at all"
     bench.receive("b", SnapshotPiece(1, 50, 1, len(data), blake3(data).digest(), 0, crc32c(data)), data)
     bench.run(0.5)
@@ -233,7 +233,7 @@ def test_raft_library_bug_10_a_disk_that_fails_within_an_install_ends_the_proces
     assert "read-only file system" in str(bench.stopped[0])
 
 
-def test_raft_library_bug_11_the_library_never_compacts_and_a_restart_goes_on_from_the_store(bench):
+def test_raft_library_bug_11_library_never_compacts_and_restart_resumes_at_the_applied_index(bench):
     fill(bench, 30)
     dumps = []
     bench.log._core._SyncObj__serializer.serialize = lambda *dump: dumps.append(dump)
@@ -284,7 +284,7 @@ def test_raft_library_bug_14_maximum_size_record_is_sent_in_one_append(make_benc
     assert [b"".join(payload) for payload in payloads if sum(map(len, payload)) > 1000] == [largest]
 
 
-def test_raft_library_bug_15_membership_is_static(bench):
+def test_raft_library_bug_15_library_cannot_add_a_node_and_unknown_peers_are_rejected(bench):
     with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
         bench.log._core.addNodeToCluster("d")
     refusal = bench.transport.handshake.validate_hello(hello("d"))
@@ -292,7 +292,7 @@ def test_raft_library_bug_15_membership_is_static(bench):
     assert set(bench.log._core.nodes) == {"b", "c"}
 
 
-def test_raft_library_bug_16_a_full_queue_refuses_before_anything_is_in_the_log(make_bench):
+def test_raft_library_bug_16_full_proposal_queue_rejects_a_record_without_logging_it(make_bench):
     bench = make_bench(settings=RaftSettings(proposals_max=10))
     bench.elect()
     answers = []
@@ -333,7 +333,7 @@ async def test_raft_library_bug_17_pickle_on_the_peer_port_is_rejected_with_one_
     assert nobody.messages == []
 
 
-async def test_raft_library_bug_18_bad_connections_do_not_keep_good_ones_out():
+async def test_raft_library_bug_18_peer_can_connect_after_many_malformed_connections():
     made = await transports("a", "b")
     nobody, other = Side("a"), Side("b")
     await made["a"].start(nobody, nobody)
@@ -351,7 +351,7 @@ async def test_raft_library_bug_18_bad_connections_do_not_keep_good_ones_out():
     assert [*nobody.messages, *nobody.refusals, *other.messages, *other.refusals] == []
 
 
-def test_raft_library_bug_19_records_leave_memory_and_the_log_is_trimmed_by_bytes(make_bench):
+def test_raft_library_bug_19_record_cache_and_log_retention_follow_their_byte_limits(make_bench):
     settings = RaftSettings(cached_bytes_max=8000, retained_bytes_min=20_000)
     bench = make_bench(settings=settings, segment_bytes=16 << 10)
     for number in range(200):

@@ -158,7 +158,7 @@ def small_pieces(make_bench) -> Bench:
     return bench
 
 
-def test_a_snapshot_that_took_long_to_make_is_sent(leader: Bench) -> None:
+def test_leader_sends_a_snapshot_even_if_building_it_outlasts_the_follower_timeout(leader: Bench) -> None:
     """Its follower could answer nothing meanwhile: dropped for that, it would be made again and again."""
     made, tries = leader.store.make, []
 

@@ -207,7 +207,7 @@ def test_blank_replica_is_promoted_only_after_it_learns_the_voter_set(make_bench
     assert bench.log._electorate.may_campaign
 
 
-def test_a_replica_without_a_vote_does_not_campaign(make_bench):
+def test_non_voting_replica_does_not_start_an_election(make_bench):
     bench = make_bench()
     greet(bench, "b", "c")
     tell(bench, "b", 3, 3, 1, ("b", "c"))

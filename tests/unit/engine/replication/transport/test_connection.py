@@ -49,14 +49,14 @@ async def test_peer_payload_that_looks_like_a_frame_is_not_parsed_as_a_separate_
     assert list_received(owner) == [(append, FRAME)]
 
 
-async def test_a_message_cannot_skip_the_handshake():
+async def test_first_message_on_a_peer_connection_is_treated_as_the_handshake_and_not_delivered():
     connection, owner, _ = connect(None)
     feed(connection, FRAME)
     owner.on_handshake.assert_called_once_with(connection, ACK)
     owner.received.assert_not_called()
 
 
-async def test_a_closing_connection_drops_messages():
+async def test_peer_connection_drops_incoming_messages_after_it_is_closed():
     connection, owner, _ = connect()
     connection.close()
     feed(connection, FRAME)

@@ -173,7 +173,7 @@ def security(own: tuple[str, str], trusted: list[tuple[str, str]]) -> PeerSecuri
     return PeerSecurity(contexts[0], contexts[1], authorise)
 
 
-async def test_replicas_speak_mutual_tls(tmp_path):
+async def test_transport_delivers_records_between_replicas_over_mutual_tls(tmp_path):
     made = {name: certificate(tmp_path, name) for name in "ab"}
     both = list(made.values())
     one, other = Side("a"), Side("b")
@@ -187,7 +187,7 @@ async def test_replicas_speak_mutual_tls(tmp_path):
 
 
 @pytest.mark.long
-async def test_a_certificate_of_another_replica_is_refused(tmp_path, caplog):
+async def test_peer_that_presents_another_replicas_tls_certificate_is_rejected(tmp_path, caplog):
     made = {name: certificate(tmp_path, name) for name in ("a", "c")}
     both = list(made.values())
     one, other = Side("a"), Side("b")
@@ -196,7 +196,7 @@ async def test_a_certificate_of_another_replica_is_refused(tmp_path, caplog):
     assert one.peers == []
 
 
-async def test_a_peer_that_does_not_read_is_not_writable_until_it_does():
+async def test_transport_applies_backpressure_until_a_stalled_peer_resumes_reading():
     one, other = Side("a"), Side("b")
     drained: list[str] = []
     other.drained = drained.append

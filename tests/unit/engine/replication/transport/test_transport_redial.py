@@ -55,7 +55,9 @@ async def test_dial_abandoned_after_connecting_leaves_one_stable_connection(
         assert other.came <= 3
 
 
-async def test_a_connection_lost_before_its_dial_returned_is_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_transport_reconnects_if_a_connection_is_lost_before_the_connect_call_returns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     made, lost = PeerConnection.connection_made, list[bool]()
 
     def lose_the_first(connection: PeerConnection, socket: asyncio.BaseTransport) -> None:
@@ -70,7 +72,7 @@ async def test_a_connection_lost_before_its_dial_returned_is_dialled_again(monke
         assert lost
 
 
-async def test_a_connection_that_is_replaced_is_not_dialled_again() -> None:
+async def test_transport_does_not_keep_reconnecting_after_a_new_connection_replaces_the_old_one() -> None:
     one, other = CountingSide("a"), CountingSide("b")
     async with Pair(one, other) as pair:
         await pair.met()

@@ -39,7 +39,7 @@ def test_pwrite_handles_more_buffers_than_one_system_call_allows(file: int) -> N
     assert Disk().pread(file, 1 << 20, 0) == b"".join(buffers)
 
 
-def test_a_short_write_is_finished(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pwrite_of_several_buffers_continues_after_a_short_write(file: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "pwritev", lambda fd, buffers, offset: os.pwrite(fd, b"".join(buffers)[:3], offset))
     Disk().pwrite(file, [b"abc", b"defg", b"hi"], 2)
     assert Disk().pread(file, 100, 2) == b"abcdefghi"
@@ -137,7 +137,7 @@ def test_make_folder_creates_parents_and_is_idempotent(tmp_path: Path) -> None:
     assert (tmp_path / "a" / "b").is_dir()
 
 
-def test_a_locked_folder_is_refused_until_it_is_released(tmp_path: Path) -> None:
+def test_folder_lock_cannot_be_acquired_again_until_it_is_released(tmp_path: Path) -> None:
     disk = Disk()
     held = disk.lock(tmp_path / "lock")
     with pytest.raises(EngineStopped, match="another process") as stopped:

@@ -87,7 +87,7 @@ def size_of(write: Write) -> int:
 
 
 @pytest.mark.long
-def test_every_flipped_byte_of_a_closed_log_is_found() -> None:
+def test_wal_recovery_detects_any_flipped_byte_in_a_cleanly_closed_log() -> None:
     image = closed_log(45)
     numbers = [1, 2]
     for number in numbers:

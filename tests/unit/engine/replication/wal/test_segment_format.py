@@ -121,7 +121,7 @@ def test_segment_header_round_trips() -> None:
     assert decode_segment_header(encoded) == header
 
 
-def test_any_flipped_byte_of_a_segment_header_is_seen() -> None:
+def test_segment_header_with_any_flipped_byte_fails_to_decode() -> None:
     encoded = encode_segment_header(SegmentHeader(1, OWNER, 12, SALT, 64 << 20))
     for at in range(len(encoded)):
         assert decode_segment_header(encoded[:at] + bytes([encoded[at] ^ 1]) + encoded[at + 1 :]) is None
@@ -141,7 +141,7 @@ def test_record_header_decodes_only_with_its_own_crc_seed() -> None:
     assert all(decode_record_header(encoded, 0, compute_crc_seed(SALT, number)) is None for number in range(2, 2000))
 
 
-def test_any_flipped_byte_of_a_record_is_seen() -> None:
+def test_wal_record_with_any_flipped_byte_fails_to_decode() -> None:
     record = encode_record_header(9, HEADER._replace(payload_crc=crc32c_by_the_book(b"ab"))) + b"ab"
     assert decode_record(record, 0, 9) is not None
     for at in range(len(record)):

@@ -180,7 +180,7 @@ def test_truncating_discarded_records_raises() -> None:
         log.truncate_from(2)
 
 
-def test_a_truncated_record_in_flight_does_not_count_as_durable() -> None:
+def test_record_truncated_during_its_fsync_does_not_count_as_durable() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     append_records(log, 5)
@@ -433,7 +433,7 @@ def test_disk_full_flag_clears_after_space_is_freed() -> None:
     assert not log.disk_full
 
 
-def test_a_failed_sync_stops_the_log_for_good() -> None:
+def test_wal_rejects_all_further_writes_after_a_failed_fsync() -> None:
     disk, worker = MemoryDisk(), StepWorker()
     log = open_log(disk, worker)
     failures: list[EngineStopped] = []

@@ -84,7 +84,7 @@ async def test_router_pipelines_requests_to_distant_groups_so_callers_do_not_wai
 
 
 @in_virtual_time
-async def test_a_group_with_uneven_response_times_gets_one_request_at_a_time(cluster):
+async def test_router_batches_instead_of_pipelining_requests_to_a_group_with_uneven_latency(cluster):
     cluster.network.weather, calls = Weather(late_s_max=0.04), []
     for number in range(100):
         await asyncio.sleep(0.01)
@@ -94,7 +94,7 @@ async def test_a_group_with_uneven_response_times_gets_one_request_at_a_time(clu
 
 
 @in_virtual_time
-async def test_a_slow_group_delays_other_groups_only_once(cluster):
+async def test_slow_group_delays_transfers_between_other_groups_only_in_the_first_round(cluster):
     cluster.network.delays_s, slow_calls, durations_s = {3: 5}, [], []
     for number in range(5):
         slow_calls.append(post(cluster, transfer(f"slow{number}", 3, 2)))
@@ -151,7 +151,7 @@ async def test_outcome_stays_unknown_if_a_retry_is_rejected_after_an_ambiguous_f
 
 
 @in_virtual_time
-async def test_an_open_transaction_is_retried_with_a_higher_attempt_number(cluster):
+async def test_router_retries_a_decision_with_a_higher_attempt_number_if_the_coordinator_is_busy(cluster):
     cluster.network.intercept = lambda group, part: overloaded("busy") if group and part.fields.attempt < 3 else None
     assert is_posted(await post(cluster, transfer("a", 0, 1)))
     assert list_steps(cluster, 1) == [[Step.DECIDE]] * 3

@@ -6,7 +6,7 @@ from engine.rpc.driver.latency import SAMPLES, LatencyEstimate
 
 
 @pytest.mark.parametrize(("low_s", "load", "is_distant"), [(0.07, 50, True), (0.07, 1000, False), (0.03, 50, False)])
-def test_uneven_responses_mean_distance_only_if_light_requests_are_very_slow(
+def test_group_with_uneven_latency_counts_as_distant_only_if_very_slow_under_light_load(
     low_s: float, load: int, is_distant: bool
 ) -> None:
     estimate = LatencyEstimate()

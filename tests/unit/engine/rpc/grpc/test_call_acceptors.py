@@ -59,13 +59,13 @@ async def test_grpc_server_accepts_several_posts_in_one_event_loop_iteration():
 
 @pytest.mark.long
 @pytest.mark.parametrize("function", ["_handle_rpc", "_function_that_was_removed"])
-async def test_server_warns_and_still_serves_if_grpcio_has_changed(function, monkeypatch, caplog):
+async def test_grpc_server_warns_and_still_serves_if_grpcio_internals_have_changed(function, monkeypatch, caplog):
     monkeypatch.setitem(call_acceptors._EXPECTED_PARAMETERS, function, "other parameters")
     assert await count_most_calls_in_one_pass() == 1
     assert "this version of grpcio" in caplog.text
 
 
-async def test_each_call_keeps_its_metadata_deadline_and_status():
+async def test_concurrent_grpc_calls_each_keep_their_own_metadata_deadline_and_status():
     async def refuse(_, context):
         caller = dict(context.invocation_metadata())["caller"]
         await context.abort(grpc.StatusCode.NOT_FOUND, f"{caller} {round(context.time_remaining() / 1000)}")

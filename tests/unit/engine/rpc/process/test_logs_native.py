@@ -42,7 +42,7 @@ def test_native_handshake_refusal_is_logged_as_a_readable_message(
     assert filter_native_line(b"anything else\n") == b"anything else\n"
 
 
-def test_repeated_refusal_logs_are_rate_limited_with_a_count(
+def test_logs_of_refused_connections_are_rate_limited_and_report_the_suppressed_count(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = RefusedConnectionLog()

@@ -23,7 +23,7 @@ def collector(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.long
 @pytest.mark.parametrize("variable", [tracing.ENDPOINT, tracing.TRACES_ENDPOINT])
-def test_a_failed_http_export_does_not_log_the_secrets(
+def test_failed_trace_export_does_not_log_the_credentials_in_the_collector_url(
     variable: str, collector: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -58,7 +58,7 @@ def test_trace_collector_credentials_are_redacted_in_log_messages_and_tracebacks
     assert "hunter2" not in caplog.text
 
 
-def test_a_malformed_address_turns_tracing_off_and_is_not_shown(
+def test_malformed_collector_url_disables_tracing_without_logging_its_password(
     collector: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv(tracing.ENDPOINT, f"http://anna:[hunter2]@{collector}")

@@ -60,7 +60,7 @@ async def test_reads_with_different_metadata_do_not_share_a_batch():
 
 
 @in_virtual_time
-async def test_a_slow_batch_does_not_hold_back_the_next_batch():
+async def test_slow_batch_of_reads_does_not_block_the_next_batch():
     queue = ReadQueue(EchoHandler(delay_s=0.07), LOOKUPS)
     assert await asyncio.gather(call(queue, b"a"), call(queue, b"b", after_s=0.001, deadline_s=0.09)) == [b"a", b"b"]
 
@@ -74,14 +74,14 @@ async def test_each_read_of_a_batch_keeps_its_own_deadline():
 
 @pytest.mark.parametrize("error", [CallFailed(invalid(Reason.REQUEST_INVALID, "bad")), DivideBatch(), KeyError()])
 @in_virtual_time
-async def test_only_the_read_that_causes_an_error_fails(error):
+async def test_failing_read_does_not_fail_the_other_reads_in_its_batch(error):
     queue = ReadQueue(EchoHandler(error=error), LOOKUPS)
     results = await asyncio.gather(*(call(queue, request) for request in (b"a", b"b", b"bad", b"c", b"d")))
     assert results == [b"a", b"b", Reason.REQUEST_INVALID, b"c", b"d"]
 
 
 @in_virtual_time
-async def test_lost_leadership_fails_the_batch_without_repeating_it():
+async def test_not_leader_error_fails_all_reads_in_a_batch_without_a_retry():
     queue = ReadQueue(handler := EchoHandler(error=CallFailed(unavailable(Reason.NOT_LEADER, ""))), LOOKUPS)
     assert await asyncio.gather(call(queue, b"a"), call(queue, b"bad")) == [Reason.NOT_LEADER] * 2
     assert len(handler.batches) == 1
@@ -114,7 +114,7 @@ async def test_cancelling_a_read_that_runs_separately_from_its_batch_stops_its_w
 
 
 @in_virtual_time
-async def test_a_read_whose_caller_has_gone_cancels_its_calls_to_groups():
+async def test_cancelling_a_read_cancels_its_pending_calls_to_groups():
     results = []
     read = queues.Read(b"", 60, (), lambda *_: None)
     subread = read.add_subread(b"", (), lambda _, result: results.append(result), None)

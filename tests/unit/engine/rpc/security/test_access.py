@@ -74,7 +74,7 @@ def lacking(grants: tuple[Grant, ...], words: Words) -> list[int]:
     return [one.item for one in faults if one.item is not None]
 
 
-def test_transfer_needs_the_post_role_for_its_ledger_and_force_needs_its_own() -> None:
+def test_transfer_needs_the_post_role_for_its_ledger_and_a_forced_one_also_the_force_role() -> None:
     posts, forces = Grant("bob", Role.POST, 1), Grant("bob", Role.FORCE, 1)
     batch = transfers((1, 0), (2, 0), (1, Flag.FORCE), (1, Flag.LINKED), (2, 0), (1, 0))
     assert lacking((posts,), batch) == [1, 2, 3, 4], "with a leg its chain is denied"
@@ -99,7 +99,7 @@ def test_exempting_a_transfer_from_limits_needs_the_role_force(count: int) -> No
     assert lacking((posts, forces), batch) == []
 
 
-def test_trial_policy_allows_calls_and_logs_would_be_denials(
+def test_authorization_in_dry_run_mode_allows_calls_and_logs_would_be_denials(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(access, "WARNING_ENTRIES_MAX", 2)

@@ -103,7 +103,7 @@ async def test_replica_rejects_a_malformed_or_oversized_cross_group_batch(
     [row(""), row(amount=0), row(credit="alice"), row(followed="t0"), row()[:104] + b"\1" + row()[105:]],
     ids=["no id", "no amount", "one account", "an original", "a timestamp"],
 )
-async def test_an_invalid_transfer_is_reported_by_its_index(invalid_row: bytes) -> None:
+async def test_replica_reports_the_index_of_the_invalid_transfer_in_a_cross_group_batch(invalid_row: bytes) -> None:
     fault = await FakeReplica().reject(*encode(RESERVE, RESERVE._replace(rows=[invalid_row])))
     assert fault.item == 2 and not means_runs_unsupported(fault)
 

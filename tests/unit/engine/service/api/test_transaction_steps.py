@@ -161,7 +161,9 @@ async def test_retried_prepares_are_not_logged_again_and_responses_keep_the_requ
     assert log_index == 9
 
 
-async def test_multi_leg_lookups_are_split_into_bounded_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_state_lookups_for_retried_multi_leg_prepares_are_split_into_bounded_jobs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Each is read by itself: a full batch of them, sent again, would keep everybody else waiting for a second."""
     pairs = [laid_out(row(f"t{number}"), row(f"u{number}"), sides=((0, 1), (0, 1))) for number in range(150)]
     orders = [
@@ -214,7 +216,7 @@ async def test_two_phase_commit_retry_is_logged_only_if_valid_for_the_stored_tra
     assert bool(record.logged) == is_logged
 
 
-async def test_conflicting_recorded_transaction_is_returned_without_logging() -> None:
+async def test_commit_that_conflicts_with_the_stored_transaction_returns_it_and_logs_nothing() -> None:
     record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
     states, _ = await record.send(StepCommand(Step.COMMIT, 0, chain(1, amount=31), (31,)), looks_first=True)
     assert record.logged == []

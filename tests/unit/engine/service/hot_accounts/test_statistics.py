@@ -53,7 +53,7 @@ def test_persistently_hot_account_gets_split_advice_with_a_reason() -> None:
     )
 
 
-def test_advice_to_group_an_account_with_a_balance_limit_warns_about_rebalancing() -> None:
+def test_advice_to_split_an_account_with_a_balance_limit_warns_about_rebalancing() -> None:
     (advice,) = said(window(counted(1, 4000)), flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
     assert advice.reason.endswith(
         "each bucket will hold a part of its money, and an underfunded bucket draws on the others"
@@ -84,7 +84,7 @@ def test_advice_to_group_an_account_with_a_balance_limit_warns_about_rebalancing
         (window(counted(1, 4000)), 9, 1, "the cluster has one group, in which a hot account costs nothing extra"),
     ],
 )
-def test_advice_not_to_group_a_hot_account_includes_the_reason(
+def test_advice_not_to_split_a_hot_account_includes_the_reason(
     seen: ActivityWindow, windows: int, groups: int, reason: str
 ) -> None:
     (advice,) = said(seen, windows, groups=groups)
@@ -107,7 +107,7 @@ def test_splitting_advice_covers_only_the_configured_number_of_hottest_accounts(
     assert found[2].reason == "leave it: 2 hotter accounts of this group already reach the limit of accounts_max 2"
 
 
-def test_a_window_in_which_nothing_happened_has_no_hot_accounts() -> None:
+def test_time_window_without_transfers_yields_no_hot_accounts_and_no_split_advice() -> None:
     empty = ActivityWindow(0, 0, 0, ())
     assert find_hot_accounts(empty, POLICY) == []
     assert said(empty) == []

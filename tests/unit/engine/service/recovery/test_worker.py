@@ -464,7 +464,7 @@ def test_recovery_request_timeout_doubles_after_each_timeout() -> None:
     virtually(story())
 
 
-def test_unresponsive_group_gets_only_a_few_probes() -> None:
+def test_recovery_sends_only_a_few_probe_messages_to_an_unresponsive_group() -> None:
     async def story() -> None:
         cluster = Cluster()
         cluster.down = {1}
@@ -513,7 +513,7 @@ def test_underfunded_chain_is_retried_not_aborted_after_a_coordinator_outage() -
     virtually(story())
 
 
-def test_chain_its_coordinator_cannot_decide_is_aborted_at_the_deadline() -> None:
+def test_recovery_aborts_a_chain_at_its_deadline_if_the_coordinator_cannot_decide_it() -> None:
     """What a leg follows has come since, and another group has decided that."""
 
     async def story() -> None:

@@ -83,7 +83,7 @@ def test_transaction_recovery_delay_drops_to_its_base_if_no_transaction_finishes
     assert waited_s[0] <= 1.9 + 2.0 + STALL_NS / SECOND + 0.11
 
 
-def test_crashed_router_transaction_is_recovered_within_the_maximum_grace() -> None:
+def test_transaction_abandoned_by_a_router_is_recovered_within_the_maximum_recovery_delay() -> None:
     grace = GracePeriod(GRACE)
     left_open, ended = 0.5, []
     for tenth in range(5, 60):

@@ -76,20 +76,20 @@ async def scanned(machine: Machine, silent: set[int]) -> list[list[int]]:
     return found
 
 
-async def test_scan_lists_open_transactions_once_and_reads_each_once() -> None:
+async def test_each_recovery_scan_lists_open_transactions_once_and_reads_each_once() -> None:
     machine = Machine(1000)
     assert await scanned(machine, set()) == 2 * machine.opened[:, [COORDINATOR_COLUMN, POSITION_COLUMN]].tolist()
     assert (machine.looks, machine.read) == (2, 2000)
 
 
-async def test_scan_reads_only_a_few_transactions_of_an_unresponsive_coordinator() -> None:
+async def test_recovery_scan_reads_only_a_few_transactions_of_an_unresponsive_coordinator() -> None:
     machine = Machine(1000)
     deciders = [decider for decider, _ in await scanned(machine, {AWAY})]
     assert (deciders.count(WELL), deciders.count(AWAY)) == (1000, 2 * PROBE_COMMANDS_MAX)
     assert machine.read == len(deciders)
 
 
-async def test_young_transactions_are_not_scanned_again_but_are_recovered_after_the_grace_period() -> None:
+async def test_recovery_rarely_rescans_recent_transactions_and_returns_them_after_the_grace_period() -> None:
     machine, now_ns = Machine(1), 0  # The transaction was prepared at time 0, and the grace period is 1 ms.
     machine.open_queries.list_open_transaction_ages = scan = Mock(wraps=machine.open_queries.list_open_transaction_ages)
     pager = pages(machine, lambda: now_ns)

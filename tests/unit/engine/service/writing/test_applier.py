@@ -465,7 +465,7 @@ async def test_follower_batches_small_records_before_applying_them():
         assert (bench.here, bench.told) == ([True, True], [])
 
 
-async def test_follower_applies_its_backlog_on_a_read_promotion_or_the_size_limit():
+async def test_follower_applies_buffered_records_on_a_read_on_becoming_leader_or_at_the_size_limit():
     async with running(leads=False) as bench:
         bench.put(SMALL)
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
@@ -480,7 +480,9 @@ async def test_follower_applies_its_backlog_on_a_read_promotion_or_the_size_limi
         assert (bench.told, bench.applier._queued_bytes) == ([], 0)
 
 
-async def test_follower_briefly_delays_bulk_records_then_applies_them_on_the_thread(monkeypatch: pytest.MonkeyPatch):
+async def test_follower_briefly_buffers_bulk_records_then_applies_them_on_the_apply_thread(
+    monkeypatch: pytest.MonkeyPatch,
+):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.put(SMALL)

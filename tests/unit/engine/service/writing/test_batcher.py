@@ -76,7 +76,7 @@ async def test_idle_batcher_proposes_a_record_immediately() -> None:
     assert [len(record.rows) for record in bench.log.records()] == [1]
 
 
-async def test_an_answered_submission_is_freed_without_the_garbage_collector() -> None:
+async def test_completed_post_request_is_freed_without_the_garbage_collector() -> None:
     bench = Bench()
     with record_cyclic_garbage() as garbage_types:
         for _ in range(3):  # The batcher keeps the last record's submissions until it proposes the next record.
@@ -98,7 +98,7 @@ async def test_concurrent_callers_share_a_record_and_get_their_own_results() -> 
     assert (await second).results["position"].tolist() == [20]
 
 
-async def test_an_open_chain_is_refused_and_not_linked_to_the_next_caller() -> None:
+async def test_unterminated_chain_is_rejected_and_not_linked_to_the_next_callers_transfer() -> None:
     bench = Bench()
     open_chain, neighbor = bench.post(rows(2, first=10, linked=2)), bench.post(rows(1, first=20))
     await bench.settle()
@@ -121,7 +121,7 @@ async def test_small_posts_are_batched_while_a_record_is_in_flight() -> None:
     await answered(bench, *tasks)
 
 
-async def test_a_large_batch_becomes_records_of_the_target_size_in_order() -> None:
+async def test_batcher_splits_a_large_batch_into_ordered_log_records_of_the_target_size() -> None:
     bench = Bench(log_record_bytes_target=100 * 128)
     task = bench.post(rows(190))
     await bench.settle()
@@ -186,7 +186,7 @@ async def test_larger_bulk_log_records_do_not_put_more_transfers_ahead_of_an_int
 
 
 @pytest.mark.parametrize("target", [128, LOG_RECORD_BYTES_TARGET, 1 << 20])
-async def test_backlog_record_stays_within_the_log_record_size_limit(target: int) -> None:
+async def test_log_record_built_from_a_bulk_backlog_stays_within_the_size_limit(target: int) -> None:
     bench = Bench(log_record_bytes_target=target, log_records_in_flight_max=1)
     tasks = [bench.post(rows(8190, first=1 + number * 8190)) for number in range(12)]
     await bench.settle()
@@ -238,7 +238,7 @@ async def test_account_limit_flag_is_not_mistaken_for_the_linked_flag() -> None:
     await answered(bench, task)
 
 
-async def test_no_more_records_are_in_flight_than_allowed() -> None:
+async def test_batcher_respects_the_limit_on_in_flight_log_records() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=3)
     task = bench.post(rows(10))
     await bench.settle()
@@ -249,7 +249,7 @@ async def test_no_more_records_are_in_flight_than_allowed() -> None:
     await answered(bench, task)
 
 
-async def test_a_full_queue_refuses_before_anything_is_logged() -> None:
+async def test_full_write_queue_rejects_a_post_as_overloaded_without_logging_it() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1, admission_queue_bytes_max=10 * 128)
     bench.post(rows(8))
     await bench.settle()
@@ -259,7 +259,7 @@ async def test_a_full_queue_refuses_before_anything_is_logged() -> None:
     assert len(bench.log.proposed) == 1
 
 
-async def test_queue_over_the_age_limit_rejects_new_posts() -> None:
+async def test_write_queue_rejects_new_posts_if_its_oldest_post_exceeds_the_age_limit() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1, queue_age_ms_max=500)
     bench.post(rows(2))
     await bench.settle()
@@ -269,7 +269,7 @@ async def test_queue_over_the_age_limit_rejects_new_posts() -> None:
     assert "the write queue is too slow" in fault.message
 
 
-async def test_live_posts_have_priority_but_do_not_starve_bulk() -> None:
+async def test_interactive_posts_have_priority_but_do_not_starve_bulk_posts() -> None:
     bench = Bench(log_record_bytes_target=4 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     tasks = [bench.post(rows(100, first=1000))]
     await bench.settle()
@@ -301,7 +301,7 @@ async def test_bulk_stream_keeps_its_order_regardless_of_batch_size() -> None:
     await asyncio.gather(*tasks)
 
 
-async def test_expired_work_is_dropped_before_it_is_logged() -> None:
+async def test_batcher_drops_a_post_whose_deadline_has_passed_without_logging_it() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     running = bench.post(rows(1))
     await bench.settle()
@@ -356,7 +356,7 @@ async def test_partly_logged_submission_has_an_unknown_outcome_at_its_deadline()
     assert bench.batcher.waiting_rows == 0
 
 
-async def test_submission_expired_after_a_stuck_record_does_not_block_new_posts() -> None:
+async def test_new_posts_are_logged_after_a_stuck_log_record_and_the_post_queued_after_it_time_out() -> None:
     bench = Bench(log_records_in_flight_max=1)
     first = bench.post(rows(1))
     await bench.settle()
@@ -387,7 +387,7 @@ async def test_cancelled_submission_is_not_logged() -> None:
     await running
 
 
-async def test_results_are_matched_by_index_and_term_even_before_the_commit_callback() -> None:
+async def test_batcher_matches_results_to_proposals_by_index_and_term_before_the_commit_callback() -> None:
     bench = Bench()
     task = bench.post(rows(1))
     await bench.settle()
@@ -504,7 +504,7 @@ async def test_log_record_flags_only_callers_that_asked_for_their_refusals_not_t
         task.cancel()
 
 
-async def test_ordered_batch_gets_one_unsplit_record_of_its_own() -> None:
+async def test_batch_that_must_apply_in_order_gets_one_unsplit_log_record_of_its_own() -> None:
     bench = Bench()
     bench.batcher.needs_ordered_record = lambda _: True
     calls = (rows(1), ME), (rows(2, first=2), Caller("many", 1, is_shared=True)), (rows(8190, first=4), ME)

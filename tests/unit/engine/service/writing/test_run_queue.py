@@ -148,7 +148,7 @@ async def test_a_request_whose_deadline_passes_in_the_queue_is_not_logged() -> N
     assert (await read_fault(late)).logged is Logged.NO and (await patient).results.first_position == 100
 
 
-async def test_a_lost_record_leaves_the_outcome_unknown_and_frees_the_queue() -> None:
+async def test_lost_log_proposal_gives_its_cross_group_batches_an_unknown_outcome_and_frees_the_queue() -> None:
     bench = Bench()
     tasks = [bench.submit(reserve("a")), bench.submit(SETTLEMENT)]
     await bench.settle()
@@ -182,7 +182,7 @@ async def test_overloaded_queue_rejects_new_prepares_but_admits_already_prepared
     assert list_runs(read_request(await bench.apply_next())) == [decide("open"), reserve("queued")]
 
 
-async def test_a_nearly_full_disk_refuses_reservations_but_lets_open_transactions_finish() -> None:
+async def test_nearly_full_disk_rejects_batched_prepares_but_accepts_decisions_and_commits() -> None:
     bench = Bench()
     bench.batcher.refusal = overloaded("the disk is nearly full", reason=Reason.DISK_NEARLY_FULL)
     assert (await read_fault(bench.submit(decide("a"), reserve("b")))).reason == Reason.DISK_NEARLY_FULL
@@ -191,7 +191,7 @@ async def test_a_nearly_full_disk_refuses_reservations_but_lets_open_transaction
     assert (await finishing).log_index == 1
 
 
-async def test_queued_requests_fail_unlogged_if_the_queue_is_cleared() -> None:
+async def test_clearing_the_cross_group_queue_fails_its_requests_without_logging_them() -> None:
     bench, fault = Bench(), unavailable(Reason.NOT_LEADER, "another replica leads")
     bench.submit(reserve("in flight"))
     await bench.settle()

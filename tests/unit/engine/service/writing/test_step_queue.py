@@ -202,7 +202,7 @@ async def test_small_prepares_are_batched_while_an_earlier_prepare_record_is_in_
     assert bench.logged() == [[2, 3, 4]]
 
 
-async def test_a_full_queue_refuses_before_anything_is_logged_and_has_room_again_later() -> None:
+async def test_full_two_phase_commit_queue_rejects_prepares_unlogged_and_accepts_them_after_draining() -> None:
     bench = Bench(log_records_in_flight_max=1, step_queue_bytes_max=1000)
     first, second = bench.step(steps(Step.RESERVE, 1)), None
     await bench.settle()

@@ -148,7 +148,7 @@ class _Noting(TransactionWaiter):
         return await super().wait_until_finished(chains, deadline_s)
 
 
-async def test_wait_fails_before_the_deadline_and_names_the_blocking_groups() -> None:
+async def test_wait_for_open_transactions_fails_before_the_deadline_and_names_the_blocking_groups() -> None:
     here = _Here(looks=-1)
     ended, deadline_s = _Noting(here, here, time.time_ns), asyncio.get_running_loop().time() + 0.2
     with pytest.raises(CallFailed) as raised:

@@ -69,7 +69,9 @@ def list_blocks(archive: Path, group: int = 0, until_ns: int | None = None) -> l
 
 
 @pytest.mark.long
-def test_a_backup_reads_no_cold_object_and_restores_every_point_in_time(tmp_path: Path, machine: StateMachine) -> None:
+def test_backup_that_references_cold_storage_skips_reading_it_and_matches_a_full_backup(
+    tmp_path: Path, machine: StateMachine
+) -> None:
     (tmp_path / "cold").rename(tmp_path / "moved")
     manifest = back_up_hot(tmp_path / "hot", {0: machine})
     held_bytes = sum(scrub_archive(tmp_path / "hot", manifest))

@@ -175,7 +175,7 @@ def test_version_1_manifest_stays_readable(tmp_path: Path) -> None:
     assert read_manifest(tmp_path) == ArchiveManifest("c", (known,))
 
 
-def test_a_manifest_that_was_changed_is_refused(archive: Path, tmp_path: Path) -> None:
+def test_restore_refuses_an_archive_whose_manifest_was_altered(archive: Path, tmp_path: Path) -> None:
     path = archive / MANIFEST_FILE
     path.write_bytes(path.read_bytes().replace(b'"log_index":', b'"log_index":1'))
     assert "digest" in refused(restored(archive, tmp_path / "new"), ExitCode.DATA_DAMAGED)
@@ -343,7 +343,9 @@ def test_restore_warns_about_later_writes_and_the_old_cluster(archive: Path, tmp
     assert "Stop the old cluster before you start this one" in output
 
 
-def test_verify_confirms_a_recorded_state_hash_and_questions_a_wrong_one(archive: Path, tmp_path: Path) -> None:
+def test_verify_accepts_a_matching_state_hash_and_suggests_a_typo_for_a_mismatched_one(
+    archive: Path, tmp_path: Path
+) -> None:
     assert restored(archive, tmp_path / "new").exit_code == 0
     folder = tmp_path / "new" / "group-0" / "a"
     head = verify(folder).head
@@ -357,7 +359,9 @@ def test_verify_confirms_a_recorded_state_hash_and_questions_a_wrong_one(archive
 
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("command", ["restore", "standby"])
-def test_a_cluster_is_created_at_the_mount_point_of_a_new_disk(archive: Path, tmp_path: Path, command: str) -> None:
+def test_restore_and_standby_write_into_a_mount_point_without_replacing_it(
+    archive: Path, tmp_path: Path, command: str
+) -> None:
     disk = tmp_path / "disk"
     (disk / "lost+found").mkdir(parents=True)
     inode = disk.stat().st_ino

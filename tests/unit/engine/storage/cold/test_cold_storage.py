@@ -114,7 +114,7 @@ def test_journal_blocks_are_kept_locally_until_startup_recovery_no_longer_needs_
         assert machine.persist_past(1)
 
 
-def test_shrink_frees_space_and_keeps_the_store_valid(tmp_path: Path, objects: MemoryObjects) -> None:
+def test_shrink_command_reduces_the_data_file_and_keeps_the_store_valid(tmp_path: Path, objects: MemoryObjects) -> None:
     old_bytes, head = data_file_bytes(tmp_path / "store"), verify(tmp_path, cold_storage=objects.connect()).head
     with opened(tmp_path, TINY._replace(cold_storage=objects.connect())):
         assert "another process has" in str(CliRunner().invoke(posting_engine, ["shrink", str(tmp_path)]).exception)

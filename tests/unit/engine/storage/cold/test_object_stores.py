@@ -108,7 +108,7 @@ def test_whitespace_around_credentials_is_ignored(bucket: LockedBucket, monkeypa
 
 
 @pytest.mark.parametrize("variable", [*CREDENTIALS, "AWS_SESSION_TOKEN"])
-def test_a_malformed_credential_is_named_but_not_shown(
+def test_malformed_s3_credential_error_names_the_variable_but_hides_its_value(
     bucket: LockedBucket, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:
     monkeypatch.setenv(variable, "hidden\nhidden")

@@ -57,7 +57,9 @@ class _Journal:
 
 
 @pytest.mark.long
-def test_per_account_lookup_stays_correct_as_transactions_open_and_close(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lookup_of_open_transactions_by_account_stays_correct_as_they_open_and_close(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rng, ledger_state, journal = np.random.default_rng(4), LedgerState(0), _Journal()
     chains, sides, elsewhere = ledger_state.tables.transactions, dict[int, set[int]](), 99
     monkeypatch.setattr(

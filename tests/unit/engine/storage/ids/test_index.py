@@ -31,7 +31,7 @@ def ids(tmp_path: Path) -> Iterator[Ids]:
 
 
 @pytest.mark.long
-def test_every_added_id_is_found_at_its_position_through_merges_and_restarts(ids: Ids) -> None:
+def test_id_index_finds_every_id_at_its_journal_position_across_compactions_and_restarts(ids: Ids) -> None:
     rng = np.random.default_rng(3)
     for step in range(120):
         ids.add(rows_of(np.arange(ids.end, ids.end + int(rng.integers(1, 100)), dtype=np.uint64) + np.uint64(1)))
@@ -122,7 +122,7 @@ def test_total_reversed_amount_carries_correctly_beyond_64_bits(ids: Ids) -> Non
     assert int(total[0]) + (int(total[1]) << 64) == 3 * ((1 << 64) - 1)
 
 
-def test_last_dependent_transfer_determines_the_reservation_end_state(ids: Ids) -> None:
+def test_id_index_derives_a_reservations_end_state_from_its_last_capture_release_or_expiry(ids: Ids) -> None:
     one = np.array([5], np.uint64)
     expected = []
     for original, kinds in enumerate(
@@ -176,7 +176,9 @@ def test_recent_id_bloom_filter_keeps_two_generations_and_has_few_false_positive
 
 
 @pytest.mark.parametrize("first_kind", [Kind.POST, Kind.EXPIRE])
-def test_ids_registered_at_lookup_are_indexed_at_their_stored_positions(ids: Ids, first_kind: Kind) -> None:
+def test_id_index_records_the_actual_journal_positions_of_ids_registered_during_a_lookup(
+    ids: Ids, first_kind: Kind
+) -> None:
     batch = rows_of(np.arange(1, 9, dtype=np.uint64))
     met = ids.known.find_and_register(batch)
     assert not len(met.own_matches.key_indexes)

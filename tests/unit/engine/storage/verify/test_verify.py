@@ -116,7 +116,7 @@ def test_verify_works_without_read_models_or_outcome_checks(copy: Path) -> None:
 
 
 @pytest.mark.long
-def test_verify_requires_the_audited_hash_to_be_in_the_journal(copy: Path) -> None:
+def test_verify_fails_if_the_supplied_state_hash_is_not_in_the_journal(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
         block = store.journal.block_for_log_index(10)
     assert block is not None
@@ -125,7 +125,7 @@ def test_verify_requires_the_audited_hash_to_be_in_the_journal(copy: Path) -> No
     refused(copy, ExitCode.DATA_DAMAGED, "log index 999", audited_head=AuditedHead(999, bytes(32)))
 
 
-def test_a_folder_in_use_or_without_a_store_is_refused(copy: Path, tmp_path: Path) -> None:
+def test_verify_refuses_a_data_folder_that_is_in_use_or_has_no_store(copy: Path, tmp_path: Path) -> None:
     with open_folder(copy, IDENTITY):
         refused(copy, ExitCode.FOLDER_IN_USE, "another process")
     (tmp_path / "empty").mkdir()
@@ -200,7 +200,7 @@ def test_verify_detects_a_changed_outcome_in_a_rehashed_journal(copy: Path) -> N
 
 
 @pytest.mark.long
-def test_audited_hash_detects_a_tampered_and_rehashed_journal(copy: Path) -> None:
+def test_verify_detects_a_tampered_and_rehashed_journal_given_an_earlier_recorded_state_hash(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
         noted = store.head()
 

@@ -110,7 +110,7 @@ WANTED: list[tuple[str, dict[str, Any], Callable[[Event, bytes], bool]]] = [
 @pytest.mark.long
 @pytest.mark.parametrize("newest_first", [False, True])
 @pytest.mark.parametrize(("asked", "passes"), [one[1:] for one in WANTED], ids=[one[0] for one in WANTED])
-def test_an_accounts_transfers_are_found_page_by_page(
+def test_paginated_search_returns_all_matching_transfers_of_an_account_in_order(
     sample: Sample, newest_first: bool, asked: dict[str, Any], passes: Callable[[Event, bytes], bool]
 ) -> None:
     assert len(sample.views._runs) >= 5
@@ -173,7 +173,7 @@ def test_pagination_is_stable_while_new_transfers_arrive(tmp_path: Path) -> None
         assert found == before
 
 
-def test_sparse_search_returns_a_short_page_with_a_cursor(tmp_path: Path) -> None:
+def test_search_with_few_matches_returns_a_partial_page_and_a_cursor_at_the_scan_limit(tmp_path: Path) -> None:
     history = History(3, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=1 << 14) as views:
         apply_all(machine, history.first_records())
@@ -388,7 +388,7 @@ def told_by(group: int, machine: StateMachine) -> list[Event]:
 
 @pytest.mark.parametrize("same", [0.0, 0.4, 1.0])
 @pytest.mark.parametrize("count", [0, 1, 510, 511, 5000])
-def test_index_term_is_found_for_any_hash_distribution(count: int, same: float) -> None:
+def test_search_index_finds_all_entries_of_a_key_for_any_hash_distribution(count: int, same: float) -> None:
     rng = np.random.default_rng(count)
     hashes = rng.integers(0, 1 << 32, count, np.uint64)
     hashes[rng.random(count) < same] = rng.integers(0, 1 << 32, 1, np.uint64)

@@ -70,7 +70,9 @@ def test_statement_fixture_has_on_disk_in_memory_and_backdated_index_entries(sam
 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
-def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, basis: StatementBasis) -> None:
+def test_historical_balance_equals_the_sum_of_statement_entries_up_to_that_time(
+    sample: Sample, basis: StatementBasis
+) -> None:
     for account in sample.history.accounts:
         lines = lines_of(sample.machine, account, basis)
         for time_ns in times_to_ask(lines):
@@ -83,7 +85,7 @@ def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, 
 @pytest.mark.long
 @pytest.mark.parametrize("basis", StatementBasis)
 @pytest.mark.parametrize("limit", [1, 7, 50, 8190])
-def test_pages_of_any_size_join_to_the_whole_statement_with_running_sums(
+def test_statement_pages_of_any_size_concatenate_to_the_full_statement_with_running_totals(
     sample: Sample, basis: StatementBasis, limit: int
 ) -> None:
     for account in sample.history.accounts[:3]:
@@ -314,7 +316,7 @@ def test_statement_index_sorts_entries_by_account_then_journal_position_with_run
 
 
 @pytest.mark.parametrize("late_by", [3, 10_000], ids=["a few places", "anywhere"])
-def test_entries_are_sorted_by_time_within_each_account(late_by: int) -> None:
+def test_statement_index_sorts_entries_by_time_within_each_account(late_by: int) -> None:
     rng = np.random.default_rng(1)
     keys = np.sort(rng.integers(0, 5, 2000)).astype(np.uint64) << np.uint64(32) | np.arange(2000, dtype=np.uint64)
     times = (np.arange(2000) // 2 + 20_000 - rng.integers(0, late_by, 2000)).astype(np.uint64)

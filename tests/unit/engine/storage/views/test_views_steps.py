@@ -106,7 +106,7 @@ def test_transit_accounts_of_two_groups_mirror_each_other_after_settlement(tmp_p
 
 @pytest.mark.long
 @pytest.mark.parametrize("splits", [False, True])
-def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path: Path, splits: bool) -> None:
+def test_historical_balances_of_all_groups_sum_to_zero_at_past_points_in_time(tmp_path: Path, splits: bool) -> None:
     with a_world(tmp_path, splits) as lived, ExitStack() as stack:
         finish(lived)
         accounts = list[tuple[Views, bytes]]()
