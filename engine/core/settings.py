@@ -112,6 +112,14 @@ def decode_settings(data: bytes) -> Settings:
     return msgspec.msgpack.decode(data, type=Settings)
 
 
+def owns_all_slots(settings: Settings, group: int) -> bool:
+    """Return whether a group has every account of the cluster."""
+    for slot_range in settings.slots:  # noqa: SIM110 - a generator would cost more, and every direct post runs this
+        if slot_range.group != group:
+            return False
+    return True
+
+
 def list_slot_owners(settings: Settings) -> list[int]:
     """Return the group that owns each of the 4096 placement slots.
 

@@ -10,6 +10,7 @@ from typing import Final, Protocol
 
 from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
+from engine.core.settings import owns_all_slots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.clock_offset import has_test_clock
 from engine.host.threads import deprioritize_process
@@ -49,7 +50,7 @@ from engine.rpc.tcp_transport.frames import (
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.buckets import read_for_recall
-from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, owns_all_slots, with_placement_check
+from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, with_placement_check
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer

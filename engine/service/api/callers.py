@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
-from engine.core.settings import Settings
+from engine.core.settings import owns_all_slots
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.group_client import (
     EPOCH_KEY,
@@ -120,14 +120,6 @@ def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:
     if sender.has_claimed_ids or settings is None or not (settings.unique_ids or replica.identity.config.unique_ids):
         return False
     return not owns_all_slots(settings, replica.identity.group)
-
-
-def owns_all_slots(settings: Settings, group: int) -> bool:
-    """Whether a group has every account of the cluster."""
-    for slot_range in settings.slots:  # noqa: SIM110 - a generator would cost more, and every direct post runs this
-        if slot_range.group != group:
-            return False
-    return True
 
 
 def require_epoch(epoch: int, replica: Replica) -> None:

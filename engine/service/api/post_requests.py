@@ -12,6 +12,7 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.feature_scan import scan_transfers
 from engine.core.formats import versions
 from engine.core.formats.records import Words, find_adjustments
+from engine.core.settings import owns_all_slots
 from engine.core.variable_legs import find_variable_legs
 from engine.core.velocity_limits import find_exempt_rows
 from engine.replication.interface import LEVEL_7
@@ -33,7 +34,6 @@ from engine.service.api.buckets import defer_cross_group_retries, missing_bucket
 from engine.service.api.callers import (
     RequestMetadata,
     check_routing_epoch,
-    owns_all_slots,
     parse_request_metadata,
     peer_address,
     truncate_identity,

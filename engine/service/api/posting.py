@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from engine.core.account_controls import find_control_commands
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
+from engine.core.settings import owns_all_slots
 from engine.core.velocity_limits import names_velocity_limits
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.batch import clamp_attempt, require_count
@@ -46,7 +47,6 @@ from engine.service.account_metadata import log_created_metadata, log_updated_na
 from engine.service.api.callers import (
     caller_identity,
     is_forwarded,
-    owns_all_slots,
     parse_request_metadata,
     require_placement,
 )
