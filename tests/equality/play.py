@@ -301,6 +301,9 @@ class Player:
         return "; ".join(told) or "nothing"
 
     async def _open_holds(self, act: Open) -> str:
+        has_final_steps = any(router.posting and router.posting.background.rows for router in self.cluster.routers)
+        if has_final_steps and not self.cluster.wire.late:  # A posted transfer is open until its final step arrives.
+            await asyncio.sleep(LATE_S)
         pages = self._pages(act, "ListOpen", admin_service_pb2.ListOpenRequest(), admin_service_pb2.ListOpenResponse)
         found = [page async for page in pages]
         told = [f"{name_of(one.id)} {number(one.remaining)}" for page in found for one in page.reservations]
@@ -409,7 +412,9 @@ class Player:
             amounts = (number(stored.adjusted_amount), number(stored.committed), number(stored.given_back))
             told.append("adjusted to {}, committed {}, given back {}".format(*amounts))
         if stored.adjusted_deadline:
-            told.append(f"expires after {round((stored.adjusted_deadline - stored.timestamp) / 500_000_000) / 2} s")
+            after_s = (stored.adjusted_deadline - stored.timestamp) / 10**9
+            # A slow group delays the requests between a reservation and its adjustment by a few seconds.
+            told.append(f"expires after {round(after_s, -2) if after_s > 900 else round(2 * after_s) / 2} s")
         if number(stored.reversed):
             told.append(f"reversed {number(stored.reversed)}")
         if stored.transfer.reference_text:

@@ -15,7 +15,7 @@ def test_responses_do_not_depend_on_the_placement_of_accounts(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [FIRST_CONTROL_SEED + offset for offset in (2, 5, 7, 9)])
+@pytest.mark.parametrize("seed", seeds(4, 20, first=FIRST_CONTROL_SEED + 1))
 def test_responses_with_account_controls_do_not_depend_on_the_placement_of_accounts(seed):
     found = first_difference(seed)
     assert found is None, f"{found}\npython -m tests.equality --seeds 1 --seed {seed}"
