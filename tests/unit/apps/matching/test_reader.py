@@ -678,7 +678,7 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
     ("name", "content", "why"),
     [
         ("a.xml", CAMT.replace("12.500", "12.400"), "opens with 100.00 and adds up to 107.90, but closes with 108.00"),
-        ("a.xml", CAMT.replace("12.500", "12.505"), "entry 1 of statement 1: 12.505 is not exact"),
+        ("a.xml", CAMT.replace("12.500", "12.505"), "entry 1 of statement 1: the amount 12.505 is not exact"),
         ("a.xml", CAMT.replace("12.500", "12,50"), "entry 1 of statement 1: '12,50' is not an amount"),
         ("a.xml", CAMT.replace("2027-01-02T", "2027-02-30T"), "is not a date"),
         ("a.xml", CAMT.replace('Ccy="EUR">4.5', 'Ccy="SEK">4.5'), "entry 2 of statement 1 is in SEK"),
@@ -692,7 +692,7 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.xml", CAMT.replace("camt.053", "camt.052"), "the file is camt.052, an interim report"),
         ("a.xml", CAMT.replace("camt.053", "pain.001"), "the file is pain.001, not camt.053"),
         ("a.bai", BAI2.replace("16,698,450", "16,698," + "4" * 5000), "line 7: '4{491} ... 4+' is not an amount"),
-        ("a.sta", MT940.replace("D4,5", "D4,555"), "line 8: 4.555 is not exact"),
+        ("a.sta", MT940.replace("D4,5", "D4,555"), "line 8: the amount 4.555 is not exact"),
         ("a.sta", MT940.replace(":61:261231", ":61:261331"), "line 5: 261331 is not a date"),
         ("a.sta", MT940.partition(":62F:")[0], "has no closing balance: the file is truncated"),
         ("a.bai", BAI2.replace("16,698,450", "16,698,460"), "line 8: the account adds up to 22510"),

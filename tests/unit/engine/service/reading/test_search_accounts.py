@@ -19,8 +19,9 @@ def test_account_is_listed_only_after_it_is_in_the_journal(tmp_path: Path) -> No
         replica: Any = SimpleNamespace(machine=machine)
 
         def found() -> tuple[int, int | None]:
-            ids, behind = account_search._find_accounts(replica, ListAccountsRequest(page_size=100), (), -1, 0.0, none)
-            return len(ids), behind
+            search = account_search._AccountSearch(ListAccountsRequest(page_size=100), (), (), -1, 0, None)
+            ids, cursor = account_search._find_accounts(replica, search, -1, 0.0, none)
+            return len(ids), cursor
 
         apply_all(machine, [settings])
         machine.begin_apply(machine.applied_index + 1, 1, creation)

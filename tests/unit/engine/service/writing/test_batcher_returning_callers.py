@@ -8,14 +8,15 @@ import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
 from engine.rpc.texts import NO_TEXTS
+from engine.service.writing.pipeline_pacer import SLOW_COMMIT_S
 from engine.service.writing.submission import Caller, RecordResults, SingleSubmission
 from tests.support.fake_time import let_pass, standing_still
 from tests.support.service.batcher_harness import BatcherBench
 from tests.support.service.scripted_log import TERM
 
 pytestmark = pytest.mark.usefixtures("no_failures")
-TOOK_S = 0.01
-"""From a record's proposal to its answer."""
+TOOK_S = 0.8 * SLOW_COMMIT_S
+"""The time from a record's proposal to its response. It is too short to make the batcher pipeline its records."""
 ROUNDS = 12
 
 
