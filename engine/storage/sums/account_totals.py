@@ -7,7 +7,6 @@ since that time. If that would cost more than one lookup per account in the read
 Every function may run on any thread that may read the store, and calls `pause` between short steps.
 """
 
-import time
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -15,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import FLAGS_WORD, ID, LEDGER_WORD, Words
+from engine.core.formats.records import FLAGS_WORD, ID, LEDGER_WORD, TIMESTAMP, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, add, is_less, subtract
 from engine.core.ledger_state import LedgerState
@@ -32,9 +31,9 @@ from engine.storage.views.views import Views
 LINES_MAX: Final = 1 << 14
 """Maximum number of combinations of ledger, code and level in one group's sums."""
 STEP_ROWS_MIN: Final = 1 << 7
-STEP_ROWS_MAX: Final = 1 << 12
-STEP_S_MAX: Final = 0.001
-"""A step that takes longer halves the journal rows of the next step, because rows in small blocks cost much more."""
+STEP_ROWS_MAX: Final = 1 << 13
+STEP_BLOCKS: Final = 64
+"""The number of journal blocks that a step aims for. Finding a block holds the GIL, but reading its rows does not."""
 LOOKUP_COST_ROWS: Final = 1000
 RUN_COST_ROWS: Final = 200
 """One account's lookup takes as long as reading `LOOKUP_COST_ROWS` journal rows, plus this many per view run."""
@@ -209,15 +208,21 @@ class AccountSummer:
         for first, era_end in pairwise(bounds):
             group, step_first, step_rows = ledger_state.group_at(first), first, STEP_ROWS_MIN
             while step_first < era_end:
-                end, started_s = min(step_first + step_rows, era_end), time.thread_time()
+                end = min(step_first + step_rows, era_end)
                 stored = self._journal.read(np.arange(step_first, end), with_details=True)
                 _, sides, _, times = describe_rows(stored, group)
                 count = collect_movements(stored.rows, times, sides, 0, ledger_state, movements, 0, group)
-                require(count >= 0, ExitCode.DATA_DAMAGED, f"the journal names unknown accounts after row {step_first}")
+                require(
+                    count >= 0,
+                    ExitCode.DATA_DAMAGED,
+                    f"the journal names unknown accounts after row {step_first}"
+                    ": run `posting-engine verify` on this replica's folder",
+                )
                 yield movements.first(count), movements.offsets[:count] + np.uint64(step_first)
-                is_slow = time.thread_time() - started_s > STEP_S_MAX
-                step_first, step_rows = end, step_rows // 2 if is_slow else step_rows + step_rows // 4
-                step_rows = min(max(step_rows, STEP_ROWS_MIN), STEP_ROWS_MAX)
+                # The rows of one block have consecutive timestamps.
+                block_count = 1 + int(np.count_nonzero(np.diff(stored.rows[:, TIMESTAMP]) > 1))
+                fitting_rows = min(len(stored.rows) * STEP_BLOCKS // block_count, 2 * step_rows, STEP_ROWS_MAX)
+                step_first, step_rows = end, max(fitting_rows, STEP_ROWS_MIN)
                 self._pause()
 
     # The sums per line.
