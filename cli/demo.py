@@ -237,7 +237,11 @@ def run_demo(folder: Path, shape: ClusterShape, report_progress: ProgressReporte
     report_progress(
         f"Beancount made a ledger of {len(source.transactions)} transactions (fixed seed and dates): {ledger.name}"
     )
-    require(len(source.transactions) >= TRANSACTIONS_MIN, ExitCode.CHECK_FAILED, "the example ledger is too small")
+    require(
+        len(source.transactions) >= TRANSACTIONS_MIN,
+        ExitCode.CHECK_FAILED,
+        "the example ledger is too small: report this, with the version of Beancount",
+    )
     scales = compute_required_scales(source)
     ledgers = tuple(Ledger(ledger_number, code, scale) for ledger_number, (code, scale) in enumerate(scales.items(), 1))
     with DemoCluster(folder / "cluster", ledgers, shape, secure=secure) as cluster:
@@ -295,12 +299,13 @@ def _check_first_import(report: ImportReport, killer: LeaderKiller, report_progr
     require(
         killer.is_finished,
         ExitCode.CHECK_FAILED,
-        "the demo could not test failover, because the import finished before every group's leader was killed",
+        "the demo could not test failover, because the import finished before every group's leader was killed"
+        ": run the demo again",
     )
     require(
         report.unknown_then_asked_again > 0,
         ExitCode.CHECK_FAILED,
-        "the demo could not test retries, because killing the leader interrupted no transfer",
+        "the demo could not test retries, because killing the leader interrupted no transfer: run the demo again",
     )
     for kill, failover_ms in zip(killer.kills, killer.failovers_ms, strict=True):
         report_progress(

@@ -70,7 +70,11 @@ def run_backup(source: BackupSource, folder: Path, options: BackupOptions, repor
             raise
         _copy_into(previous_archive, source, options, report)
         remove_expired()  # This may free the space that the new archive needs.
-        raise EngineStopped(error.code, f"a new archive could not be started yet: {error}") from error
+        raise EngineStopped(
+            error.code,
+            f"a new archive could not be started yet: {error}"
+            "; check the cluster with `posting-engine describe`, and run this again",
+        ) from error
     if warning := explain_shortfall(result):
         raise EngineStopped(ExitCode.INCOMPLETE, warning)
     remove_expired()

@@ -133,7 +133,9 @@ def read_plan(path: Path, config: ClusterConfig) -> PromotionPlan:
     archived_indexes = {group.group: group.log_index for group in read_manifest(archive).groups}
     if any(archived_indexes.get(group.group, 0) < group.log_index for group in plan.manifest.groups):
         message = f"{archive} ends before the archive from which the plan was made"
-        raise EngineStopped(ExitCode.REFUSED, f"{message}: update this machine's copy, and run this again")
+        raise EngineStopped(
+            ExitCode.REFUSED, f"{message}: update this machine's copy of the archive, and run this again"
+        )
     return plan
 
 

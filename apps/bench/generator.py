@@ -61,7 +61,11 @@ def run_generator(
             accounts = open_accounts(client, plan, generator, cluster.ledger)
         except Fault as fault:
             code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
-            raise EngineStopped(code, f"the accounts could not be opened: {fault.told.message}") from fault
+            raise EngineStopped(
+                code,
+                f"the accounts could not be opened: {fault.told.message}"
+                "; check the cluster with `posting-engine describe`, and run this again",
+            ) from fault
         for stream in plan.streams:
             require_placement(stream, accounts)
         if prepare_hot_account is not None:

@@ -67,7 +67,11 @@ class ProcessPool:
 
     def _wait(self, connections: Sequence[Connection]) -> list[Connection]:
         if not (readable := wait(connections, self._timeout_s)):
-            raise EngineStopped(ExitCode.FAILED, f"a load process has not responded for {self._timeout_s:g} s")
+            raise EngineStopped(
+                ExitCode.FAILED,
+                f"a load process has not responded for {self._timeout_s:g} s"
+                ": lower the load, or use a machine with more processors",
+            )
         return [connection for connection in connections if connection in readable]
 
 
@@ -76,9 +80,15 @@ def receive_message(connection: Connection) -> Any:
     try:
         message = connection.recv()
     except (EOFError, ConnectionError) as error:
-        raise EngineStopped(ExitCode.FAILED, "a load process ended unexpectedly, so there are no results") from error
+        raise EngineStopped(
+            ExitCode.FAILED,
+            "a load process ended unexpectedly, so there are no results"
+            ": check the machine's free memory, and run the benchmark again",
+        ) from error
     if isinstance(message, Failure):
-        raise EngineStopped(ExitCode.UNREACHABLE, f"a load process could not connect: {message.message}")
+        raise EngineStopped(
+            ExitCode.UNREACHABLE, f"a load process could not connect: {message.message}; check --server"
+        )
     return message
 
 

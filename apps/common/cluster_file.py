@@ -148,7 +148,10 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: ClusterSha
             ExitCode.CONFIG_INVALID, f"{path} exists: start it with 'up', or name another folder"
         ) from error
     except OSError as error:
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{path} cannot be written ({error.strerror})") from error
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID,
+            f"{path} cannot be written ({error.strerror}): check the folder's permissions and free space",
+        ) from error
     return config
 
 
@@ -192,7 +195,8 @@ def find_free_ports(count: int, taken_ports: Collection[int] = (), after: int | 
         if _are_free(ports := range(first_port, first_port + count), taken_ports):
             return list(ports)
     raise EngineStopped(
-        ExitCode.ADDRESS_IN_USE, f"cannot find {count} consecutive free ports from {PORT_FIRST} to {PORT_LAST}"
+        ExitCode.ADDRESS_IN_USE,
+        f"cannot find {count} consecutive free ports from {PORT_FIRST} to {PORT_LAST}: pass --port",
     )
 
 

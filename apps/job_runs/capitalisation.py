@@ -42,6 +42,7 @@ def capitalise(server: Server, ledger: int, code: int, last_day: date, options: 
     if product.last_capitalisation_day is not None and product.last_capitalisation_day > last_day:
         raise MatchingError(
             f"interest was credited until {product.last_capitalisation_day}, which already includes {last_day}"
+            ": choose a later day"
         )
     if product.last_capitalisation_day != last_day and not product.is_capitalisation_finished:
         message = f"crediting interest until {product.last_capitalisation_day} was interrupted"

@@ -96,7 +96,10 @@ def write_statements(
                 server, lambda client: _write_all(client, period, selection, output, ledgers)
             )
     except OSError as error:
-        raise EngineStopped(ExitCode.USAGE, f"{folder} cannot be written: {error.strerror}") from error
+        raise EngineStopped(
+            ExitCode.USAGE,
+            f"{folder} cannot be written: {error.strerror}; check the folder's permissions and free space",
+        ) from error
     return results
 
 

@@ -156,7 +156,7 @@ def read_bai2(text: FileText, account_currency: AccountCurrency) -> Iterator[Par
 
 def _require_final(last_code: str, groups: list[_Group]) -> None:
     if last_code != FILE_TRAILER:
-        raise MatchingError("the last record is not the BAI2 trailer (99): the file is truncated")
+        raise MatchingError("the last record is not the BAI2 trailer (99): the file is truncated, so download it again")
     if groups and all(group.interim for group in groups):
         raise MatchingError(f"{groups[0].interim}: the file is an interim report: import the end-of-day report")
 
@@ -300,7 +300,10 @@ def _parse_detail(
         any(code.isdigit() and int(code) in code_range for code_range in codes) for codes in (CREDIT_CODES, DEBIT_CODES)
     )
     if not code.isdigit() or (units and not is_credit and not is_debit):
-        raise MatchingError(f"{location}: {','.join(fields[:2])!r} is not a booking with its type and amount")
+        raise MatchingError(
+            f"{location}: {','.join(fields[:2])!r} is not a booking with its type and amount"
+            ": export the statement from the bank again"
+        )
     end = _skip_funds_fields(fields, 2, location)
     start = next((index for index in range(2, min(end, len(fields))) if not _FUNDS_FIELD.fullmatch(fields[index])), end)
     amount = (
@@ -332,7 +335,9 @@ def _skip_funds_fields(fields: list[str], index: int, location: str) -> int:
     if kind != "D":
         return index + 1 + FIELDS_PER_FUNDS_TYPE.get(kind, 0)
     if not _COUNT.fullmatch(days := _get_field(fields, index + 1)):
-        raise MatchingError(f"{location}: funds type D is missing its number of distributions")
+        raise MatchingError(
+            f"{location}: funds type D is missing its number of distributions: export the statement from the bank again"
+        )
     return index + 2 + 2 * int(days)
 
 
@@ -356,7 +361,9 @@ def _require_total(record: _Record, total: int, records: int, location: str) -> 
 
 def _parse_units(text: str, location: str) -> int:
     if not _INTEGER.fullmatch(text.strip()):
-        raise MatchingError(f"{location}: {text!r} is not an amount in minor units")
+        raise MatchingError(
+            f"{location}: {text!r} is not an amount in minor units: export the statement from the bank again"
+        )
     return int(text)
 
 
@@ -376,4 +383,6 @@ def _parse_day(text: str, location: str) -> date:
     try:
         return date(2000 + int(text[:2]), int(text[2:4]), int(text[4:6]))
     except ValueError as error:
-        raise MatchingError(f"{location}: {text!r} is not a date (YYMMDD)") from error
+        raise MatchingError(
+            f"{location}: {text!r} is not a date (YYMMDD): export the statement from the bank again"
+        ) from error

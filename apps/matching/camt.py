@@ -148,7 +148,9 @@ def _read_blocks(data: InputFile) -> Iterator[bytes]:
         non_nesting_count = sum(map(block.count, (b"/>", b"<?", b"<!")))
         depth += block.count(b"<") - 2 * block.count(b"</") - non_nesting_count
         if depth > DEPTH_MAX:
-            raise MatchingError(f"the XML elements are nested more than {DEPTH_MAX} deep")
+            raise MatchingError(
+                f"the XML elements are nested more than {DEPTH_MAX} deep: export the statement from the bank again"
+            )
         yield block
 
 
@@ -206,7 +208,9 @@ def _require_statement(tag: str, data: InputFile) -> None:
             "camt.053"
         )
     if not (message_type[0] == "camt.053" if message_type else STATEMENT_MESSAGE_TAG.encode() in data.first_chunk):
-        raise MatchingError(f"the file is {message_type[0] if message_type else 'XML'}, not camt.053")
+        raise MatchingError(
+            f"the file is {message_type[0] if message_type else 'XML'}, not camt.053: import the end-of-day statement"
+        )
 
 
 def _parse_statement(
@@ -226,7 +230,10 @@ def _parse_statement(
         (balances[code][-1] for code in CLOSING_BALANCE_CODES if code in balances), pages[-1] if pages else None
     )
     if opening_element is None or closing_element is None:
-        raise MatchingError(f"{location} has no {'opening' if opening_element is None else 'closing'} balance")
+        raise MatchingError(
+            f"{location} has no {'opening' if opening_element is None else 'closing'} balance"
+            ": export the statement from the bank again"
+        )
     account_number = _get_text(statement_element, "Acct/Id/IBAN") or _get_text(statement_element, "Acct/Id/Othr/Id")
     try:
         opening_balance = _parse_amount(opening_element, f"{location}, opening balance", account_currency)
@@ -370,7 +377,9 @@ def _parse_amount(parent: Element, location: str, account_currency: AccountCurre
     """Return the signed amount of a camt.053 balance or booking element, in minor units."""
     amount, side = _find(parent, "Amt"), _get_text(parent, "CdtDbtInd").upper()
     if amount is None or side not in ("CRDT", "DBIT"):
-        raise MatchingError(f"{location} is missing its amount or its debit/credit indicator")
+        raise MatchingError(
+            f"{location} is missing its amount or its debit/credit indicator: export the statement from the bank again"
+        )
     require_currency(amount.get("Ccy", ""), account_currency, location)
     try:
         units = parse_units(_get_text(amount).removeprefix("+"), account_currency.scale)

@@ -132,7 +132,7 @@ def read_data_rows(
         label = min(labels.intersection(cell.strip(" :").lower() for cell in cells), default="") if labels else ""
         yield CsvRow(line_number, tuple(selected_cells), index_by_title, len(cells), label)
     if not is_complete and len(cells) < len(titles):
-        raise MatchingError(f"line {line_number} ends within a row: the file is truncated")
+        raise MatchingError(f"line {line_number} ends within a row: the file is truncated, so download it again")
 
 
 def _has_swallowed_rows(cells: Sequence[str], separator: str, date_title: int) -> bool:

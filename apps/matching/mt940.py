@@ -195,7 +195,7 @@ def _parse_statement(
         if balance_name not in balances and any(frame_field.tag in _INTERIM_TAGS for frame_field in fields):
             raise MatchingError(f"{label} is an interim report, MT942: import the end-of-day statement, MT940")
         if balance_name not in balances:
-            raise MatchingError(f"{label} has no {balance_name} balance: the file is truncated")
+            raise MatchingError(f"{label} has no {balance_name} balance: the file is truncated, so download it again")
     (opening_balance, day), (closing_balance, last_day) = balances["opening"], balances["closing"]
     days = day or last_day, last_day or day
     lines = ParsedLines(
@@ -344,7 +344,9 @@ def _parse_day(text: str, location: str) -> date:
     try:
         return date(2000 + int(text[:2]), int(text[2:4]), int(text[4:]))
     except ValueError as error:
-        raise MatchingError(f"{location}: {text} is not a date (YYMMDD)") from error
+        raise MatchingError(
+            f"{location}: {text} is not a date (YYMMDD): export the statement from the bank again"
+        ) from error
 
 
 def _parse_units(text: str, account_currency: AccountCurrency, location: str) -> int:

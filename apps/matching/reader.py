@@ -161,5 +161,5 @@ def _check_balances(statements: list[ParsedStatement], account_currency: Account
         reason += (
             f", and {next_statement.name} opens with {account_currency.format_amount(next_statement.opening or 0)}"
         )
-        raise MatchingError(f"{reason}: a statement is missing in between")
+        raise MatchingError(f"{reason}: a statement is missing in between, so import that statement first")
     return statements

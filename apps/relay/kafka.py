@@ -271,7 +271,9 @@ def read_properties(path: Path) -> dict[str, str]:
             continue
         setting = re.fullmatch(r"([\w.-]+)\s*=\s*(.*)", line)
         if setting is None:  # The line is not quoted, because it may hold a password.
-            raise EngineStopped(ExitCode.USAGE, f"line {line_number} of {path} is not NAME=VALUE")
+            raise EngineStopped(
+                ExitCode.USAGE, f"line {line_number} of {path} is not NAME=VALUE: correct or remove that line"
+            )
         properties[setting[1]] = setting[2]
     return properties
 

@@ -53,7 +53,10 @@ def merge(results: tuple[Path, ...], as_json: bool, output: Path | None, report:
         raise EngineStopped(*problem)
     if summary.missing_generators:
         numbers = ", ".join(map(str, summary.missing_generators))
-        raise EngineStopped(ExitCode.INCOMPLETE, f"the results of these generators are missing: {numbers}")
+        raise EngineStopped(
+            ExitCode.INCOMPLETE,
+            f"the results of these generators are missing: {numbers}; pass the result file of every generator",
+        )
 
 
 @click.group(cls=WorkloadGroup, commands=[uniform, hot_account, payroll, flows, scale_out, merge])

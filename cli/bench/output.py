@@ -56,7 +56,9 @@ def output_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def _require_writable(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
     """Reject a file that cannot be created, so that the results of a long run are not lost."""
     if path is not None and not path.exists() and not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
-        raise click.BadParameter(f"the folder {path.parent} does not exist or is not writable")
+        raise click.BadParameter(
+            f"the folder {path.parent} does not exist or is not writable: create it, or choose another path"
+        )
     return path
 
 

@@ -339,7 +339,10 @@ def _run_workload(server: Server, others: Sequence[str], path: Path, work: Workl
         message = f"{path} cannot be written ({first_error.strerror}); `chaos settle` continues from the recorded part"
         raise EngineStopped(ExitCode.FAILED, message) from error
     except Fault as fault:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"the run could not begin: {fault}") from fault
+        raise EngineStopped(
+            ExitCode.UNREACHABLE,
+            f"the run could not begin: {fault}; check the cluster with `posting-engine describe`, and run this again",
+        ) from fault
 
 
 async def _run_until_stopped(addresses: Sequence[str], credentials: Shown | None, work: Workload) -> None:

@@ -576,7 +576,12 @@ class Supervisor:
             peers = [node for node in self.nodes if node.group == child.group and node.pid is not None]
             addresses, replica = [node.address for node in peers if not node.is_frozen], self._replicas[child.name].id
             problem = await wait_until_spare(child.group, replica, addresses, self.credentials, SPARE_REPLICA_TIMEOUT_S)
-            require(not problem, ExitCode.REFUSED, f"{problem}; the remaining processes were not restarted")
+            require(
+                not problem,
+                ExitCode.REFUSED,
+                f"{problem}; the remaining processes were not restarted"
+                ". Fix the cause, and run this command again to continue",
+            )
         message = f"interrupted before {child.name}: the remaining processes were not restarted"
         require(not (self._logs / HALT_FILE).exists(), ExitCode.INCOMPLETE, message)
         self._update_reload_state(doing=f"{child.name} is being restarted")

@@ -56,7 +56,9 @@ def write_unserved(path: Path, unserved: list[dict[str, str]]) -> None:
             rows.writerow(UNSERVED_COLUMNS)
             rows.writerows([escape_cell(payment[title]) for title in UNSERVED_COLUMNS] for payment in unserved)
     except OSError as error:
-        raise EngineStopped(ExitCode.USAGE, f"{path} cannot be written: {error.strerror}") from error
+        raise EngineStopped(
+            ExitCode.USAGE, f"{path} cannot be written: {error.strerror}; check the folder's permissions and free space"
+        ) from error
 
 
 def print_report(server: Server, report: RunReport, summary: Callable[[RunTotals], str], *, as_json: bool) -> None:

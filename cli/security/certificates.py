@@ -117,7 +117,10 @@ def issue_certificates(
             authority = load_or_create_authority(folder, cluster_id)
             return [_issue_certificate(folder, cluster_id, spec, authority, days) for spec in specs_to_issue]
     except OSError as error:
-        raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
+        raise EngineStopped(
+            ExitCode.FAILED,
+            f"{error.filename} cannot be written ({error.strerror}): check the folder's permissions and free space",
+        ) from error
 
 
 @contextlib.contextmanager
@@ -178,7 +181,10 @@ def write_signing_requests(
                 write_pem_file(cert.with_suffix(".csr"), builder.sign(key, SHA256()).public_bytes(Encoding.PEM))
             )
     except OSError as error:
-        raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
+        raise EngineStopped(
+            ExitCode.FAILED,
+            f"{error.filename} cannot be written ({error.strerror}): check the folder's permissions and free space",
+        ) from error
     return paths
 
 

@@ -71,7 +71,9 @@ async def send_steps(
     try:
         step_responses = decode_step_responses(response.answers)
     except StepResponsesDecodeError as error:
-        raise CallFailed(outcome_unknown(f"group {group} sent a response that cannot be read: {error}")) from error
+        raise CallFailed(
+            outcome_unknown(f"group {group} sent a response that cannot be read: {error}; retry with the same ids")
+        ) from error
     if len(step_responses.entries) != step_count:
         message = f"group {group} returned {len(step_responses.entries)} responses for {step_count} cross-group steps"
         raise CallFailed(outcome_unknown(message))

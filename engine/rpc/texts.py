@@ -222,7 +222,11 @@ def read_texts(payload: bytes) -> Texts:
         is_valid = False
     if not is_valid:
         raise CallFailed(
-            invalid(Reason.TEXT_INVALID, "the field `texts` is damaged or has an unknown format", field="texts")
+            invalid(
+                Reason.TEXT_INVALID,
+                "the field `texts` is damaged or has an unknown format: encode it with a client of this release",
+                field="texts",
+            )
         )
     return texts
 

@@ -56,10 +56,13 @@ _UNDECIDED: Final = unavailable(Reason.NOT_READY, "the transfer has no outcome y
 _AMOUNT_UNKNOWN: Final = unavailable(
     Reason.NOT_READY, "the transfer's group did not report the amount moved; call GetTransferBalances for the balances"
 )
-_BUG: Final = unavailable(Reason.NOT_READY, "the server has a bug and could not read the balances")
+_BUG: Final = unavailable(
+    Reason.NOT_READY, "the server has a bug and could not read the balances: see its log, and report the error"
+)
 _ENTRY_MISSING: Final = unavailable(
     Reason.MOMENT_UNKNOWN,
-    "the account's statement does not include this transfer yet; retry, and check that the clocks agree",
+    "the transfer has its outcome, but its balances are not available yet; retry, and check that the replicas' clocks "
+    "are synchronized",
 )
 
 

@@ -236,7 +236,11 @@ class Replica(ReplicaCore):
                 self._catch_up_task = asyncio.create_task(self._catch_up())
         else:
             leader = self.members.address_of(self.log.status().leader)
-            self.batcher.fail_queued(unavailable(Reason.NOT_LEADER, "this replica stopped leading", leader=leader))
+            self.batcher.fail_queued(
+                unavailable(
+                    Reason.NOT_LEADER, "this replica stopped leading; retry on the group's new leader", leader=leader
+                )
+            )
 
     def _may_have_unapplied_change(self) -> bool:
         """Return whether the unapplied log may contain a record that moves accounts or history."""

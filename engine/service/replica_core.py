@@ -230,7 +230,9 @@ class ReplicaCore:
         if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
             return self.batcher.refusal
         leader = self.members.address_of(self.log.status().leader)
-        return unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leader)
+        return unavailable(
+            Reason.NOT_LEADER, "this replica does not lead its group; retry on the group's leader", leader=leader
+        )
 
     def _not_ready(self) -> Fault:
         if self.machine.ledger_state.is_source_copy:

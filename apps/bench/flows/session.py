@@ -70,7 +70,11 @@ class Session:
             self._changes = asyncio.run(self._add_samples())
         except (Fault, RequestFailed, WrongResponse) as error:
             code = ExitCode.UNREACHABLE if isinstance(error, Fault) and error.retryable else ExitCode.REFUSED
-            raise EngineStopped(code, f"the wallet could not be preloaded: {error}") from error
+            raise EngineStopped(
+                code,
+                f"the wallet could not be preloaded: {error}"
+                "; check the cluster with `posting-engine describe`, and run this again",
+            ) from error
 
     def stop(self) -> None:
         """End the current measurement early. A signal handler may call this method."""
@@ -168,7 +172,11 @@ class Session:
     def _receive(self, process: LoadProcess) -> Any:
         timeout_s = SILENCE_S_MAX + 2 * self._timeout_s  # A flow has at most two requests.
         if not process.connection.poll(timeout_s):
-            raise EngineStopped(ExitCode.FAILED, f"a load process has not responded for {timeout_s:g} s")
+            raise EngineStopped(
+                ExitCode.FAILED,
+                f"a load process has not responded for {timeout_s:g} s"
+                ": lower the load, or use a machine with more processors",
+            )
         return receive_message(process.connection)
 
 

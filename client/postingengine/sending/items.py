@@ -46,7 +46,8 @@ class PackedTransfers:
         count, remainder = divmod(len(packed), RECORD_BYTES)
         if remainder:
             raise invalid(
-                f"a packed batch of {len(packed)} bytes is not a multiple of {RECORD_BYTES}",
+                f"a packed batch of {len(packed)} bytes is not a multiple of {RECORD_BYTES}"
+                ": send only complete records",
                 reason=PARTIAL_RECORD_REASON,
             )
         _require_count(count, "transfers")

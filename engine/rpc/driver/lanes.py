@@ -25,8 +25,8 @@ from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.driver.background import BackgroundCommits
 from engine.rpc.driver.items import Item, StepItem
 from engine.rpc.driver.latency import PROCESSING_S_MAX, LatencyEstimate
-from engine.rpc.driver.sender import GroupSender, StepFailpoints, build_timeout_fault
-from engine.rpc.faults import CALLER_CANCELLED, Fault, Logged, Reason, after_unknown, outcome_unknown, overloaded
+from engine.rpc.driver.sender import GroupSender, StepFailpoints, build_bug_fault, build_timeout_fault
+from engine.rpc.faults import CALLER_CANCELLED, Fault, Logged, Reason, after_unknown, overloaded
 from engine.rpc.group_client import GroupClient
 
 LOG: Final = logging.getLogger(__name__)
@@ -171,7 +171,7 @@ class Lane:
             LOG.exception("steps for group %d could not be sent", self.group)
             self._loop.call_soon(on_end)
             for item in items:
-                self._end(item, outcome_unknown(f"steps for group {self.group} could not be sent"))
+                self._end(item, build_bug_fault(self.group))
 
     def _admit(self, item: Item, now_s: float) -> bool:
         """Return whether new work is still worth starting, and otherwise end it."""

@@ -214,7 +214,7 @@ class GroupSender:
             self._end(request, error.fault)
         except Exception:
             LOG.exception("steps for group %d could not be sent", self._group)
-            self._end(request, outcome_unknown(f"steps for group {self._group} could not be sent"))
+            self._end(request, build_bug_fault(self._group))
         else:
             _mark_in_doubt(request.items if follows_lost_attempt else ())
             self._end(request, data)
@@ -233,7 +233,9 @@ class GroupSender:
                 self._fail(request.items, response)
         except Exception as error:  # The transport that called back must keep serving its other calls.
             LOG.exception("the response of group %d could not be used", self._group)
-            fault = outcome_unknown(f"group {self._group} sent a response that cannot be read: {error}")
+            fault = outcome_unknown(
+                f"group {self._group} sent a response that cannot be read: {error}; retry with the same ids"
+            )
             self._fail(request.items, fault._replace(retry_after_ms=None))
         request.on_end()
 
@@ -347,6 +349,14 @@ def build_timeout_fault(group: int, *, is_sent: bool) -> Fault:
         message = f"group {group} was not reached within the deadline; try again shortly"
         fault = unavailable(Reason.GROUP_UNREACHABLE, message)
     return fault._replace(group=group)
+
+
+def build_bug_fault(group: int) -> Fault:
+    """Return the fault of items whose request has failed with an unexpected exception."""
+    return outcome_unknown(
+        f"the request to group {group} could not be sent because of a bug, and the money may have moved; retry with "
+        "the same ids, and see the server's log"
+    )
 
 
 def may_be_item_specific(fault: Fault) -> bool:

@@ -180,7 +180,13 @@ class ThawingBatcher(Batcher):
     async def _wait_for_thaws(self, chunks: list[Chunk], wait_s: float) -> None:
         if (status := self._replicated_log.status()).role is not Role.LEADER:
             leader = self._address_of(status.leader) if status.leader else ""
-            raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leader))
+            raise CallFailed(
+                unavailable(
+                    Reason.NOT_LEADER,
+                    "this replica does not lead its group; retry on the group's leader",
+                    leader=leader,
+                )
+            )
         require_bounded_size(chunks)
         if len(self._thaws) >= PENDING_THAWS_MAX:
             raise CallFailed(_STILL_FETCHING)

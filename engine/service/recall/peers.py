@@ -296,7 +296,7 @@ async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]
             if finished := next((copy for copy in copies if copy.done()), None):
                 return finished.result()
             pause_s *= 2
-        raise CallFailed(deadline_passed("the group did not respond in time"))
+        raise CallFailed(deadline_passed("the group did not respond in time; retry"))
     finally:
         for copy in copies:
             if not copy.cancel() and not copy.cancelled():

@@ -215,7 +215,11 @@ def _find_request_fault(request: KeepPlaceRequest, group: int) -> Fault | None:
         message = f"a subscription's name must have 1 to {NAME_CHARACTERS_MAX} printable characters; got {name[:40]!r}"
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="subscription")
     if request.action not in _ACTIONS:
-        return invalid(Reason.VALUE_OUT_OF_RANGE, f"subscription action {request.action} is unknown", field="action")
+        return invalid(
+            Reason.VALUE_OUT_OF_RANGE,
+            f"subscription action {request.action} is unknown: upgrade the server",
+            field="action",
+        )
     if len(request.instance) != ID_BYTES:
         return invalid(
             Reason.ID_LENGTH_INVALID,

@@ -126,7 +126,10 @@ class MovementBatcher:
         times, sides, offset = read_booking_times(block), read_block_sides(block), position - self._first_position
         self._count = collect_movements(rows, times, sides, offset, self._ledger_state, self._movements, self._count)
         require(
-            self._count >= 0, ExitCode.DATA_DAMAGED, f"the journal block at position {position} names unknown accounts"
+            self._count >= 0,
+            ExitCode.DATA_DAMAGED,
+            f"the journal block at position {position} names unknown accounts"
+            ": run `posting-engine verify` on this replica's folder",
         )
 
     def finish(self) -> None:

@@ -187,7 +187,12 @@ class MovementExtractor:
             block.rows, read_booking_times(block), read_block_sides(block), 0, self._ledger_state, self._buffer, 0
         )
         first_position = block.header.first_position
-        require(count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {first_position} names unknown accounts")
+        require(
+            count >= 0,
+            ExitCode.DATA_DAMAGED,
+            f"the block at position {first_position} names unknown accounts"
+            ": run `posting-engine verify` on this replica's folder",
+        )
         return self._buffer.first(count)
 
 
