@@ -105,6 +105,9 @@ def test_history_shows_controls_and_hides_all_texts_after_a_redaction():
         changes = await read_changes(player, "z")
         assert [change.changed_fields for change in changes] == [[], blocked.changed_fields, ["closed", "redact"]]
         assert not [text for text in ("Zoe", "Zed", "Private", "gold", "Fraud", "Court") if text in str(changes)]
+        created, update = changes[0].created, changes[1].update
+        assert {created.name, created.debit_block, update.name, update.credit_block} == {"(redacted)"}
+        assert update.HasField("debit_block") and not update.debit_block, "a lifted block must still read as lifted"
 
     run(Layout(1), script, test)
 

@@ -536,8 +536,8 @@ func (x *ListAccountChangesRequest) GetConsistency() *Consistency {
 	return nil
 }
 
-// The creation of an account, or an update that took effect. The changes of a redacted account show no name,
-// description, metadata or reason for a block.
+// The creation of an account, or an update that took effect. The changes of a redacted account show "(redacted)" in
+// place of each name, description and reason for a block, and one such pair in place of the metadata.
 type AccountChange struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache

@@ -35,6 +35,7 @@ from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesReques
 from postingengine.v1.types_pb2 import ReadPoint
 
 CHANGES_PER_PAGE_MAX: Final = 1000
+REDACTED_TEXT: Final = "(redacted)"
 _STILL_INDEXING: Final = unavailable(
     Reason.NOT_READY, "the account updates that an earlier release stored are still being indexed: retry shortly"
 )
@@ -145,10 +146,20 @@ def _read_changes(
             _describe_limits(change.update, command, zones)
             _describe_controls(change.update, command, command_texts)
             change.changed_fields.extend(_list_changed_fields(change.update, command, commands[index - 1]))
-        for field in _REDACTED_FIELDS if is_redacted else ():
-            (change.created if version == FIRST_VERSION else change.update).ClearField(field)
+        if is_redacted:
+            _hide_texts(change.created if version == FIRST_VERSION else change.update)
         changes.append(change)
     return changes
+
+
+def _hide_texts(request: Account | AccountUpdate) -> None:
+    """Replace a request's texts with a placeholder. An empty text would read as a removal or as a lifted block."""
+    for field in _REDACTED_FIELDS:
+        if field != "metadata" and getattr(request, field):
+            setattr(request, field, REDACTED_TEXT)
+    if request.metadata:
+        request.ClearField("metadata")
+        request.metadata["redacted"] = REDACTED_TEXT
 
 
 def _read_callers(journal: Journal, positions: list[int]) -> list[str]:
