@@ -269,7 +269,9 @@ def _require_encodable(limit: int, field: str, digits_max: int) -> int:
             f"together with a block, a maximum balance or a new balance limit, it can have at most {digits_max} "
             "significant digits: round it, or set it in a separate update"
         )
-    raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, field, f"{field.rpartition('.')[2]} is {limit}; {advice}")
+    raise _UnencodableField(
+        Reason.VALUE_OUT_OF_RANGE, field, f"{field.rpartition('.')[2]} is {limit} minor units; {advice}"
+    )
 
 
 def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNumbers) -> bytes:

@@ -54,7 +54,7 @@ def parse_state_filter(request: ListAccountsRequest) -> StateFilter | None:
     lowest = signed(request.balance_min) if has_min else BALANCE_MIN
     highest = signed(request.balance_max) if has_max else BALANCE_MAX
     if lowest > highest:
-        message = f"balance_min {lowest} is above balance_max {highest}, so no account can match: swap them"
+        message = f"balance_min {lowest} is above balance_max {highest} in minor units, so nothing can match: swap them"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="balance_min"))
     return StateFilter(frozenset(request.statuses), request.overdrawn, lowest, highest)
 

@@ -109,7 +109,7 @@ def parse_day(text: str, field: str) -> int:
     except ValueError:
         day = 0
     if not FIRST_DAY <= day <= LAST_DAY:
-        message = f"{text[:40]!r} is not a valid business date: write it as in 2026-12-17"
+        message = f"{text[:40]!r} is not a valid business date: write it as in 2026-12-17, from 1970 to 2261"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field=field))
     return day
 

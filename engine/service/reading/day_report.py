@@ -125,6 +125,9 @@ def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
         f"the last closed day is {format_day_ordinal(days.closed[-1].day)}" if days.closed else "no day is closed yet"
     )
     message = f"{format_day_ordinal(ordinal)} is not closed ({last_closed_text}): see `posting-engine day list`"
+    if days.closed and ordinal < days.closed[0].day:
+        first_day = format_day_ordinal(days.closed[0].day)
+        message = f"{format_day_ordinal(ordinal)} is not closed, because it precedes the first day: use {first_day}"
     raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field=field))
 
 
