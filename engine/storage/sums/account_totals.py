@@ -216,7 +216,7 @@ class AccountSummer:
                     count >= 0,
                     ExitCode.DATA_DAMAGED,
                     f"the journal names unknown accounts after row {step_first}"
-                    ": run `posting-engine verify` on this replica's folder",
+                    ": check this replica with `posting-engine verify FOLDER`",
                 )
                 yield movements.first(count), movements.offsets[:count] + np.uint64(step_first)
                 # The rows of one block have consecutive timestamps.

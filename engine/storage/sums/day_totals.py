@@ -129,7 +129,7 @@ class MovementBatcher:
             self._count >= 0,
             ExitCode.DATA_DAMAGED,
             f"the journal block at position {position} names unknown accounts"
-            ": run `posting-engine verify` on this replica's folder",
+            ": check this replica with `posting-engine verify FOLDER`",
         )
 
     def finish(self) -> None:

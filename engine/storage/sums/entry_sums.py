@@ -191,7 +191,7 @@ class MovementExtractor:
             count >= 0,
             ExitCode.DATA_DAMAGED,
             f"the block at position {first_position} names unknown accounts"
-            ": run `posting-engine verify` on this replica's folder",
+            ": check this replica with `posting-engine verify FOLDER`",
         )
         return self._buffer.first(count)
 
