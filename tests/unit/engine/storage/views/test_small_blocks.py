@@ -17,7 +17,6 @@ from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, join_small_block
 from engine.storage.views.tail import ViewsTail
 from tests.support.core.single_step_histories import SingleStepHistory, record_general_path
 from tests.support.core.step_histories import OURS
-from tests.support.seeds import seeds
 from tests.support.storage.histories import TINY, History, apply_all, opened
 from tests.support.storage.step_histories import opened_group
 from tests.support.storage.views import covering, views_of
@@ -41,7 +40,7 @@ def index(blocks: Iterable[BlockRows], ledger_state: LedgerState) -> list[bytes]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", seeds(1, 2))
+@pytest.mark.parametrize("seed", [0, pytest.param(2, marks=pytest.mark.extra_seed)])
 def test_merging_small_cross_group_journal_blocks_does_not_change_the_statement_index(
     tmp_path: Path, seed: int
 ) -> None:
