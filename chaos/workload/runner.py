@@ -21,6 +21,8 @@ from postingengine import AccountFlag, AsyncClient, Limits
 SCENARIOS_MAX: Final = 300
 """Maximum number of concurrent scenarios. No new ones start while the cluster is not responding."""
 RETRY_WORKERS: Final = 8
+FINAL_RETRY_WORKERS: Final = 32
+"""Concurrent retries after the load has ended. One lost response to a bulk call leaves this many payments to retry."""
 UNANSWERED_MAX: Final = 5000
 """No new scenarios start while this many payments have an unknown outcome."""
 PAUSE_S: Final = 0.05
@@ -252,7 +254,7 @@ async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> No
                 return None
         return True
 
-    await asyncio.gather(*(_retry_until_answered(answered) for _ in range(RETRY_WORKERS)))
+    await asyncio.gather(*(_retry_until_answered(answered) for _ in range(FINAL_RETRY_WORKERS)))
     remaining_ids = list(callers.reservation_ids)
 
     async def ended() -> bool | None:
