@@ -121,10 +121,10 @@ async def test_batch_raises_unavailable_if_every_attempt_fails() -> None:
     assert (caught.value.attempts, caught.value.outcome_unknown) == (2, False)
 
 
-@pytest.mark.parametrize(("size", "told"), [(0, "1 to 8190"), (8191 * 128, "1 to 8190"), (129, "multiple of 128")])
-async def test_empty_oversized_or_misaligned_packed_batch_is_rejected_before_sending(size: int, told: str) -> None:
+@pytest.mark.parametrize(("size", "message"), [(0, "1 to 8190"), (8191 * 128, "1 to 8190"), (129, "multiple of 128")])
+async def test_empty_oversized_or_misaligned_packed_batch_is_rejected_before_sending(size: int, message: str) -> None:
     async with AsyncClient("127.0.0.1:1") as client:
-        with pytest.raises(ValueError, match=told):
+        with pytest.raises(ValueError, match=message):
             await client.post_batch(bytes(size))
 
 
