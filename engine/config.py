@@ -73,9 +73,14 @@ def _require_bounded_size(events: Iterable[Any]) -> None:
         value_count += sizes.get(event.anchor or "", 1) if isinstance(event, yaml.AliasEvent) else 1
         line = event.start_mark.line + 1
         if len(open_collections) > YAML_DEPTH_MAX:
-            raise ValueError(f"line {line}: its lists and sections are nested more than {YAML_DEPTH_MAX} deep")
+            raise ValueError(
+                f"line {line}: lists and sections are nested more than {YAML_DEPTH_MAX} deep: check the indentation "
+                "and brackets"
+            )
         if value_count > YAML_VALUES_MAX:
-            raise ValueError(f"line {line}: YAML aliases expand to more than {YAML_VALUES_MAX} values")
+            raise ValueError(
+                f"line {line}: YAML aliases expand to more than {YAML_VALUES_MAX} values: use fewer aliases"
+            )
 
 
 def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:

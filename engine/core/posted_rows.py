@@ -93,7 +93,10 @@ class PostedRows:
         """List the posted transfers among consecutive journal rows, shape (k, 16). Raises `ValueError` if full."""
         start = self._count
         if start + len(rows) > len(self._positions):
-            raise ValueError(f"there is room for {len(self._positions) - start} more journal rows; got {len(rows)}")
+            raise ValueError(
+                f"the buffer of posted transfers has room for {len(self._positions) - start} more journal rows, but "
+                f"got {len(rows)}: report this as a bug"
+            )
         outputs = self._positions[start:], self._ids[start:], self._fingerprints[start:]
         self._count += _list_posted_rows(rows, first_position, self._seed, *outputs)
 

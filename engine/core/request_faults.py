@@ -70,7 +70,7 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     ),
     Fault.DEBIT_ACCOUNT_ALL_ONES: (
         "debit_account",
-        "The credit account's id is all ones, which is reserved for the engine: name another account.",
+        "The debit account's id is all ones, which is reserved for the engine: name another account.",
     ),
     Fault.CREDIT_ACCOUNT_ZERO: (
         "credit_account",
@@ -96,7 +96,10 @@ FAULT_TEXTS: Final[dict[Fault, tuple[str, str]]] = {
     Fault.ACCOUNT_LIMITED_BOTH_WAYS: ("flags", "An account can be limited on only one side."),
     Fault.ACCOUNT_FLAG_RESERVED: ("flags", "An account flag is unknown, or reserved for the engine."),
     Fault.ACCOUNT_CLOSED_AT_CREATION: ("closed", "An account cannot be created closed."),
-    Fault.ACCOUNT_LIMIT_IN_UPDATE: ("flags", "The limited side of an account cannot change after it is created."),
+    Fault.ACCOUNT_LIMIT_IN_UPDATE: (
+        "flags",
+        "An update cannot change an account's balance limit through its flags: use add_balance_limit to add a limit.",
+    ),
     Fault.OVERDRAFT_TOO_LARGE: ("overdraft_limit", "The overdraft limit must be below 2^127."),
     Fault.DEBIT_ACCOUNT_UNEXPECTED: (
         "debit_account",

@@ -24,10 +24,13 @@ _INDEXES_TYPE: Final = types.Array(types.int64, 1, "A", readonly=True)
 def gather_transfers(transfers: Words, indexes: npt.NDArray[np.int64], target: Words) -> None:
     """Copy the `transfers` at `n` indexes to `target`, shape (n, 16). Raises `IndexError`."""
     if target.shape != (len(indexes), RECORD_WORDS) or transfers.shape[1] != RECORD_WORDS:
-        raise IndexError("the target must have one row of 16 words per index")
+        raise IndexError(
+            "cannot copy transfers, because the target array does not have one row of 16 words per index: report "
+            "this as a bug"
+        )
     for source_index in indexes:
         if not 0 <= source_index < len(transfers):
-            raise IndexError("an index lies outside the batch")
+            raise IndexError("a transfer's index lies outside the batch: report this as a bug")
     for target_index in range(len(indexes)):
         later_target_index = min(target_index + _PREFETCH_DISTANCE, len(indexes) - 1)
         prefetch(target, later_target_index, 0)
@@ -46,11 +49,13 @@ def _scatter_words(
     results: npt.NDArray[np.uint64], indexes: npt.NDArray[np.int64], target: npt.NDArray[np.uint64]
 ) -> None:
     if len(results) != _RESULT_WORDS * len(indexes):
-        raise IndexError("there must be one result per index")
+        raise IndexError(
+            "cannot copy a batch's results, because there must be one result per index: report this as a bug"
+        )
     for source_index in range(len(indexes)):
         start = _RESULT_WORDS * indexes[source_index]
         if not 0 <= start < len(target):
-            raise IndexError("an index lies outside the batch")
+            raise IndexError("a transfer's index lies outside the batch: report this as a bug")
         for word in range(_RESULT_WORDS):
             target[np.uint64(start + word)] = results[np.uint64(_RESULT_WORDS * source_index + word)]
 

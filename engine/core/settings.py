@@ -133,11 +133,17 @@ def list_slot_owners(settings: Settings) -> list[int]:
         is_in_range = slot_range.first >= 0 and slot_range.last < SLOTS
         if not is_in_range or owners[slot_range.first : slot_range.last + 1].count(None) != len(slots):
             slot = next(slot for slot in slots if not 0 <= slot < SLOTS or owners[slot] is not None)
-            raise ValueError(f"slot {slot} of group {slot_range.group} is out of range or owned twice")
+            raise ValueError(
+                f"slot {slot} of group {slot_range.group} is out of range or owned twice: give each slot to exactly "
+                "one group"
+            )
         owners[slot_range.first : slot_range.last + 1] = [slot_range.group] * len(slots)
     unowned_count = owners.count(None)
     if unowned_count:
-        raise ValueError(f"slot {owners.index(None)} and {unowned_count - 1} others belong to no group")
+        raise ValueError(
+            f"slot {owners.index(None)} and {unowned_count - 1} others belong to no group: give each slot to exactly "
+            "one group"
+        )
     return cast(list[int], owners)
 
 

@@ -49,7 +49,11 @@ class CutOffDetector:
             while not await self._is_reachable(address) and await self._is_followed(address):
                 failure_count += 1
                 if not self.address and failure_count >= FAILED_PROBES_MIN and loop.time() - started_s >= SILENCE_S_MIN:
-                    LOG.warning("this router cannot reach the leader at %s, but its followers can", address)
+                    LOG.warning(
+                        "this router cannot reach the leader at %s, but its followers can: check the network between "
+                        "this router and that leader",
+                        address,
+                    )
                     self.address = address
                     self._on_cut_off(address)
                 await asyncio.sleep(PROBE_PAUSE_S)

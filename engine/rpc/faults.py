@@ -231,7 +231,7 @@ def unreadable(kind: str) -> Fault:
 
 def too_large(request_bytes: int, bytes_max: int) -> Fault:
     """Return the fault for a request that exceeds the size limit of every server."""
-    message = f"the request has {request_bytes >> 10:,} KiB, more than {bytes_max >> 10:,}: split it"
+    message = f"the request has {request_bytes >> 10:,} KiB, more than {bytes_max >> 10:,} KiB: split it"
     return invalid(Reason.BATCH_TOO_LARGE, message)
 
 

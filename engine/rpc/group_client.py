@@ -715,7 +715,9 @@ class GroupClient:
         try:
             await self.describe(address, min(timeout_s, self.probe_timeout_s(address, LEADER_QUERY_TIMEOUT_S)))
         except grpc.aio.AioRpcError as error:
-            message = f"another cluster has the address {address} of a replica: check cluster.yml"
+            message = (
+                f"the server at {address} belongs to another cluster: correct that replica's address in cluster.yml"
+            )
             raise TransportCallFailed(faults.unavailable(Reason.NOT_READY, message)) from error
 
     async def _query_leader(self, address: str) -> LeaderClaim | None:

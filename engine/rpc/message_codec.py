@@ -251,7 +251,7 @@ def _check_redaction(update: AccountUpdate) -> None:
         raise _UnencodableField(Reason.REQUEST_INVALID, "redact", message)
     for field, value in update.ListFields():
         if field.name in _OMITTED_IN_REDACTION or (field.name in _EMPTY_IN_REDACTION and value):
-            message = f"a redaction cannot also set {field.name}: omit it"
+            message = f"an update that redacts an account cannot also set {field.name}: omit that field"
             raise _UnencodableField(Reason.REQUEST_INVALID, field.name, message)
 
 
@@ -290,7 +290,10 @@ def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNum
                 _require_encodable(limit, f"{side}.{field}", digits_max)
             limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
     if zone and isinstance(command, Account) and all(limit is None for limit in limits):
-        message = f"{ZONE_FIELD} is {command.limits_time_zone!r}, but there is no limit: set one, or omit the zone"
+        message = (
+            f"{ZONE_FIELD} is {command.limits_time_zone!r}, but the request sets no velocity limit: set one, or omit "
+            "the zone"
+        )
         raise _UnencodableField(Reason.REQUEST_INVALID, ZONE_FIELD, message)
     return pack(with_limits(event, limits, zone))
 

@@ -217,9 +217,9 @@ def check_balances_request(request: api.GetTransferBalancesRequest) -> None:
     """Raise `CallFailed` unless the request has an allowed number of ids, and a group for each id or for none."""
     count = len(request.ids)
     if not count:
-        raise CallFailed(invalid(Reason.BATCH_EMPTY, "ids is empty; send at least one", field="ids"))
+        raise CallFailed(invalid(Reason.BATCH_EMPTY, "ids is empty; send at least one transfer id", field="ids"))
     if count > BALANCES_TRANSFERS_MAX:
-        message = f"ids has {count} items, more than {BALANCES_TRANSFERS_MAX}; split it"
+        message = f"ids has {count} items, more than {BALANCES_TRANSFERS_MAX}; split it into several requests"
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field="ids"))
     if len(request.groups) not in (0, count):
         message = f"groups has {len(request.groups)} items for {count} ids; send one group per id, or none"

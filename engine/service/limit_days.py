@@ -98,5 +98,5 @@ async def _log_change(replica: Replica, change: DayEnds | LimitZone, identity: s
             await replica.batcher.log_change(encode_change(change), identity)
     except TimeoutError:
         raise CallFailed(
-            outcome_unknown("the days of the velocity limits were not logged before the deadline; retry")
+            outcome_unknown("the day boundaries that velocity limits need were not logged before the deadline; retry")
         ) from None

@@ -125,7 +125,10 @@ class Replica(ReplicaCore):
         Requests that are still not logged then fail with STOPPING.
         """
         if not await self.batcher.wait_until_drained(self.identity.config.limits.drain_ms_max / 1000):
-            LOG.warning("some transfers were still in flight when the drain timeout expired")
+            LOG.warning(
+                "some transfers were still in flight when the drain timeout expired during shutdown; their callers "
+                "must retry with the same ids"
+            )
         self.batcher.fail_queued(unavailable(Reason.STOPPING, _STOPPING_MESSAGE))
 
     async def transfer_leadership(self, *among: str, within_s: float = LEADERSHIP_TRANSFER_TIMEOUT_S) -> str:

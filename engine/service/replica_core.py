@@ -41,8 +41,11 @@ _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the request finish
 _STEPS_EXPIRED: Final = outcome_unknown(
     "the cross-group steps got no response before the deadline; send the same steps again"
 )
-_NO_SETTINGS_MESSAGE: Final = "this group has no settings yet; its first leader is about to log them"
-_COPYING_MESSAGE: Final = "this new group is still copying its accounts; send the request to the source group"
+_NO_SETTINGS_MESSAGE: Final = "this group is starting for the first time, and has no settings yet; retry shortly"
+_COPYING_MESSAGE: Final = (
+    "this new group is still copying its accounts; send the request to a router, which knows the group that still "
+    "serves them"
+)
 _CATCHING_UP_MESSAGE: Final = "this replica has just become leader and is catching up; retry now"
 
 

@@ -157,7 +157,7 @@ class ArchiveFollower:
                 stall_reason = str(error) if isinstance(error, EngineStopped) else read_problem
                 journal = ArchivedJournalReader(archive, group, machine.applied_index)
             if stall_reason and stall_reason != self._log.stall_reason:
-                LOG.warning("this standby cannot advance: %s", stall_reason)
+                LOG.warning("this standby cannot advance to newer records of its archive: %s", stall_reason)
             self._log.stall_reason = stall_reason
             await asyncio.sleep(ARCHIVE_POLL_INTERVAL_S)
 

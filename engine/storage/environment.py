@@ -164,13 +164,14 @@ def _translate_lmdb_error(error: lmdb.Error, folder: Path) -> EngineStopped:
         return _build_disk_full_error(folder)
     if error.code == errno.EIO:
         return EngineStopped(
-            ExitCode.SYNC_FAILED, f"the disk refused to store {folder} ({error}): check the disk, then start again"
+            ExitCode.SYNC_FAILED,
+            f"the disk refused to store data in {folder} ({error}): check the disk, then start again",
         )
     if isinstance(error, _CORRUPTION_ERRORS):
         return EngineStopped(
             ExitCode.DATA_DAMAGED, f"{folder} is damaged ({error}): replace this replica or restore its folder"
         )
-    return EngineStopped(ExitCode.FAILED, f"{folder} failed ({error}): report this with the log")
+    return EngineStopped(ExitCode.FAILED, f"the database in {folder} failed ({error}): report this with the log")
 
 
 def _build_disk_full_error(folder: Path) -> EngineStopped:
@@ -277,7 +278,7 @@ def unseal(sealed_value: bytes, struct_type: type[Manifest], folder: Path) -> Ma
     data = sealed_value[DIGEST_BYTES:]
     try:
         if sealed_value[:DIGEST_BYTES] != _digest(data):
-            raise ValueError("its digest does not match")
+            raise ValueError("the manifest's digest does not match its contents")
         return msgspec.msgpack.decode(data, type=struct_type)
     except ValueError as error:  # msgspec's errors are subclasses of ValueError.
         raise DerivedDataDamaged(f"a manifest of {folder} is damaged ({error})") from error

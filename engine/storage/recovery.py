@@ -103,7 +103,9 @@ def open_state(
         with translate_storage_errors(folder.store):
             state, summary = _open(folder, group, limits, source)
     except ColdStorageFailed as error:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"a rebuild needs the whole journal, but {error}") from error
+        raise EngineStopped(
+            ExitCode.UNREACHABLE, f"rebuilding this replica's state needs the whole journal, but {error}"
+        ) from error
     except Exception as error:  # A damaged page can cause any kind of exception.
         if not isinstance(error, EngineStopped) or error.code == ExitCode.FAILED:
             check_pages(folder.store)

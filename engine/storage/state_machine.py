@@ -269,8 +269,13 @@ class StateMachine:
         try:
             header = check_block(data, self._writer.head.hash)
         except BlockDamaged as error:
-            message = f"the block after log index {self._writer.head.log_index} does not follow it"
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy") from error
+            message = (
+                "a copied journal block does not follow this replica's journal, which ends at log index "
+                f"{self._writer.head.log_index}"
+            )
+            raise EngineStopped(
+                ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy of the data"
+            ) from error
         self.report_rows()
         self._failed = True
         block = decode_block(data)

@@ -269,7 +269,7 @@ def test_cutover_retry_with_different_slots_is_rejected() -> None:
         (cut,) = source.settings().cuts
         one.loop.run_until_complete(log_cutover(source, MoveSlots(cut), "its leader"))
         other = MoveSlots(SlotCutover(cut.source, cut.group, ((cut.slots[0][0], cut.slots[0][0]),)))
-        with pytest.raises(CallFailed, match="a different set of accounts"):
+        with pytest.raises(CallFailed, match="other accounts than this request names"):
             one.loop.run_until_complete(log_cutover(source, other, "an earlier leader"))
 
 

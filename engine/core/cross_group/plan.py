@@ -354,12 +354,13 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
     """Decode the result of `encode_transaction`. Raises `TransactionDecodeError` if the bytes are invalid."""
     if len(data) < _HEADER.size:
         raise TransactionDecodeError(
-            f"an encoded chain of {len(data)} bytes is shorter than its header of {_HEADER.size}"
+            f"an encoded chain is truncated: its {len(data)} bytes are shorter than its header of {_HEADER.size} bytes"
         )
     version, coordinator, legs, resolved_count = _HEADER.unpack_from(data)
     if version not in (PLAN_VERSION, RESOLVED_PLAN_VERSION):
         raise TransactionDecodeError(
-            f"chain format {version} is unknown to this engine, which reads up to {RESOLVED_PLAN_VERSION}"
+            f"chain format {version} is unknown to this engine, which reads up to {RESOLVED_PLAN_VERSION}: upgrade "
+            "this server"
         )
     rows_offset = _HEADER.size + legs * 4 + (-legs * 4) % 8
     rows_end = rows_offset + legs * RECORD_BYTES
@@ -372,7 +373,9 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
     plan = TransactionPlan(unpack_sides(data[_HEADER.size : _HEADER.size + 4 * legs]), coordinator, resolved)
     transaction = build_transaction(data[rows_offset:rows_end], plan)
     if transaction.groups[-1] >= GROUPS_MAX:
-        raise TransactionDecodeError(f"a chain names group {transaction.groups[-1]}, and groups are below {GROUPS_MAX}")
+        raise TransactionDecodeError(
+            f"a chain names group {transaction.groups[-1]}, but group numbers must be below {GROUPS_MAX}"
+        )
     return transaction
 
 

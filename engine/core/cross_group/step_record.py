@@ -222,12 +222,15 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
     """
     row_array = rows if isinstance(rows, np.ndarray) else as_words(_require_complete_rows(rows))
     if len(payload) < PAYLOAD_HEADER.size:
-        raise StepsDecodeError(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
+        raise StepsDecodeError(
+            f"a cross-group record is truncated: its {len(payload)} bytes are shorter than its header of "
+            f"{PAYLOAD_HEADER.size} bytes"
+        )
     version, _, steps, count, amounts = PAYLOAD_HEADER.unpack_from(payload)
     if version in COMPACT_VERSIONS:
         return _decode_runs(row_array, payload, steps, amounts)
     if version != STEPS_VERSION:
-        raise StepsDecodeError(f"steps of format {version} are unknown to this engine: upgrade it")
+        raise StepsDecodeError(f"cross-group steps of format {version} are unknown to this engine: upgrade it")
     sides_offset = PAYLOAD_HEADER.size + steps * STEP.itemsize
     amounts_offset = sides_offset + 4 * count + -4 * count % 8
     if count != len(row_array) or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize:
@@ -270,7 +273,9 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
         steps,
         sides,
     ):
-        raise StepsDecodeError(f"a record of batched steps does not have one step for each of {count} rows")
+        raise StepsDecodeError(
+            f"a cross-group record is malformed: it must have one step for each of its {count} transfers"
+        )
     amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
     record = StepRecord(rows, np.frombuffer(steps, STEP), sides, amount_entries, True, stores_digests)
     _check_amounts(record)
@@ -305,9 +310,9 @@ def _check_row_ranges(record: StepRecord) -> None:
         record.steps["first_row"], record.steps["rows"], len(record.rows)
     )
     if not are_contiguous:
-        raise StepsDecodeError("the steps of a cross-group record must cover consecutive rows")
+        raise StepsDecodeError("a cross-group record is malformed: its steps must cover consecutive rows of transfers")
     if has_empty_range:
-        raise StepsDecodeError("a step of a cross-group record has no row")
+        raise StepsDecodeError("a cross-group record is malformed: one of its steps has no row with a transfer")
     _check_amounts(record)
 
 

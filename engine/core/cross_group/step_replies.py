@@ -49,10 +49,13 @@ def read_replies(data: bytes, transactions: Sequence[PlannedTransaction], group:
     try:
         version, _, count, amount_count, reservation_count = PAYLOAD_HEADER.unpack_from(data)
         if version != STEP_RESPONSES_VERSION or count != len(transactions):
-            raise StepResponsesDecodeError(f"{len(transactions)} steps got {count} responses of format {version}")
+            raise StepResponsesDecodeError(
+                f"expected responses to {len(transactions)} cross-group steps in format {STEP_RESPONSES_VERSION}; got "
+                f"{count} responses of format {version}"
+            )
         return _read_sections(data, transactions, group, amount_count, reservation_count)
     except (struct.error, IndexError) as error:
-        raise StepResponsesDecodeError(f"the responses to steps are damaged: {error}") from error
+        raise StepResponsesDecodeError(f"the responses to cross-group steps are damaged: {error}") from error
 
 
 def read_states(
@@ -99,7 +102,9 @@ def _read_sections(
             logged = TransactionState(requested, State.WITHDRAWN, timestamp_ns=time_ns)
         replies.append(StepReply(logged, flags, reason, leg, position, time_ns, digest))
     if amounts_left or reservations_left or offset != len(data):
-        raise StepResponsesDecodeError("the counts in the step responses do not match the sections that follow them")
+        raise StepResponsesDecodeError(
+            "the responses to cross-group steps are malformed: the counts in their header do not match their contents"
+        )
     return replies
 
 

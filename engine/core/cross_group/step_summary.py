@@ -119,7 +119,9 @@ def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None
 
 def _require_all_rows(has_all_rows: bool, rows: Words) -> None:
     if not has_all_rows:
-        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
+        raise StepsDecodeError(
+            f"a cross-group record is malformed: it must have one step for each of its {len(rows)} transfers"
+        )
 
 
 @cached_jit(types.boolean(_READ_ONLY_WORDS, types.uint32[::1]), nogil=True)

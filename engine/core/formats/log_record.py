@@ -332,7 +332,7 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
     """Decode a log record and verify its checksum. Raises `LogRecordDamaged` if the bytes are invalid."""
     view = memoryview(data)
     if len(view) < HEADER_BYTES:
-        raise LogRecordDamaged(f"a log record of {len(view)} bytes is shorter than its header of {HEADER_BYTES}")
+        raise LogRecordDamaged(f"a log record of {len(view)} bytes is shorter than its header of {HEADER_BYTES} bytes")
     checksum, version, kind, row_count, timestamp_ns, caller_count, names_bytes, padding, extra_bytes, *_ = (
         HEADER.unpack_from(view)
     )

@@ -139,13 +139,14 @@ def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
     texts, offset, end = [], 0, len(payload)
     while offset < end:
         if offset + _TEXT_HEADER.size >= end:
-            raise TextsDamaged("the texts of a log record are truncated")
+            raise TextsDamaged("the descriptions and metadata in a log record are truncated")
         key, size = _TEXT_HEADER.unpack_from(payload, offset)
         offset += _TEXT_HEADER.size
         value = payload[offset : offset + size]
         if len(value) < size or not value or value[0] not in TextKind._value2member_map_:
             raise TextsDamaged(
-                "the texts of a log record are truncated, or of a type that this engine does not know: upgrade it"
+                "the descriptions and metadata in a log record are truncated, or of a type that this engine does not "
+                "know: upgrade it"
             )
         texts.append((key, value))
         offset += size

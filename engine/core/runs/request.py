@@ -129,13 +129,16 @@ def encode_runs(runs: Words, row_count: int, settlements: Words = NO_SETTLEMENTS
 def decode_runs(rows: Words, payload: bytes | memoryview) -> RunRequest:
     """Decode a payload into array views. Only its length is checked. Raises `StepsDecodeError`."""
     if len(payload) < PAYLOAD_HEADER.size:
-        raise StepsDecodeError(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
+        raise StepsDecodeError(
+            f"a cross-group batch is truncated: its {len(payload)} bytes are shorter than its header of "
+            f"{PAYLOAD_HEADER.size} bytes"
+        )
     _, _, run_count, row_count, settlement_count = PAYLOAD_HEADER.unpack_from(payload)
     settlements_offset = PAYLOAD_HEADER.size + 8 * RUN_WORDS * run_count
     if row_count != len(rows) or len(payload) != settlements_offset + 8 * SETTLEMENT_WORDS * settlement_count:
         raise StepsDecodeError(
-            f"{run_count} runs of {row_count} rows and {settlement_count} settlements cannot have {len(payload)} bytes "
-            f"and {len(rows)} rows"
+            f"a cross-group batch has the wrong size: its header announces {row_count} transfers in {run_count} "
+            f"ranges, and {settlement_count} settlements; got {len(payload)} bytes and {len(rows)} transfers"
         )
     return RunRequest(
         rows,
@@ -183,11 +186,14 @@ def require_valid_runs(request: RunRequest, group: int) -> int:
     The fields of the transfers are left to `engine.core.validation`. Raises `StepsDecodeError`.
     """
     if not _are_valid_runs(request.rows, request.runs, np.uint64(group)):
-        raise StepsDecodeError(f"the runs are not plain posts that group {group} must reserve or decide")
+        raise StepsDecodeError(
+            f"a cross-group batch may contain only plain posts that debit or credit an account of group {group}"
+        )
     settled_count = _count_settled(request.settlements, np.uint64(group))
     if not 0 <= settled_count <= SETTLED_ROWS_MAX:
         raise StepsDecodeError(
-            f"settlements must name another group, valid times and 1 to {SETTLED_ROWS_MAX} transfers in total"
+            f"the settlements in a cross-group batch must name another group, valid times and 1 to {SETTLED_ROWS_MAX} "
+            "transfers in total"
         )
     return int(settled_count)
 

@@ -53,6 +53,9 @@ def decode_results(data: bytes, row_count: int) -> RunResults:
         raise ValueError(f"the response to a cross-group batch has an invalid length of {len(data)} bytes")
     skipped = np.frombuffer(data, "<u4", offset=_HEADER.size).astype(np.int64)
     if skipped[-1] >= row_count or (np.diff(skipped) <= 0).any():
-        raise ValueError(f"the skipped transfers are not ascending indexes below {row_count}")
+        raise ValueError(
+            "the response to a cross-group batch is malformed: the indexes of its skipped transfers must ascend and "
+            f"be below {row_count}"
+        )
     position, timestamp_ns = _HEADER.unpack_from(data)
     return RunResults(position, timestamp_ns, skipped)

@@ -283,9 +283,9 @@ class Membership:
             self._stop(
                 EngineStopped(
                     ExitCode.DATA_MISSING,
-                    f"replica {peer} knows replica {self._identity.replica} by a different data folder: restore that "
-                    f"folder or, if it is lost, run `posting-engine replace --group {self._identity.group} --replica "
-                    f"{self._identity.replica}` with its cluster.yml, and start it",
+                    f"replica {self._identity.replica} has a different data folder than when replica {peer} last saw "
+                    "it: restore the original folder or, if it is lost, run `posting-engine replace --group "
+                    f"{self._identity.group} --replica {self._identity.replica}` with its cluster.yml, and start it",
                 )
             )
 

@@ -910,9 +910,9 @@ class RaftLog:
     def _require_leading(self) -> None:
         if not self._scheduler.running or not self._core.is_leader:
             leader = self._core.leader if self._scheduler.running else None
-            raise NotProposed("this replica does not lead its group", leader=leader)
+            raise NotProposed("this replica does not lead its group; retry on the group's leader", leader=leader)
         if self._leadership_transfer.active:
-            raise NotProposed("this replica is handing its leadership over")
+            raise NotProposed("this replica is handing its leadership over; retry on the group's new leader")
 
     async def _step_down(self) -> None:
         self.transfer_leadership()

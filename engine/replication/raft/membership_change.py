@@ -92,7 +92,7 @@ class VoterChanger:
         if self._quorum_needs_full_disk(wanted) and is_worse:
             full_replica = next(replica for replica in wanted if self._get_health(replica).is_full)
             raise MembershipChangeRefused(
-                f"with these voters, each write would need replica {full_replica}, but "
+                f"the voters were not changed, because each write would then need replica {full_replica}, but "
                 f"{self._get_health(full_replica).message}"
             )
 

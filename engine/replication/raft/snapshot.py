@@ -354,7 +354,7 @@ class SnapshotReceiver:
     def handle_piece(self, piece: SnapshotPiece, payload: memoryview) -> SnapshotAck:
         """Store one piece of a snapshot file and return the acknowledgement. Raises `FrameRefused` if it is corrupt."""
         if crc32c(payload) != piece.checksum or piece.offset + len(payload) > piece.size:
-            raise FrameRefused(f"a piece of the snapshot at {piece.index} was damaged on the way")
+            raise FrameRefused(f"a piece of the snapshot at log index {piece.index} was damaged in transit")
         self._last_piece_at_s = self._now()
         if self._install_task is None:
             self._collect(piece, payload)
@@ -417,7 +417,8 @@ class SnapshotReceiver:
         path = self._store.incoming_path()
         if await self._files.finish(path) != snapshot.digest:
             log.warning(
-                "the snapshot at %d does not match its digest and will be transferred again", snapshot.log_index
+                "the snapshot at log index %d does not match its digest and will be transferred again",
+                snapshot.log_index,
             )
             return
         if self._begin_install(snapshot.log_index, snapshot.index_term):
@@ -430,7 +431,7 @@ def _build_piece(snapshot: Snapshot, term: int, offset: int, data: bytes) -> Sna
     if not data:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED,
-            f"the snapshot file {snapshot.path} ends at {offset} instead of {snapshot.size}: check the disk, then "
+            f"the snapshot file {snapshot.path} has {offset} bytes instead of {snapshot.size}: check the disk, then "
             "start again",
         )
     return SnapshotPiece(term, snapshot.log_index, snapshot.term, snapshot.size, snapshot.digest, offset, crc32c(data))

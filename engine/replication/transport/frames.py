@@ -63,9 +63,11 @@ def parse_prefix(view: Buffer, offset: int, length_max: int) -> FramePrefix:
     """Parse the frame prefix at `offset`. Raises `FrameRefused` if its lengths are invalid."""
     length, _, header_length = prefix = PREFIX.unpack_from(view, offset)
     if length > length_max:
-        raise FrameRefused(f"a frame of {length} bytes is over the limit of {length_max}")
+        raise FrameRefused(f"a peer's frame of {length} bytes is over the limit of {length_max} bytes")
     if not 0 < header_length <= length or header_length > HEADER_BYTES_MAX:
-        raise FrameRefused(f"a frame of {length} bytes cannot have a header of {header_length}")
+        raise FrameRefused(
+            f"a peer's frame is malformed: a frame of {length} bytes cannot have a header of {header_length} bytes"
+        )
     return prefix
 
 
@@ -89,10 +91,13 @@ def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyM
     """Decode a complete frame into its message and a view of its payload."""
     view = memoryview(frame)
     if len(view) < PREFIX_BYTES:
-        raise FrameRefused(f"a frame of {len(view)} bytes is shorter than its prefix")
+        raise FrameRefused(f"a peer's frame is truncated: its {len(view)} bytes are shorter than its prefix")
     prefix = parse_prefix(view, 0, length_max)
     if PREFIX_BYTES + prefix[0] != len(view):
-        raise FrameRefused(f"a frame of {len(view)} bytes should have {PREFIX_BYTES + prefix[0]}")
+        raise FrameRefused(
+            f"a peer's frame has {len(view)} bytes, but should have {PREFIX_BYTES + prefix[0]} according to its "
+            "length prefix"
+        )
     return decode_body(view, prefix)
 
 

@@ -484,7 +484,8 @@ class _LogReplayer:
             self.index.reset(start.last_index, 0)
         elif start.last_index != self.index.last_index:
             raise _build_damage_error(
-                f"a segment begins after log record {start.last_index}, but the previous one ends elsewhere"
+                f"a log file begins after log record {start.last_index}, but the previous file ends at record "
+                f"{self.index.last_index}"
             )
 
     def _truncate(self, index: int) -> None:

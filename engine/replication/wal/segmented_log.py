@@ -102,7 +102,10 @@ class LogTail:
         size = size_on_disk(len(payload))
         if self.position + size > self.segment_end:
             if size > self._record_bytes_max:
-                raise ValueError(f"a log record of {len(payload)} bytes does not fit into a segment")
+                raise ValueError(
+                    f"a log record of {len(payload)} bytes does not fit into a segment of the write-ahead log: report "
+                    "this as a bug"
+                )
             self.begin_segment(self.number + 1, self.position)
         return self._add_to_batch((payload_crc, len(payload), kind, index, term, self.batch.start), payload, size)
 
@@ -429,7 +432,10 @@ class SegmentedLog:
         Raises ValueError if `index` precedes the oldest retained entry.
         """
         if index <= self.base_index:
-            raise ValueError(f"cannot truncate from {index}: records up to {self.base_index} were already discarded")
+            raise ValueError(
+                f"cannot truncate the log from index {index}, because records up to {self.base_index} were already "
+                "discarded: report this as a bug"
+            )
         if index > self.last_index:
             return
         self._write(RecordKind.TRUNCATE, index, 0)
@@ -448,7 +454,10 @@ class SegmentedLog:
         if index <= self.base_index:
             return
         if index > self.last_index:
-            raise ValueError(f"cannot discard records up to {index}: the log ends at {self.last_index}")
+            raise ValueError(
+                f"cannot discard records up to index {index}, because the log ends at {self.last_index}: report this "
+                "as a bug"
+            )
         self._write(RecordKind.BASE, index, self.term_at(index))
         self.index.discard_through(index)
         self._cache.discard_through(index)

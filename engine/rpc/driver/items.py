@@ -339,4 +339,4 @@ def _list_spans(items: Sequence[Item], entry_count: int) -> Iterator[slice]:
 
 def _require_count(received: int, expected: int) -> None:
     if received != expected:
-        raise ValueError(f"the response has {received} entries instead of {expected}")
+        raise ValueError(f"a group's response has {received} results, but the request had {expected} items")

@@ -168,7 +168,7 @@ class Lane:
         try:
             self.sender.send(items, on_end, is_idle=is_idle)
         except Exception:  # The lane must keep serving other items.
-            LOG.exception("steps for group %d could not be sent", self.group)
+            LOG.exception("a cross-group request to group %d could not be sent: report this as a bug", self.group)
             self._loop.call_soon(on_end)
             for item in items:
                 self._end(item, build_bug_fault(self.group))

@@ -213,7 +213,7 @@ class GroupSender:
         except CallFailed as error:
             self._end(request, error.fault)
         except Exception:
-            LOG.exception("steps for group %d could not be sent", self._group)
+            LOG.exception("a cross-group request to group %d could not be sent: report this as a bug", self._group)
             self._end(request, build_bug_fault(self._group))
         else:
             _mark_in_doubt(request.items if follows_lost_attempt else ())
@@ -232,7 +232,10 @@ class GroupSender:
             else:
                 self._fail(request.items, response)
         except Exception as error:  # The transport that called back must keep serving its other calls.
-            LOG.exception("the response of group %d could not be used", self._group)
+            LOG.exception(
+                "the response of group %d to a cross-group request could not be processed: report this as a bug",
+                self._group,
+            )
             fault = outcome_unknown(
                 f"group {self._group} sent a response that cannot be read: {error}; retry with the same ids"
             )

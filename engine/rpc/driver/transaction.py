@@ -36,8 +36,8 @@ LOG: Final = logging.getLogger(__name__)
 
 RECALL_UNAVAILABLE: Final = unavailable(
     Reason.BUCKETS_CONTENDED,
-    "this request needs other buckets of a split account, and its group has not recalled them; finish any upgrade "
-    "that is in progress, and retry with the same ids",
+    "this request needs funds from other buckets of a split account, and its group has not collected them; finish "
+    "any upgrade that is in progress, and retry with the same ids",
 )
 WITHDRAWN_PAUSE_S: Final = 0.2
 """How long the victim of a deadlock lets the other transactions go first. Recovery workers retry twice in that time."""
@@ -208,7 +208,11 @@ class TransactionDriver:
                 self._advance()
         except Exception as error:  # The other transactions of the same response must continue.
             if self.on_end is None and not isinstance(error, CallFailed):
-                LOG.exception("cross-group transaction %s failed after its decision", self.own.transaction_id.hex())
+                LOG.exception(
+                    "cross-group transaction %s has its outcome, but sending that outcome to its groups failed; "
+                    "their recovery workers will finish it",
+                    self.own.transaction_id.hex(),
+                )
             self._stop(self.mark_in_doubt(error) if isinstance(error, CallFailed) else error)
 
     def _advance(self) -> None:

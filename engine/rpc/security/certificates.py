@@ -186,7 +186,9 @@ class Security:
             return
         if reinstated_count := len(previously_revoked - self.revoked):
             LOG.warning(
-                "%s no longer lists %d certificates, so they are accepted again", self._crl_path, reinstated_count
+                "the revocation list %s no longer lists %d certificates, so they are accepted again",
+                self._crl_path,
+                reinstated_count,
             )
         LOG.info("new connections use the changed certificate")
         for renew in self.on_renewal if not self._speaks_plain else ():

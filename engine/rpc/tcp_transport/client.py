@@ -56,7 +56,9 @@ class TransportCallFailed(Exception):
     """A binary transport call failed. `fault` is the replica's fault, or None if the outcome is unknown."""
 
     def __init__(self, fault: Fault | None) -> None:
-        super().__init__("the link was lost" if fault is None else fault.message)
+        super().__init__(
+            "the connection to the replica was lost before the response arrived" if fault is None else fault.message
+        )
         self.fault = fault
 
 

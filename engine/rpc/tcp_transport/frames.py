@@ -322,7 +322,9 @@ class FrameProtocol(asyncio.BufferedProtocol):
         while self._greeted and self._filled_bytes - offset >= _LENGTH_BYTES:
             size = _LENGTH_BYTES + _LENGTH.unpack_from(self._small_buffer, offset)[0]
             if size > self.frame_bytes_max:
-                raise TransportProtocolError(f"a frame of {size} bytes is over the limit of {self.frame_bytes_max}")
+                raise TransportProtocolError(
+                    f"a frame of {size} bytes is over the limit of {self.frame_bytes_max} bytes"
+                )
             if offset + size > self._filled_bytes:
                 if size > self.receive_bytes // 2:
                     return self._start_large_frame(offset, size)

@@ -265,7 +265,7 @@ class AdminServicer:
         """Raise `CallFailed` unless this node may change the leader and voters of `group`."""
         own_group = self._replica.identity.group
         if group != own_group:
-            message = f"this node serves group {own_group}, not group {group}"
+            message = f"this node serves group {own_group}, not group {group}; send the request to a router"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
         if self._replica.identity.config.standby is not None:
             raise CallFailed(

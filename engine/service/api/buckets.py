@@ -426,7 +426,10 @@ def _parse_bucket_rows(packed: bytes) -> Words:
     is_valid &= (words[:, 4] | words[:, 5] | words[:, 8] | words[:, 9] | words[:, 10] | words[:, 11]) == 0
     if not is_valid.all():
         item = int(np.flatnonzero(~is_valid)[0])
-        message = f"record {item} is not a valid BUCKET record for this engine version"
+        message = (
+            f"record {item} of a request to split an account is not a valid BUCKET record: check that the router and "
+            "this node run the same release"
+        )
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows", item=item))
     return words.copy()
 

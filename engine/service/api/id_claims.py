@@ -26,7 +26,10 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     A group's first claim also logs the setting, so that the group keeps enforcing it whatever cluster.yml says later.
     """
     if len(payload) % CLAIM_BYTES or not 0 < len(payload) <= BATCH_TRANSFERS_MAX * CLAIM_BYTES:
-        message = f"claims must hold 1 to {BATCH_TRANSFERS_MAX} claims of {CLAIM_BYTES} bytes; got {len(payload)} bytes"
+        message = (
+            f"a request to check ids for uniqueness must hold 1 to {BATCH_TRANSFERS_MAX} claims of {CLAIM_BYTES} "
+            f"bytes; got {len(payload)} bytes"
+        )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:

@@ -100,7 +100,10 @@ async def _handle_cutover_announcement(
         pause.mark_overdue(new_group)
         return 0
     if not change.is_over and (source is None or pause.find_source_group(new_group) is None):
-        message = f"cluster.yml of group {replica.identity.group} has no group {new_group} yet: reload it"
+        message = (
+            f"cluster.yml of group {replica.identity.group} has no group {new_group} yet: add the new group to that "
+            "file, and reload it"
+        )
         raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, message))
     await replica.barrier()  # an earlier leader may have logged another cutover
     own_epoch = await replica.applier.run(lambda: replica.placement_epoch)

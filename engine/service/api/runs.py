@@ -44,10 +44,15 @@ def _read_valid_request(rows: bytes | memoryview, payload: bytes, group: int) ->
         request = decode_runs(words if words.flags.aligned else words.copy(), payload)
         settled_count = require_valid_runs(request, group)
     except StepsDecodeError as error:
-        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
+        raise CallFailed(
+            invalid(Reason.STEPS_UNREADABLE, f"{error}; check that all servers run the same release", field="steps")
+        ) from error
     if not len(request.rows) and not settled_count:
         raise CallFailed(
-            invalid(Reason.BATCH_EMPTY, "the cross-group batch is empty: it has neither transfers nor settlements")
+            invalid(
+                Reason.BATCH_EMPTY,
+                "the cross-group batch is empty: it has neither transfers nor settlements; send at least one of them",
+            )
         )
     if len(request.rows) > BATCH_TRANSFERS_MAX or request.encoded_bytes > REQUEST_BYTES_MAX:
         message = f"a call carries at most {BATCH_TRANSFERS_MAX} transfers and {REQUEST_BYTES_MAX} bytes; split it"

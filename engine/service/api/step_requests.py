@@ -121,8 +121,8 @@ class StepRequestHandler:
         replica, offsets = self._replica, [0, *accumulate(part.row_count * RECORD_BYTES for part in parts)]
         if len(parts) > PARTS_MAX or offsets[-1] != len(rows):
             raise _build_invalid_part_error(
-                f"a request must have at most {PARTS_MAX} parts, which cover its {len(rows)} bytes of rows; got "
-                f"{len(parts)} parts that cover {offsets[-1]} bytes"
+                f"a router's request is malformed: it must have at most {PARTS_MAX} parts, which together cover its "
+                f"{len(rows)} bytes of transfers; got {len(parts)} parts that cover {offsets[-1]} bytes"
             )
         await replica.wait_for_accounts(deadline_s)
         replica.settings()
@@ -174,7 +174,9 @@ class StepRequestHandler:
         if kind == PART_KIND_TRANSFERS:
             return await self._post_transfers(part, rows, caller, sender, deadline_s), 0
         if kind not in (PART_KIND_STEPS, PART_KIND_RUNS):
-            raise _build_invalid_part_error(f"parts of kind {kind} are unknown to this engine: upgrade it")
+            raise _build_invalid_part_error(
+                f"a router's request has a part of kind {kind}, which is unknown to this engine: upgrade this node"
+            )
         return await self._apply_steps(rows, payload, caller, sender, deadline_s)
 
     async def _apply_steps(
@@ -208,7 +210,10 @@ class StepRequestHandler:
             transfers = transfers.copy()
         refuse_commands(transfers)
         if any(end and ends_in_open_chain(transfers[:end]) for end in accumulate(part.caller_rows[:-1])):
-            raise _build_invalid_part_error("a caller's range of transfers must not end inside a chain")
+            raise _build_invalid_part_error(
+                "a router's request is malformed: it assigns the legs of one chain to different callers; report this "
+                "as a bug"
+            )
         ledger_state = replica.machine.ledger_state
         faults = missing_buckets(ledger_state, transfers, is_shared=caller.is_shared) if sender.uses_directory else []
         batch = Batch(transfers, True, caller.attempt, [], caller.is_shared, caller.texts)
@@ -218,8 +223,9 @@ class StepRequestHandler:
         names, row_counts = part.callers, part.caller_rows[:]
         if not len(row_counts) == len(names) <= PART_CALLERS_MAX or (names and sum(row_counts) != part.row_count):
             raise _build_invalid_part_error(
-                f"a part must have at most {PART_CALLERS_MAX} callers, whose ranges cover its {part.row_count} rows; "
-                f"got {len(names)} callers, and {len(row_counts)} ranges of {sum(row_counts)} rows"
+                f"a router's request is malformed: each part must name at most {PART_CALLERS_MAX} callers, and assign "
+                f"all of its {part.row_count} transfers to them; got {len(names)} callers, and {len(row_counts)} "
+                f"ranges of {sum(row_counts)} rows"
             )
         identities = [truncate_identity(name) or default_identity for name in names] or [default_identity]
         if texts := read_texts(part.texts) if part.texts else NO_TEXTS:

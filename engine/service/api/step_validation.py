@@ -54,9 +54,11 @@ def read_valid_steps(rows: bytes, payload: bytes, group: int) -> StepRecord:
     try:
         record = decode_steps(rows, payload)
     except StepsDecodeError as error:
-        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(error), field="steps")) from error
+        raise CallFailed(
+            invalid(Reason.STEPS_UNREADABLE, f"{error}; check that all servers run the same release", field="steps")
+        ) from error
     if not 1 <= len(record.steps) <= STEPS_MAX:
-        message = f"a call must carry 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
+        message = f"a cross-group request must carry 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))
     return StepRecord(record.rows, record.steps, record.sides, record.amounts, validate_steps(record, group))
 

@@ -76,7 +76,9 @@ BLOCKERS_MAX: Final = 32
 MULTI_LEG_PER_JOB_MAX: Final = 128
 """Maximum number of multi-leg transactions read per apply-thread job, so that a job stays short."""
 
-_TOO_MANY_CHAINS_MESSAGE: Final = "these ids belong to more long chains than one response can hold; send fewer at once"
+_TOO_MANY_CHAINS_MESSAGE: Final = (
+    "the chains of these transfers are too long for one response; send fewer ids per request"
+)
 _FINAL_STATES: Final = (State.POSTED, State.COMMITTED, State.REFUSED, State.TOMBSTONE)
 _ASK: Final = int(Step.ASK)
 _RETRIED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ASK})

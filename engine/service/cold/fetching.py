@@ -48,7 +48,9 @@ async def fetch_chunks(storage: ColdStorage, chunks: list[Chunk]) -> dict[bytes,
 def require_bounded_size(chunks: Iterable[Chunk], earlier_bytes: int = 0) -> None:
     """Raise `CallFailed` if a request needs too much of cold history at once."""
     if (size := earlier_bytes + sum(chunk.size for chunk in chunks)) > REQUEST_BYTES_MAX:
-        message = f"the request needs {size >> 20} MiB of cold history, more than {REQUEST_BYTES_MAX >> 20}: split it"
+        message = (
+            f"the request needs {size >> 20} MiB of cold history, more than {REQUEST_BYTES_MAX >> 20} MiB: split it"
+        )
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))
 
 
@@ -94,5 +96,8 @@ class FetchingApplier(Applier):
 
     def _to_fatal_error(self, error: Exception) -> EngineStopped:
         if isinstance(error, ColdStorageFailed):
-            return EngineStopped(ExitCode.UNREACHABLE, f"a log record needs cold history, but {error}")
+            return EngineStopped(
+                ExitCode.UNREACHABLE,
+                f"a log record cannot be applied without old transfers from cold storage, but {error}",
+            )
         return super()._to_fatal_error(error)

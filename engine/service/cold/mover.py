@@ -254,7 +254,13 @@ class HistoryMover:
     async def _read_store(self, job: Callable[[Store], T]) -> T:
         result = await asyncio.to_thread(self._statements.read_store, lambda store: (job(store),))
         if result is None:
-            raise CallFailed(unavailable(Reason.NOT_READY, "a snapshot is replacing the store"))
+            raise CallFailed(
+                unavailable(
+                    Reason.NOT_READY,
+                    "history cannot move to cold storage while this replica installs a snapshot; the move will be "
+                    "retried",
+                )
+            )
         return result[0]
 
 

@@ -49,7 +49,8 @@ _CLOCKS_APART: Final = unavailable(
 )
 _TOO_MANY_LINES: Final = refused(
     Reason.TOO_MANY_ACCOUNTS,
-    f"the totals have more than {LINES_MAX:,} combinations of ledger, code and level: narrow them by code or ledger",
+    f"the totals have more than {LINES_MAX:,} combinations of ledger, account code and name prefix: narrow them by "
+    "code or ledger",
 )
 
 

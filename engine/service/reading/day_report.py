@@ -127,7 +127,10 @@ def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
     message = f"{format_day_ordinal(ordinal)} is not closed ({last_closed_text}): see `posting-engine day list`"
     if days.closed and ordinal < days.closed[0].day:
         first_day = format_day_ordinal(days.closed[0].day)
-        message = f"{format_day_ordinal(ordinal)} is not closed, because it precedes the first day: use {first_day}"
+        message = (
+            f"{format_day_ordinal(ordinal)} is not closed, because it precedes the first business day: use "
+            f"{first_day} or a later day"
+        )
     raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field=field))
 
 
@@ -245,7 +248,10 @@ def _find_closing_block(journal: Journal, settings: Settings, window: ReportWind
         if closing_block is not None and window.known in settings_after.days.closed[-1:]:
             return closing_block, settings_after.ledgers
     raise CallFailed(
-        refused(Reason.DAY_NOT_CLOSED, "the journal is missing the record that closed the day: run `verify`")
+        refused(
+            Reason.DAY_NOT_CLOSED,
+            "the journal is missing the record that closed the day: run `verify` on this replica's folder",
+        )
     )
 
 

@@ -52,7 +52,7 @@ PAGE_CACHE_S: Final = 60.0
 """How long computed sums stay cached for the next page request. A later request recomputes them."""
 _EPOCH: Final = EPOCH.toordinal()
 _INT128_MAX: Final = 1 << 127
-_TOO_LARGE: Final = "a sum is too large for the response: use smaller weights"
+_TOO_LARGE: Final = "a weighted sum of entries is too large for the response: use smaller `weights` in the request"
 
 
 class _SumQuery(NamedTuple):
@@ -144,7 +144,9 @@ class EntrySums:
             rows = await self._sum_by_account(query, arguments, deadline_s)
         current_digest = xxhash.xxh3_64_intdigest(rows.data)
         if digest not in (None, current_digest):
-            message = "the paid amounts have changed since the first page: start again without page_token"
+            message = (
+                "the sums that this request lists have changed since the first page: start again without page_token"
+            )
             raise CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
         size = request.page_size if 0 < request.page_size < PAGE_ACCOUNTS_MAX else PAGE_ACCOUNTS_MAX
         token = make_token(arguments, (start_index + size, current_digest)) if start_index + size < len(rows) else ""

@@ -56,7 +56,7 @@ from postingengine.v1.statement_pb2 import EntrySide
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
 _SIDES: Final = frozenset(EntrySide.values())
-NO_ACCOUNT_MESSAGE: Final = "side and open_holds require an account: name one"
+NO_ACCOUNT_MESSAGE: Final = "the search filters side and open_holds require an account: name one"
 
 
 async def list_transfers(

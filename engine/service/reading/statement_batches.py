@@ -60,7 +60,10 @@ class BalanceBatchReader(ViewBatchReader[GetBalanceAtRequest, _BalanceQuery]):
         account, transfer_id = require_account_id(request.account), request.after_transfer
         is_by_value = parse_basis(request.basis) is StatementBasis.VALUE
         if transfer_id and (is_by_value or len(transfer_id) != ID_BYTES):
-            message = f"after_transfer needs the booking basis and {ID_BYTES} bytes; got {len(transfer_id)} bytes"
+            message = (
+                f"after_transfer works only in a statement by booking time, and must be a transfer id of {ID_BYTES} "
+                f"bytes; got {len(transfer_id)} bytes"
+            )
             raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="after_transfer"))
         if is_by_value or request.with_reserved or snapshot_ns not in (0, request.time):
             return None

@@ -87,7 +87,10 @@ class RefusalReporter:
                 if self._replica.is_leader:
                     await self.check_refusals()
             except Exception:
-                LOG.exception("the check for undelivered refusals failed and will be repeated")
+                LOG.exception(
+                    "the check for refused cross-group transactions that their coordinators do not know yet failed "
+                    "and will be repeated"
+                )
 
     async def check_refusals(self) -> None:
         """Check whether each coordinator knows of this group's refusals, and deliver the unknown ones.

@@ -45,7 +45,8 @@ async def log_cutover_announcement(
     if pending_cutover is None or pending_cutover.group != new_group:
         raise CallFailed(
             overloaded(
-                f"group {new_group} already has its accounts, or the attempt has ended; refresh the placement and retry"
+                f"the move of accounts to group {new_group} has already finished or was canceled; check "
+                "`posting-engine groups list`, and retry"
             )
         )
     return pending_cutover.since_ns
@@ -75,7 +76,12 @@ async def end_attempt(replica: Replica, new_group: int, identity: str) -> None:
     if pending_cutover is not None and pending_cutover.group == new_group:
         await log_attempt_abandoned(replica, pending_cutover, identity)
     if replica.machine.ledger_state.group_has_slots(new_group):
-        raise CallFailed(overloaded("accounts have moved: refresh the placement"))
+        raise CallFailed(
+            overloaded(
+                "accounts have moved to another group since this request was made; retry with the current map of "
+                "accounts to groups"
+            )
+        )
 
 
 async def log_cutover(
@@ -124,7 +130,10 @@ def _require_same_cutover(replica: Replica, change: MoveSlots) -> None:
         cutover.group == change.cut.group and cutover.slots != change.cut.slots for cutover in replica.settings().cuts
     ):
         raise CallFailed(
-            overloaded(f"group {change.cut.group} has taken over a different set of accounts; refresh the placement")
+            overloaded(
+                f"group {change.cut.group} has already taken over other accounts than this request names; check "
+                "`posting-engine groups list`"
+            )
         )
 
 
@@ -144,7 +153,11 @@ async def _drain_and_log_cutover(
         finally:
             pause.resume()
     if apply_settings_change(replica.settings(), change) is not None:
-        raise CallFailed(overloaded("a cross-group transaction started before the cutover was logged; retry"))
+        raise CallFailed(
+            overloaded(
+                "accounts cannot move to the new group yet, because a cross-group transaction has just started; retry"
+            )
+        )
     pause.end(new_group, is_cutover=True)
     # The new group copies from a follower, so the barrier sends followers the commit index immediately.
     with suppress(NotProposed):
@@ -155,7 +168,11 @@ def _require_attempt(replica: Replica, new_group: int, attempt_ns: int) -> None:
     """Raise `CallFailed` unless the source group is still waiting for this cutover attempt."""
     pending_cutover = replica.machine.ledger_state.pending_cutover
     if pending_cutover is None or pending_cutover.group != new_group or attempt_ns not in (0, pending_cutover.since_ns):
-        raise CallFailed(overloaded("this cutover attempt has ended; announce a new attempt to all groups"))
+        raise CallFailed(
+            overloaded(
+                "this attempt to move accounts to a new group has ended; the new group must start another attempt"
+            )
+        )
 
 
 LOG: Final = logging.getLogger(__name__)

@@ -143,11 +143,14 @@ class JournalCopier:
                     self._replica.fail(engine_error)
                     return
                 # Another replica may have an intact block, and a repeated read of the same cursor goes there.
-                LOG.warning("the journal copy received damaged data and will retry: %s", engine_error)
+                LOG.warning(
+                    "this new group received damaged data while copying another group's journal, and will retry: %s",
+                    engine_error,
+                )
                 self._partial_block = b""
                 await asyncio.sleep(READ_RETRY_DELAY_S)
             except Exception as error:
-                LOG.exception("the journal copy failed")
+                LOG.exception("this new group failed to copy another group's journal")
                 message = f"copying another group's journal failed, which is a bug: {error!r}; restart the node"
                 self._replica.fail(EngineStopped(ExitCode.APPLY_FAILED, message))
                 return
@@ -254,7 +257,10 @@ class JournalCopier:
                 if blocks:  # the next read starts at the damaged block
                     self._partial_block = b""
                     return blocks
-                raise EngineStopped(ExitCode.DATA_DAMAGED, f"the source group sent a damaged block: {error}") from error
+                raise EngineStopped(
+                    ExitCode.DATA_DAMAGED,
+                    f"the group whose journal this new group copies sent a damaged block: {error}",
+                ) from error
             if end > len(buffer):
                 break
             blocks.append(buffer[offset:end])

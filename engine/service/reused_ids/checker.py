@@ -58,7 +58,10 @@ class IdChecker:
     async def add(self, request: AnnounceIdsRequest) -> AnnounceIdsResponse:
         """Add a group's fingerprints, and report those that may be repeated. Raises `CallFailed`."""
         if (length := len(request.fingerprints)) % FINGERPRINT_BYTES:
-            message = f"fingerprints must have {FINGERPRINT_BYTES} bytes each; got {length} bytes"
+            message = (
+                f"the id fingerprints of the reused-id check must have {FINGERPRINT_BYTES} bytes each; got {length} "
+                "bytes"
+            )
             raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="fingerprints"))
         return await self._use_store(partial(self._store.add, request))
 

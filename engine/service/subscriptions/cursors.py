@@ -147,7 +147,10 @@ class SubscriptionCursors:
             return
         end = await self._replica.read(Consistency(), deadline_s, lambda: machine.head.next_position)
         if target.position > end:
-            message = f"position {target.position} is past the end of group {target.group}, which is at {end}"
+            message = (
+                f"position {target.position} is past the end of group {target.group}, which is at {end}: save only "
+                "the cursor of an event that you received"
+            )
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="places"))
 
     async def _log_cursor(self, name: str, target: GroupPosition, identity: str, *, immediately: bool) -> None:
@@ -223,7 +226,8 @@ def _find_request_fault(request: KeepPlaceRequest, group: int) -> Fault | None:
     if len(request.instance) != ID_BYTES:
         return invalid(
             Reason.ID_LENGTH_INVALID,
-            f"instance must be a unique id of {ID_BYTES} bytes; got {len(request.instance)} bytes",
+            f"instance, which identifies the subscription's consumer, must be a unique id of {ID_BYTES} bytes; got "
+            f"{len(request.instance)} bytes",
             field="instance",
         )
     if len(request.places) > 1 or any(cursor.group != group for cursor in request.places):

@@ -416,7 +416,11 @@ def _find_request_fault(request: SubscribeRequest, group: int) -> Fault | None:
         )
         return invalid(Reason.GROUP_UNKNOWN, message, field="groups")
     if len(starts) > 1:
-        return invalid(Reason.VALUE_OUT_OF_RANGE, f"begin names group {group} twice; name it once", field="begin")
+        return invalid(
+            Reason.VALUE_OUT_OF_RANGE,
+            f"the subscription's `begin` names group {group} twice; name it once",
+            field="begin",
+        )
     if starts and starts[0].position > POSITION_MAX:
         message = f"position {starts[0].position} is past the end of any group; begin at a position taken from an event"
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin")

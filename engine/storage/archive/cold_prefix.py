@@ -118,7 +118,10 @@ def read_cold_location(archive: Path) -> ColdHistoryConfig:
         if problem := next(list_cold_history_problems(config), ""):
             raise ValueError(problem)
     except (OSError, ValueError, msgspec.MsgspecError) as error:
-        message = f"{path} cannot be read ({error}): give it the keys of the cluster's `cold_history` section"
+        message = (
+            f"{path} cannot be read ({error}): copy the settings of the `cold_history` section in cluster.yml into "
+            "that file"
+        )
         raise EngineStopped(ExitCode.CONFIG_INVALID, message) from error
     is_bucket = config.location.startswith(S3_SCHEME)
     return config if is_bucket else msgspec.structs.replace(config, location=str(archive / config.location))

@@ -142,7 +142,7 @@ def _read_file_blocks(path: Path, part: BlockFile, previous_head: JournalHead) -
         raise _build_damaged_error(path, previous_head, f"it cannot be read: {error.strerror or error}") from error
     except BlockDamaged as error:
         raise _build_damaged_error(
-            path, previous_head, f"{part.bytes - bytes_left} bytes are intact, and then {error}"
+            path, previous_head, f"{part.bytes - bytes_left} bytes are intact, and the next block is invalid: {error}"
         ) from error
 
 
@@ -150,7 +150,7 @@ def _read_next_block(file: IO[bytes], bytes_left: int) -> bytes:
     header_bytes = file.read(HEADER_BYTES)
     size = peek_header(header_bytes).block_bytes
     if size > bytes_left:
-        raise BlockDamaged(f"a block claims {size} bytes, but only {bytes_left} are left")
+        raise BlockDamaged(f"a block's header specifies {size} bytes, but only {bytes_left} are left in the file")
     data = header_bytes + file.read(size - HEADER_BYTES)
     if len(data) < size:
         raise BlockDamaged("the file ends within a block")

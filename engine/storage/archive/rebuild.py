@@ -135,7 +135,9 @@ def apply_tail(
             machine.apply(*tail_record)
     except ColdStorageFailed as error:
         machine.abandon()
-        raise EngineStopped(ExitCode.UNREACHABLE, f"a log record needs cold history, but {error}") from error
+        raise EngineStopped(
+            ExitCode.UNREACHABLE, f"a log record cannot be applied without old transfers from cold storage, but {error}"
+        ) from error
     settings = machine.ledger_state.settings
     machine.close()
     return _require_settings(settings, archived_group.group)
@@ -166,7 +168,9 @@ def append_settings_changes(
 def _require_settings(settings: Settings | None, group: int) -> Settings:
     """Return `settings`, or raise `EngineStopped` if the restored group has none."""
     if settings is None:
-        raise EngineStopped(ExitCode.DATA_DAMAGED, f"the archive has no settings of group {group}: use another copy")
+        raise EngineStopped(
+            ExitCode.DATA_DAMAGED, f"the archive has no settings of group {group}: use another copy of the archive"
+        )
     return settings
 
 

@@ -111,7 +111,7 @@ def _read_tail_file(archive: Path, group: ArchivedGroup) -> tuple[TailRecord, ..
     data = path.read_bytes()
     try:
         if blake3(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
-            raise ValueError("its digest does not match")
+            raise ValueError("the file's digest does not match its contents")
         tail = msgspec.msgpack.decode(data[_DIGEST_BYTES:], type=TailFile)
     except ValueError as error:
         message = f"{path} is damaged ({error}): use another copy, or remove it to continue without the newest records"
@@ -164,7 +164,10 @@ def decode_tail_record(logged: TailRecord) -> tuple[LogRecord, StepRecord | None
             return record, describe_as_steps(decode_runs(record.rows, record.extra))
         return record, decode_steps(record.rows, record.extra) if record.kind == RecordKind.STEPS else None
     except (LogRecordDamaged, StepsDecodeError) as error:
-        raise EngineStopped(ExitCode.DATA_DAMAGED, f"log record {logged.log_index} cannot be read ({error})") from error
+        raise EngineStopped(
+            ExitCode.DATA_DAMAGED,
+            f"the archive's log record {logged.log_index} cannot be read ({error}): use another copy of the archive",
+        ) from error
 
 
 def _find_cutover(logged: TailRecord) -> SlotCutover | None:

@@ -93,7 +93,7 @@ def _group_blocks(
         try:
             header = check_block(block, previous_hash or decode_header(block).previous_hash)
             if header.first_position != end.position:
-                raise BlockDamaged("rows are missing")
+                raise BlockDamaged("rows are missing between this block and the previous block")
         except BlockDamaged as error:
             message = f"the journal block at position {end.position} is damaged ({error}): replace this replica"
             raise JournalDamaged(message) from error

@@ -28,7 +28,7 @@ class ChunksMissing(Exception):
     """Raised instead of fetching from cold storage on a thread that must not wait for it."""
 
     def __init__(self, chunks: Sequence[Chunk]) -> None:
-        super().__init__(f"{len(chunks)} cold chunks must be fetched first")
+        super().__init__(f"{len(chunks)} chunks of old history must be fetched from cold storage first")
         self.chunks = chunks
 
 

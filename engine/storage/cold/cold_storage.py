@@ -106,7 +106,9 @@ class ColdStorage:
         if self._request_slots.acquire(blocking=False):
             threads.create_thread("cold", run, gives_way=True).start()
         else:
-            future.set_exception(OSError(f"{REQUESTS_MAX} earlier requests have not ended"))
+            future.set_exception(
+                OSError(f"{REQUESTS_MAX} earlier requests to cold storage are still waiting for a response")
+            )
         return future
 
     def _wait(self, future: Future[T], name: str, deadline_s: float) -> T:

@@ -81,7 +81,7 @@ class PartDamagedError(Exception):
     """A part of a run is missing or fails a checksum."""
 
     def __init__(self, run: IdRun, part: int) -> None:
-        super().__init__(f"part {part} of id run {run.number} is damaged")
+        super().__init__(f"part {part} of segment {run.number} of the id index is damaged")
 
 
 def count_keys_below(entries: Words, key: int) -> int:

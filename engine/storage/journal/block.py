@@ -313,7 +313,7 @@ def decode_header(data: bytes | memoryview) -> BlockHeader:
 def peek_header(data: bytes | memoryview) -> BlockHeader:
     """Decode the header at the start of `data`, which need not be exactly one block. Raises `BlockDamaged`."""
     if len(data) < HEADER_BYTES:
-        raise BlockDamaged(f"a journal block of {len(data)} bytes is shorter than its header of {HEADER_BYTES}")
+        raise BlockDamaged(f"a journal block of {len(data)} bytes is shorter than its header of {HEADER_BYTES} bytes")
     magic, version, reserved_field, *fields = HEADER.unpack_from(data)
     fields.append(origins := fields.pop(-3))
     if magic != MAGIC or reserved_field or (origins and version == FORMAT_VERSION):
@@ -371,7 +371,7 @@ def check_block(data: bytes | memoryview, previous_hash: bytes) -> BlockHeader:
     if header.hash != compute_block_hash(data):
         raise BlockDamaged("the block's hash does not match its contents")
     if header.previous_hash != previous_hash:
-        raise BlockDamaged("the block does not follow the one before it: their hashes differ")
+        raise BlockDamaged("the journal's hash chain is broken: the block does not follow the one before it")
     return header
 
 

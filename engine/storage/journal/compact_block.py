@@ -157,9 +157,14 @@ def encode_compact_block(
     ranges = [(source, count) for source, count in settled_ranges.tolist() if count]
     omitted_count = sum(count for _, count in ranges)
     if header.requested_count or header.origin_count or not 0 < omitted_count <= header.row_count:
-        raise BlockDamaged(f"the block cannot omit {omitted_count} of its {header.row_count} rows")
+        raise BlockDamaged(
+            f"the journal block cannot be compacted, because it cannot omit {omitted_count} of its {header.row_count} "
+            "rows"
+        )
     if (source_end := max(map(sum, ranges))) > header.first_position:
-        raise BlockDamaged(f"the block commits position {source_end - 1}, which does not precede it")
+        raise BlockDamaged(
+            f"the journal block commits a reservation at position {source_end - 1}, which does not precede the block"
+        )
     stored_count = header.row_count - omitted_count
     starts = list(accumulate((count for _, count in ranges[:-1]), initial=header.first_position + stored_count))
     table = np.array([starts, [start - source for start, (source, _) in zip(starts, ranges, strict=True)]], np.int64)
@@ -170,7 +175,7 @@ def encode_compact_block(
             source_rows, layout.first_position, rows, header.first_position, np.uint64(header.timestamp_ns), table
         )
         if position == _MISMATCH:
-            raise BlockDamaged("the block's last rows differ from the rows that they commit")
+            raise BlockDamaged("the commits in the journal block differ from the reservations that they commit")
     return b"".join(
         (
             _convert_header(view, stored_count, header.extra_bytes, omitted_count),
@@ -231,7 +236,7 @@ def restore_rows(block: CompactBlock, positions: Positions, locate_source: Sourc
     """Write the omitted rows at `positions`, shape (m,), to `output`, shape (m, 16). Raises `BlockDamaged`."""
     for source_rows, source_indexes, indexes in _locate_sources(block, positions, locate_source):
         if not _restore_commits(source_rows, source_indexes, output, indexes):
-            raise BlockDamaged("the block commits a row that is itself a COMMIT")
+            raise BlockDamaged("the journal block commits a row that is itself a COMMIT instead of a reservation")
     output[:, TIMESTAMP] = block.omitted_timestamps(positions)
 
 
@@ -262,7 +267,9 @@ def _locate_sources(
     else:
         order = np.arange(len(sources))
     if int(sources[-1]) >= block.header.first_position:
-        raise BlockDamaged(f"the block commits position {sources[-1]}, which does not precede it")
+        raise BlockDamaged(
+            f"the journal block commits a reservation at position {sources[-1]}, which does not precede the block"
+        )
     start = 0
     while start < len(sources):
         layout, source_rows = _locate_source_rows(sources[start:], locate_source)
@@ -275,7 +282,7 @@ def _locate_source_rows(sources: Positions, locate_source: SourceLocator) -> tup
     """Return the layout and rows of the block that holds the first of `sources`. Raises `BlockDamaged`."""
     layout, data = locate_source(sources)
     if not layout.first_position <= sources.item(0) < layout.end_position < 1 << 63:
-        raise BlockDamaged(f"the block commits position {sources[0]}, which is not stored")
+        raise BlockDamaged(f"the journal block commits a reservation at position {sources[0]}, which is not stored")
     return layout, _view_rows(data, layout)
 
 

@@ -133,7 +133,12 @@ class SavedBlocks:
             try:
                 return encode_compact_block(block.data, block.settled_ranges, locate_source)
             except BlockDamaged as error:
-                LOG.warning("the journal block at position %d is stored in full: %s", block.first_position, error)
+                LOG.warning(
+                    "the journal block at position %d is stored in full, because it could not be compacted; no data "
+                    "is lost: %s",
+                    block.first_position,
+                    error,
+                )
                 return block.data
 
     def find_first_source_key(self, key: bytes) -> bytes:
@@ -248,7 +253,7 @@ class SavedBlocks:
         if self._is_dropped(cursor, int(sources[0])):
             return self._cold.locate_block(int(sources[0]))
         if not seek_position(cursor, int(sources[0])) or len(data := self.read_value(cursor)) < HEADER_BYTES:
-            raise BlockDamaged(f"the block commits position {sources[0]}, which is not stored")
+            raise BlockDamaged(f"the journal block commits a reservation at position {sources[0]}, which is not stored")
         return read_block_layout(data), data
 
     def _verify_pages(self, cursor: lmdb.Cursor, value: MappedValue, pages: Iterable[int]) -> None:

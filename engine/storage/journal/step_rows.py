@@ -205,7 +205,7 @@ def _slice_step_rows(block: Block) -> Words:
 
 
 def _build_damaged_error(block: Block, error: StepsDecodeError) -> EngineStopped:
-    location = f"the block at position {block.header.first_position}"
+    location = f"the journal block at position {block.header.first_position} cannot be decoded"
     return EngineStopped(ExitCode.DATA_DAMAGED, f"{location}: {error}; restore or replace this replica")
 
 

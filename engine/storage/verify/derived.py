@@ -329,7 +329,9 @@ def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, ledger_sta
 
 def _check_slices(cold_run: ColdRun, sections: RunSections, store: Store, subject: str) -> None:
     if store.cold_storage is None:
-        raise ColdStorageFailed(f"{subject} are in cold storage")
+        raise ColdStorageFailed(
+            f"{subject} are in cold storage, so they cannot be checked: name the cluster's cluster.yml with --config"
+        )
     frames = store.cold_storage.read_back(cold_run.chunks) if cold_run.chunks else []
     has_all_accounts = list(cold_run.first_accounts[:1]) == sections[RunSection.ACCOUNTS][:1].tolist()
     expected_slices = list(encode_slices(sections, cold_run.first_accounts))

@@ -77,7 +77,8 @@ def _verify_block(key: tuple[int, int], data: memoryview, previous_head: Journal
     is_same_log = header.log_index >> LOG_INDEX_SHIFT == previous_head.log_index >> LOG_INDEX_SHIFT
     if header.log_index <= previous_head.log_index or (header.term < previous_head.term and is_same_log):
         raise build_damaged_error(
-            f"{subject} of term {header.term} follows log index {previous_head.log_index} of term {previous_head.term}"
+            f"{subject} of term {header.term} is out of order: it follows log index {previous_head.log_index} of term "
+            f"{previous_head.term}"
         )
     return decode_block(data)
 
@@ -106,7 +107,10 @@ def verify(
     started_s = time.monotonic()
     with open_existing(path) as folder:
         if not (folder.store / DATA_FILE).exists():
-            raise EngineStopped(ExitCode.DATA_MISSING, f"{path} holds no store: check the path")
+            raise EngineStopped(
+                ExitCode.DATA_MISSING,
+                f"{path} holds no store: check the path, which must be the data folder of one replica",
+            )
         check_pages(folder.store)
         with Store(
             folder.store, map_bytes_max=_map_bytes(folder.store), readonly=True, cold_storage=cold_storage

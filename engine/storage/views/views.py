@@ -620,7 +620,10 @@ class Views:
             except ColdStorageFailed as error:
                 failure = EngineStopped(ExitCode.FAILED, f"the read models are being rebuilt, but {error}")
             except Exception as error:  # An unexpected error pauses the views but must not stop payments.
-                failure = EngineStopped(ExitCode.FAILED, f"the read models failed ({error!r}): report this")
+                failure = EngineStopped(
+                    ExitCode.FAILED,
+                    f"the read models failed to index the journal for statements and searches ({error!r}): report this",
+                )
             else:
                 return
             if not self._handle_failure(failure):
@@ -899,7 +902,10 @@ def rebuild_run(
     with contextlib.closing(journal.blocks_from(run.first_position)) as blocks:
         for block in takewhile(lambda block: block.header.first_position < run.end_position, blocks):
             if block.header.row_count:
-                message = f"the block at position {block.header.first_position} names an unknown account"
+                message = (
+                    f"the block at position {block.header.first_position} names an unknown account: run `verify` on "
+                    "this replica"
+                )
                 require(tail.append(describe_block(block, ledger_state), ledger_state), ExitCode.CHECK_FAILED, message)
                 last_ns = int(block.rows[-1, TIMESTAMP])
     info, sections = make_run(tail, last_ns)

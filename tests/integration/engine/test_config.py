@@ -67,7 +67,7 @@ def test_exponentially_expanding_yaml_aliases_are_rejected() -> None:
 
 @pytest.mark.parametrize("deep", ["a: " + "[" * 100_000, "- " * 100_000 + "a", "{a: " * 100_000])
 def test_deeply_nested_yaml_is_rejected_without_crashing(deep: str) -> None:
-    assert "line 1: its lists and sections are nested more than 32 deep" in refused(deep)
+    assert "line 1: lists and sections are nested more than 32 deep" in refused(deep)
 
 
 def test_config_error_names_an_unknown_key() -> None:

@@ -169,7 +169,7 @@ def test_invalid_or_wrongly_versioned_cross_group_batch_in_the_log_stops_the_rep
         RecordKind.STEPS, rows, timestamp_ns=1, callers=[], extra=payload, version=LIMIT_EXEMPT_RULES
     )
     with pytest.raises(
-        EngineStopped, match="cannot hold batched cross-group transfers" if is_valid else "not plain posts"
+        EngineStopped, match="cannot hold batched cross-group transfers" if is_valid else "only plain posts"
     ):
         payments.world.log(0, old_record if is_valid else encode_run_record(request, payments.tick()))
 

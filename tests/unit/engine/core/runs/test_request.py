@@ -137,7 +137,7 @@ def test_cross_group_batch_accepts_transfer_flags_that_keep_the_amount_fixed(fla
     ],
 )
 def test_cross_group_batch_is_rejected_unless_it_holds_only_simple_transfers_for_this_group(run: Run) -> None:
-    with pytest.raises(StepsDecodeError, match="not plain posts that group 0"):
+    with pytest.raises(StepsDecodeError, match="only plain posts that debit or credit an account of group 0"):
         require_valid_runs(build_request(DECIDE, run), 0)
 
 
@@ -167,7 +167,7 @@ def test_any_bit_flip_in_a_cross_group_batchs_count_phase_or_coordinator_is_reje
 def test_invalid_commit_message_for_a_range_of_prepared_transfers_is_rejected(
     change: Callable[[Settlement], list[Settlement]],
 ) -> None:
-    with pytest.raises(StepsDecodeError, match="settlements must name"):
+    with pytest.raises(StepsDecodeError, match="settlements in a cross-group batch must name"):
         require_valid_runs(build_request(*change(SETTLEMENTS[0])), 0)
 
 

@@ -30,7 +30,7 @@ def test_cross_group_batch_response_with_an_invalid_length_is_rejected(length: i
 def test_batch_response_is_rejected_if_skipped_transfer_indexes_are_unsorted_or_out_of_range(
     skipped: list[int],
 ) -> None:
-    with pytest.raises(ValueError, match="not ascending indexes below 5"):
+    with pytest.raises(ValueError, match="must ascend and be below 5"):
         decode_results(struct.pack(f"<QQ{len(skipped)}I", 1, 2, *skipped), 5)
 
 

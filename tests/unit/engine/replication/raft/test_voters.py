@@ -97,10 +97,10 @@ def test_new_voter_counts_after_a_majority_acknowledges_the_voter_set(leader):
 def test_voter_change_is_refused_if_it_makes_the_quorum_depend_on_a_full_disk(leader):
     leader.receive("b", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
     for wanted in ("b", "ab"):
-        with pytest.raises(MembershipChangeRefused, match="each write would need replica b, but its disk is full"):
+        with pytest.raises(MembershipChangeRefused, match="each write would then need replica b, but its disk is full"):
             leader.log.change_voters(wanted)
     leader.receive("c", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
-    with pytest.raises(MembershipChangeRefused, match="each write would need replica b"):
+    with pytest.raises(MembershipChangeRefused, match="each write would then need replica b"):
         leader.log.change_voters("ab")  # room at c would help no more
     assert leader.log.change_voters(ALL).waits_for
     leader.log._changer._now = lambda: leader.loop.time() + CHANGE_LOCK_S

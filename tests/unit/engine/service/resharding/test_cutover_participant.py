@@ -80,7 +80,7 @@ async def test_cutover_is_rejected_unless_it_matches_the_announced_attempt() -> 
     leader.takes.set()
     for awaited, attempt_ns in ((None, 0), (PendingCutover(2, 0, 7), 7), (PendingCutover(CUT.group, 0, 8), 7)):
         leader.ledger_state.pending_cutover = awaited
-        with pytest.raises(CallFailed, match="announce a new attempt"):
+        with pytest.raises(CallFailed, match="must start another attempt"):
             await log_cutover(leader, MoveSlots(CUT), "", attempt_ns=attempt_ns)
     assert not leader.asked
     await log_cutover(leader, MoveSlots(CUT), "", attempt_ns=8)

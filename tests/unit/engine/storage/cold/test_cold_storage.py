@@ -95,7 +95,7 @@ def test_the_id_index_and_the_checkpoint_are_rebuilt_from_cold_history(tmp_path:
         machine.store.runs.delete_all()
         delete_checkpoint(machine.store)
     objects.behavior = "fails"
-    with pytest.raises(EngineStopped, match="a rebuild needs the whole journal"), opened(tmp_path, limits):
+    with pytest.raises(EngineStopped, match="state needs the whole journal"), opened(tmp_path, limits):
         pass
     objects.repair()
     with opened(tmp_path, limits) as machine:

@@ -314,7 +314,9 @@ def test_id_index_lookup_detects_corruption_in_any_byte_of_a_hash_bucket_or_entr
     entries_start = entries_address(ids.store, run)
     for address in range(entries_start - 64 * run.buckets, entries_start + ids.store.read_entries(run, 0).nbytes):
         flip_bit(ids.folder, address)
-        with pytest.raises(EngineStopped, match=f"part 0 of id run {run.number} is damaged") as stopped:
+        with pytest.raises(
+            EngineStopped, match=f"part 0 of segment {run.number} of the id index is damaged"
+        ) as stopped:
             ids.known.find(rows)
         assert stopped.value.code == ExitCode.INDEX_DAMAGED
         flip_bit(ids.folder, address)
@@ -331,9 +333,9 @@ def test_id_index_lookup_detects_an_overwritten_index_block_and_stops(ids: Ids, 
         other_part = transaction.get(KEY.pack(run.family, run.number, 1))
         value = {"zeros": bytes(len(other_part)), "another part": other_part, "too short": b"x"}[replacement]
         transaction.put(KEY.pack(run.family, run.number, 0), value)
-    with pytest.raises(EngineStopped, match="part 0 of id run"):
+    with pytest.raises(EngineStopped, match="part 0 of segment"):
         ids.known.find(rows)
-    with pytest.raises(EngineStopped, match="part 0 of id run"):
+    with pytest.raises(EngineStopped, match="part 0 of segment"):
         ids.store.check_parts()
 
 

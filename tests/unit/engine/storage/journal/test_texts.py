@@ -148,7 +148,7 @@ def test_log_encoding_of_descriptions_and_references_matches_its_golden_bytes() 
 @pytest.mark.parametrize("cut", [1, 17, 19, 30])
 def test_truncated_log_record_of_transfer_descriptions_is_rejected(cut: int) -> None:
     payload = texts_record(TEXTS[1:2])[64:]
-    with pytest.raises(ValueError, match="texts of a log record"):
+    with pytest.raises(ValueError, match="descriptions and metadata in a log record"):
         decode_texts(payload[:cut])
 
 
