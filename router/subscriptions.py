@@ -273,7 +273,7 @@ class _GroupEventStream:
     @property
     def start_fault(self) -> Fault:
         """The fault to report if the group has not supplied a starting cursor."""
-        message = f"group {self.group} did not report where its events begin; try again shortly"
+        message = f"group {self.group} did not report the position at which this subscription starts; try again shortly"
         return self._fault or faults.unavailable(Reason.GROUP_UNREACHABLE, message)
 
     async def wait_for_cutovers(self, streams: Sequence["_GroupEventStream"]) -> None:

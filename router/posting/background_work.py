@@ -293,7 +293,10 @@ def _copy_background_result(result: BatchResults, row: int, background_row: Back
         result.recorded.add(row)  # Another router may have posted the row since this fault.
         result.fail(rows, results.faults[background_row.row])
     elif background_row.row in results.stale:
-        result.fail(rows, stale_placement("the transfer was routed by an outdated placement; retry with the same id"))
+        result.fail(
+            rows,
+            stale_placement("the transfer was routed by an outdated map of accounts to groups; retry with the same id"),
+        )
     else:
         result.results[row] = results.results[background_row.row]
         result.results["flags"][row] |= ResultFlag.REPLAYED if background_row.is_replay else 0

@@ -173,10 +173,11 @@ class IdClaimer:
 
 
 def _unresponsive_fault(group: int) -> Fault:
-    message = f"group {group} must record this id first, but does not respond; retry with the same ids"
+    message = f"group {group} must first check that this id is unique, but does not respond; retry with the same ids"
     return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group, retry_after_ms=UNRESPONSIVE_RETRY_MS)
 
 
 _CLAIMS_MOVING: Final = unavailable(
-    Reason.NOT_READY, "the record of this id is moving to another group; retry with the same ids"
+    Reason.NOT_READY,
+    "this id cannot be checked for uniqueness while accounts are moving to another group; retry with the same ids",
 )

@@ -19,9 +19,10 @@ from router.posting.network import BatchContext
 
 LONG_CHAINS_UNSUPPORTED: Final = refused(
     Reason.CALL_UNKNOWN,
-    f"a group of this chain is not known to support more than {LEGACY_CHAIN_LEGS_MAX} legs across groups, and an "
-    "earlier attempt may have been posted: start all replicas and backups with this release, run "
-    "`posting-engine upgrade --finalize` if the upgrade is reversible, and retry with the same ids",
+    f"a cross-group chain of more than {LEGACY_CHAIN_LEGS_MAX} legs needs this release in all of its groups, and one "
+    "group has not confirmed its release. An earlier attempt may have been posted. Start all replicas and backups "
+    "with this release, run `posting-engine upgrade --finalize` if the upgrade is reversible, and retry with the "
+    "same ids",
 )
 _OUTDATED_GROUP_REASONS: Final = frozenset(
     (

@@ -332,9 +332,9 @@ def _leg_account_ids(rows: bytes, leg: int) -> tuple[bytes, bytes]:
 
 ENTANGLED_AMOUNTS: Final = invalid(
     PlanFault.BALANCING_IN_CHAIN,
-    "later legs of this chain depend on the amounts of its balancing legs in more than one group, or a balancing leg "
-    "depends on a split account that the chain uses in several buckets, so nothing was posted; split the chain, or see "
-    "the manual's page on transfers for the chains that can span groups",
+    "nothing was posted, because no single group can compute the amounts of this chain's balancing legs: they depend "
+    "on more than one group, or on several buckets of a split account; split the chain, or see the manual's page on "
+    "transfers for the chains that can span groups",
 )
 VARIABLE_LEGS_UNSUPPORTED: Final = refused(
     Reason.CALL_UNKNOWN,

@@ -243,7 +243,10 @@ class BucketManager:
         reports = {group: report for group, (report,) in responses.items() if report.presence is AccountPresence.BUCKET}
         if not reports:
             raise CallFailed(
-                unavailable(Reason.BUCKET_MISSING, "no group reported a bucket of the split account; retry")
+                unavailable(
+                    Reason.BUCKET_MISSING,
+                    "the split account could not be read, because no group returned its part of the balance; retry",
+                )
             )
         return reports
 

@@ -158,7 +158,11 @@ class SplitMaintenance:
             logger.warning("account %s is hot, but could not be split: %s", candidate.account.hex(), error)
         else:
             self.splits += 1
-            logger.warning("account %s is split by policy: %s", candidate.account.hex(), candidate.reason)
+            logger.warning(
+                "account %s is split by policy (`hot_accounts` in cluster.yml): %s",
+                candidate.account.hex(),
+                candidate.reason,
+            )
 
     async def _fetch_split_advice(self) -> Sequence[HotAccount]:
         deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S

@@ -553,7 +553,10 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
     `CallFailed`.
     """
     if not share.HasField("state"):
-        message = f"group {head.read_at.group} runs an earlier release that cannot report its bucket; upgrade it"
+        message = (
+            f"group {head.read_at.group} runs an earlier release that cannot report its bucket of a split account; "
+            "upgrade it"
+        )
         raise CallFailed(unavailable(Reason.NOT_READY, message))
     moves = share.state.balances
     return BucketState(

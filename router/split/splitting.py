@@ -120,10 +120,7 @@ class AccountSplitter:
         if home.bucket.flags & AccountFlag.CLOSED:
             raise CallFailed(_SPLIT_REFUSALS[Outcome.ACCOUNT_CLOSED])
         if directory_report.presence is AccountPresence.BUCKET and home.presence is AccountPresence.BUCKET:
-            message = (
-                "the account is split already; a split is permanent, because a merge moves the money to "
-                "the home group but keeps the buckets"
-            )
+            message = "the account is split already, and cannot be split again, even after a merge"
             raise CallFailed(faults.refused(Reason.ACCOUNT_SPLIT_ALREADY, message))
         if len(self._buckets.map) >= SPLITS_MAX:
             message = (
@@ -135,7 +132,9 @@ class AccountSplitter:
         ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s, epoch)
         if outcome is not Outcome.BUCKET_MADE:
             other_refusal = faults.refused(
-                Reason.BUCKETS_INVALID, f"group {group} refused to create its bucket of the account: {outcome.name}"
+                Reason.BUCKETS_INVALID,
+                f"the split is incomplete, because group {group} refused to create its bucket of the account: "
+                f"{outcome.name}",
             )
             raise CallFailed(_SPLIT_REFUSALS.get(outcome, other_refusal))
         return position

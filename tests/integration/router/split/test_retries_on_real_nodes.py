@@ -140,7 +140,7 @@ async def test_split_is_refused_for_closed_already_split_and_merged_accounts(tmp
         await cluster.split(account)
         await refused(cluster.split(account), "split already")
         await cluster.merge(account)
-        await refused(cluster.split(account), "split already", "a split is permanent")
+        await refused(cluster.split(account), "split already", "cannot be split again")
 
 
 @pytest.mark.long
