@@ -54,7 +54,9 @@ def _choose_groups(request: pytest.FixtureRequest) -> int:
     if groups is None:
         groups = config.getoption(GROUPS_SETTING) or config.getini(GROUPS_SETTING)
     if not str(groups).isdecimal() or int(groups) < 1:
-        pytest.fail(f"the engine's number of groups must be a whole number from 1; got {groups!r}", pytrace=False)
+        pytest.fail(
+            f"the engine's number of groups must be a whole number of at least 1; got {groups!r}", pytrace=False
+        )
     return int(groups)
 
 

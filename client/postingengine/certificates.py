@@ -170,7 +170,9 @@ def read_pem(pem: Pem) -> bytes:
     try:
         return Path(pem).read_bytes()
     except OSError as error:
-        raise ValueError(f"{os.fspath(pem)} cannot be read ({error.strerror})") from error
+        raise ValueError(
+            f"{os.fspath(pem)} cannot be read ({error.strerror}): check its path and permissions"
+        ) from error
 
 
 def read_key(pem: Pem) -> bytes:
@@ -191,7 +193,9 @@ def _is_accessible_to_others(path: str | os.PathLike[str]) -> bool:
     try:
         status, real_path = Path(path).stat(), Path(path).resolve()
     except OSError as error:
-        raise ValueError(f"{os.fspath(path)} can no longer be read ({error.strerror})") from error
+        raise ValueError(
+            f"{os.fspath(path)} can no longer be read ({error.strerror}): restore the file, or check its permissions"
+        ) from error
     if real_path.parent.name.startswith(SECRET_FOLDER_PREFIX) and (real_path.parents[1] / SECRET_SYMLINK).is_symlink():
         return False
     is_provided_by_root = status.st_uid == ROOT_UID != os.geteuid()
@@ -324,4 +328,6 @@ def _read_token(path: Path) -> str:
     try:
         return path.read_text().strip()
     except OSError as error:
-        raise ValueError(f"the token file {path} cannot be read ({error.strerror})") from error
+        raise ValueError(
+            f"the token file {path} cannot be read ({error.strerror}): check its path and permissions"
+        ) from error

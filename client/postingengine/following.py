@@ -392,7 +392,9 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
         unknown_groups = set(request.groups) - set(places)
         if unknown_groups:
             raise invalid(
-                f"the cursor {begin!r} has no position for group {min(unknown_groups)}: leave groups out", "begin"
+                f"the cursor {begin!r} has no position for group {min(unknown_groups)}: omit `groups`, or list only "
+                "the cursor's groups",
+                "begin",
             )
         _add_places(request, {group: places[group] for group in request.groups or places})
         if not request.groups:

@@ -67,12 +67,14 @@ def decode_requests(frame: bytes) -> RequestFrame:
     try:
         method, first_number, count = _REQUEST_HEADER.unpack_from(frame)
         if not 0 < count <= FRAME_READS_MAX or first_number + count > CONTINUED:
-            raise ValueError(f"a frame must have 1 to {FRAME_READS_MAX} reads with numbers below 2^62; got {count}")
+            raise ValueError(
+                f"a frame of reads must have 1 to {FRAME_READS_MAX} reads, with request numbers below 2^62; got {count}"
+            )
         columns = struct.unpack_from(f"<{2 * count}I", frame, _REQUEST_HEADER.size)
     except struct.error:
-        raise ValueError(f"a frame of {len(frame)} bytes is shorter than its header") from None
+        raise ValueError(f"a frame of reads is truncated: its {len(frame)} bytes are shorter than its header") from None
     if (size := max(columns[count:])) > REQUEST_BYTES_MAX:
-        raise ValueError(f"a read in a frame may have {REQUEST_BYTES_MAX} bytes; got {size}")
+        raise ValueError(f"a read request in a frame must have at most {REQUEST_BYTES_MAX} bytes; got {size}")
     requests = _split(frame, _REQUEST_HEADER.size + 8 * count, columns[count:])
     return RequestFrame(method, first_number, columns[:count], requests)
 
@@ -101,7 +103,9 @@ class ResultDecoder:
         if results and results[0][0] & CONTINUED:
             self._pieces.append(results[0][1])
             if sum(map(len, self._pieces)) > RESULT_BYTES_MAX:
-                raise ValueError(f"a result exceeds the limit of {RESULT_BYTES_MAX} bytes")
+                raise ValueError(
+                    f"the result of a read exceeds the limit of {RESULT_BYTES_MAX} bytes: request fewer items"
+                )
             return []
         if results and self._pieces:
             results[0], self._pieces = (results[0][0], b"".join((*self._pieces, results[0][1]))), []
@@ -114,11 +118,11 @@ def decode_results(frame: bytes) -> list[tuple[int, bytes]]:
         (count,) = _COUNT.unpack_from(frame)
         columns = struct.unpack_from(f"<{count}Q{count}I", frame, _COUNT.size)
     except struct.error:
-        raise ValueError(f"a frame of {len(frame)} bytes is shorter than its header") from None
+        raise ValueError(f"a frame of reads is truncated: its {len(frame)} bytes are shorter than its header") from None
     return list(zip(columns[:count], _split(frame, _COUNT.size + 12 * count, columns[count:]), strict=True))
 
 
 def _split(frame: bytes, offset: int, sizes: Sequence[int]) -> list[bytes]:
     if offset + sum(sizes) != len(frame):
-        raise ValueError(f"a frame has {len(frame)} bytes, but its header announces {offset + sum(sizes)}")
+        raise ValueError(f"a frame of reads has {len(frame)} bytes, but its header announces {offset + sum(sizes)}")
     return [frame[start:end] for start, end in pairwise(accumulate(sizes, initial=offset))]

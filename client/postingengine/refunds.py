@@ -67,7 +67,7 @@ def refund_in_proportion(
     """
     originals = [original for leg in legs if (original := _read_original(leg, scale))]
     if len({original.ledger for original, _ in originals}) != 1:
-        raise invalid("legs must be one or more posts and commits of a single ledger", "legs")
+        raise invalid("the legs to refund must be one or more posts and commits of a single ledger", "legs")
     if len({as_id(original.id) for original, _ in originals}) < len(originals):
         raise invalid("legs must not contain a transfer twice", "legs")
     originals = _sort_by_money_flow(originals)
@@ -117,7 +117,11 @@ def _read_original(leg: Transfer | StoredTransfer, scale: int | None) -> tuple[T
     if transfer.amount == AMOUNT_ALL or transfer.flags & (
         Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER
     ):
-        raise invalid("a leg does not state the amount that it moved; pass the result of `transfers` instead", "legs")
+        raise invalid(
+            "a leg to refund does not state the amount that it moved; read the legs with `client.transfers`, and "
+            "pass that result instead",
+            "legs",
+        )
     return transfer, to_minor_units(transfer.amount, scale)
 
 

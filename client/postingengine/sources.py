@@ -104,7 +104,11 @@ def _build_ending(
     if not hold or any(not isinstance(leg.transfer, Transfer) or leg.transfer.kind != Kind.RESERVE for leg in hold):
         raise invalid("the hold is unknown, or has a leg that is not a reservation; check its id", "hold")
     if not all(leg.transfer.flags & Flag.REMAINDER for leg in hold[1:]):
-        raise invalid("the chain has unrelated reservations; commit or release each one by its own id", "hold")
+        raise invalid(
+            "the chain has unrelated reservations, so it cannot be treated as one hold; commit or release each one "
+            "by its own id",
+            "hold",
+        )
     repeated_parts = _repeat_parts(hold, amount, earlier_attempt)
     if amount and not repeated_parts and (conflict := _build_amount_conflict(hold, amount, earlier_attempt)):
         return [conflict]

@@ -51,7 +51,9 @@ CLOSE_GRACE_S: Final = 1.0
 CLOSE_POLL_INTERVAL_S: Final = 0.01
 """Interval between checks that a cancelled event iterator has finished."""
 _THREAD_BLOCKED: Final = ErrorStatus(
-    grpc.StatusCode.DEADLINE_EXCEEDED, "the client's background thread was blocked until after the deadline"
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    "the client's background thread was blocked until after the deadline: check whether this process is "
+    "overloaded, or raise timeout_s",
 )
 _CLOSED_DURING_CALL: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE, "the client was closed before the response arrived", "CLIENT_CLOSED"

@@ -201,7 +201,10 @@ class Engine:
         with self._open_channel() as channel:
             while _has_overdue_reservation(AdminServiceStub(channel), now_ns):
                 if time.monotonic() > deadline_s:
-                    raise TimeoutError(f"the clock was advanced, but a reservation is open {EXPIRY_S_MAX:.0f} s later")
+                    raise TimeoutError(
+                        f"the clock was advanced, but an expired reservation is still open {EXPIRY_S_MAX:.0f} s "
+                        "later: see the engine's logs"
+                    )
                 time.sleep(LOOK_S)
 
     def _open_channel(self) -> grpc.Channel:

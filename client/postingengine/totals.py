@@ -275,7 +275,9 @@ class TotalsReader:
             period = _Period(until_ns, accounts, period.opening | opening, period.closing | closing)
             if round_number and is_stable:
                 return period
-        message = "backdated transfers keep changing these balances: retry after they have ended, or use booking time"
+        message = (
+            "backdated transfers keep changing these balances while they are summed: retry later, or use booking time"
+        )
         raise _unavailable(message)
 
     async def _advance_groups(self, cutoff_ns: int) -> None:

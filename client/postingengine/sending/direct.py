@@ -624,7 +624,9 @@ def _open_socket(target: DirectTarget, timeout_s: float) -> socket.socket:
     try:
         target.credentials.look()
         if target.credentials.tls is None:
-            raise OSError("these credentials can be used only with a gRPC channel")
+            raise OSError(
+                "a grpc.ChannelCredentials object cannot secure a direct connection: pass ca=, cert= and key= instead"
+            )
         return target.credentials.tls.wrap_socket(connection, server_hostname=target.host)
     except BaseException:
         connection.close()

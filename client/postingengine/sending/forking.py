@@ -28,8 +28,8 @@ _POLLER: Final = "_poll_wrapper"
 """Name of the function that polls all asyncio gRPC channels. It appears in the poller thread's name."""
 _GRPC_UNUSABLE_AFTER_FORK: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE,
-    "this process was forked while its parent had an AsyncClient open, or another asyncio gRPC channel, which gRPC"
-    " does not survive: close it before the fork, or start the process with multiprocessing's `spawn`",
+    "this process was forked while its parent had an AsyncClient or another asyncio gRPC channel open, so gRPC "
+    "cannot work here: close it before the fork, or start the process with multiprocessing's `spawn`",
     "FORKED",
     "no",
 )

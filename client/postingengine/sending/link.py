@@ -93,7 +93,7 @@ class BinaryConnection:
         while len(self._data) < len(greeting):
             self._receive(until_s)
         if self._data != expect_greeting(greeting):
-            raise CallEnded("the server's handshake does not match this cluster")
+            raise CallEnded("the server's handshake does not match this cluster: check the server's address")
         self._data.clear()
 
     def send(self, message: bytes, until_s: float) -> None:

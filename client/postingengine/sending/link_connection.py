@@ -98,7 +98,9 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
             del links[closed_id]
         self.is_duplicate = links.setdefault(process_id, self) is not self
         if self.is_duplicate and self._needs_own_process:
-            raise ConnectionError("the client already has a connection to this router process")
+            raise ConnectionError(
+                "the client already has a connection to this router process, so the duplicate connection is closed"
+            )
 
     async def write(self, message: bytes) -> None:
         """Wait for room in the send buffer, and then send a message as `write_now` does."""
@@ -113,7 +115,7 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
         loop iteration, so that the server logs them together.
         """
         if self._is_lost or self._transport is None:
-            raise asyncio.InvalidStateError("the connection is lost")
+            raise asyncio.InvalidStateError("the connection to the server is lost")
         is_alone, self._pending_requests = not self._pending_requests, self._pending_requests + 1
         if is_alone and len(message) <= IMMEDIATE_WRITE_BYTES_MAX:
             self._transport.write(_LENGTH.pack(len(message)) + message)

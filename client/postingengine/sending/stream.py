@@ -45,7 +45,7 @@ UNRESPONSIVE_S_MAX: Final = 1.0
 """If a batch times out and the stream has had no response for this long, the stream is closed."""
 CLOSE_S_MAX: Final = 0.5
 
-BATCH_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came in time")
+BATCH_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "the server did not respond in time")
 
 PartialResultsCallback: TypeAlias = Callable[[PostTransfersResponse], None]
 """A callback for partial results of a batch. Transfers that are still pending have outcome 0."""
@@ -340,7 +340,9 @@ class PostingStream:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        status = ErrorStatus(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {reason}")
+        status = ErrorStatus(
+            grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the response arrived: {reason}"
+        )
         for future in self._waiting.values():
             if not future.done():
                 future.set_exception(AttemptFailed(status))

@@ -40,4 +40,4 @@ def test_pytest_fixture_takes_its_group_count_from_config_unless_the_test_overri
 @pytest.mark.long
 def test_pytest_group_count_flag_overrides_config_and_rejects_an_invalid_number(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, "2", "--posting-engine-groups", "0", "-k", "configured")
-    assert "number of groups must be a whole number from 1; got '0'" in output
+    assert "number of groups must be a whole number of at least 1; got '0'" in output

@@ -129,7 +129,9 @@ async def test_each_batch_on_a_stream_times_out_independently() -> None:
         for task in (hasty, patient):
             assert not patient.done()
             let_pass(101)
-            with pytest.raises(AttemptFailed, match="no answer came in time"):  # not the server's word for it
+            with pytest.raises(
+                AttemptFailed, match="the server did not respond in time"
+            ):  # not the server's word for it
                 await task
         assert stream.is_ready
         gate.set()
