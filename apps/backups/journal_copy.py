@@ -128,7 +128,7 @@ class JournalCopier:
             located_groups = await self._locate_added_groups(new_groups)
             unreachable_groups = new_groups - {description.group for description in located_groups}
             failures |= {
-                group: _build_unreachable_error(f"group {group} was added, and does not answer")
+                group: _build_unreachable_error(f"group {group} was added to the cluster, but does not respond")
                 for group in unreachable_groups
             }
             failures |= await self._copy_groups(archive, located_groups)

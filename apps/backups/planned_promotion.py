@@ -119,7 +119,7 @@ def read_plan(path: Path, config: ClusterConfig) -> PromotionPlan:
     try:
         data = path.read_bytes()
         if blake3(data[_DIGEST_BYTES:]).digest() != data[:_DIGEST_BYTES]:
-            raise ValueError("its checksum does not match")
+            raise ValueError("the plan's checksum does not match its contents")
         plan = msgspec.msgpack.decode(data[_DIGEST_BYTES:], type=PromotionPlan)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise EngineStopped(
@@ -158,9 +158,9 @@ def apply_plan(path: Path, folder: Path, report: Callable[[str], None]) -> Recov
     if missing_groups := sorted(plan.replicas.keys() - plan.ends.keys()):
         raise EngineStopped(
             ExitCode.INCOMPLETE,
-            f"the plan still needs group {' and group '.join(map(str, missing_groups))}: copy {path} to a machine of "
-            f"group {missing_groups[0]}, and run `posting-engine promote --plan FILE` there; run that here again with "
-            "the file of the machine that completes the plan",
+            f"the promotion plan still needs group {' and group '.join(map(str, missing_groups))}: copy {path} to a "
+            f"machine of group {missing_groups[0]}, and run `posting-engine promote --plan FILE` there. After every "
+            "group has been added, copy the completed plan back, and run that command here",
         )
     for replica in replicas:
         _finish(replica, plan, current_settings[replica], cold_storage)
@@ -184,7 +184,7 @@ def _catch_up(
         state = read_store_progress(data_folder, replica.group, limits)
     if replica.owner == plan.manifest.cluster_id:
         if state.time_ns > plan.until_ns or state.head.log_index > group.log_index:
-            raise _build_mismatch_error(replica, "has applied records after the end of the plan")
+            raise _build_mismatch_error(replica, "has applied records after the end of the promotion plan")
         _assign(replica, INTERIM_OWNER.format(cluster_id=plan.cluster_id))
     elif end is not None and state.head.log_index > end.log_index:  # An interrupted run has begun `_finish`.
         return state
@@ -194,9 +194,7 @@ def _catch_up(
         restore.catch_up(data_folder, state, archive, group, plan.tails, plan.end_times_ns[replica.group], limits)
         state = read_store_progress(data_folder, replica.group, limits)
     if end is not None and state.head.hash != end.state_hash:
-        raise _build_mismatch_error(
-            replica, "has a different journal than the replica that added its group to the plan"
-        )
+        raise _build_mismatch_error(replica, "has a different journal than the promotion plan records for its group")
     return state
 
 

@@ -57,7 +57,10 @@ async def call_with_retries(
         if fault.code not in _RETRYABLE_CODES:
             raise EngineStopped(ExitCode.REFUSED, f"the import cannot continue: {format_fault(fault)}")
         if loop.time() > deadline_s:
-            message = f"no answer within {RETRY_TIMEOUT_S:g} s: start the import again, and it resumes where it stopped"
+            message = (
+                f"no answer from the cluster within {RETRY_TIMEOUT_S:g} s: start the import again, and it resumes "
+                "where it stopped"
+            )
             raise EngineStopped(ExitCode.UNREACHABLE, f"{message} ({format_fault(fault)})")
         await asyncio.sleep(RETRY_PAUSE_S)
 

@@ -71,7 +71,7 @@ class ImportReport(NamedTuple):
             failure = self.assertions_failed[0]
             location = SourceLocation(line=failure.line, file=failure.file).location
             message = (
-                f"{location}: {failure.account} has {failure.found} {failure.commodity}, "
+                f"{location}: a balance assertion failed: {failure.account} has {failure.found} {failure.commodity}, "
                 f"not {failure.expected}, on {failure.date}"
             )
             others_note = f", and {len(self.assertions_failed) - 1} other assertions fail" * (
@@ -81,7 +81,9 @@ class ImportReport(NamedTuple):
         if self.balances_differing:
             mismatch_count = len(self.balances_differing)
             message = f"{mismatch_count} balances are not what Beancount computes: {self.balances_differing[0]}"
-            raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}; was something else posted to that account?")
+            raise EngineStopped(
+                ExitCode.CHECK_FAILED, f"{message}; check whether something else was posted to that account"
+            )
 
 
 class BeancountImport:

@@ -189,7 +189,10 @@ def _business_date_ns(transaction: Transaction) -> int:
     """
     day_ns = day_start_ns(transaction.date)
     if day_ns > TIME_NS_MAX:
-        message = f"{transaction.location}: the date {transaction.date} cannot be recorded; the last is in April 2262"
+        message = (
+            f"{transaction.location}: the date {transaction.date} cannot be recorded; the latest supported date is in "
+            "April 2262"
+        )
         raise EngineStopped(ExitCode.USAGE, message)
     return day_ns
 

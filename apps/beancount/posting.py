@@ -153,8 +153,8 @@ class ChainPoster:
             chains = await self._attempt(chains, attempt)
             if chains and time.monotonic() > deadline_s:
                 message = (
-                    f"no answer within {self._pace.retry_timeout_s:g} s: start the import again, and it resumes "
-                    "where it stopped"
+                    f"no answer from the cluster within {self._pace.retry_timeout_s:g} s: start the import again, and "
+                    "it resumes where it stopped"
                 )
                 raise EngineStopped(ExitCode.UNREACHABLE, message)
             if chains:

@@ -168,7 +168,7 @@ def _run_export(path: Path) -> list[ExportRecord]:
         )
     except subprocess.TimeoutExpired as error:
         message = (
-            f"Beancount did not finish with {path} within {EXPORT_TIMEOUT_S} s: does a plug-in wait for something?"
+            f"Beancount did not finish with {path} within {EXPORT_TIMEOUT_S} s: check whether one of its plug-ins hangs"
         )
         raise EngineStopped(ExitCode.FAILED, message) from error
     if process.returncode == NOT_INSTALLED_EXIT_CODE:

@@ -56,7 +56,9 @@ def parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
     """Describe the cluster in `folder` from the contents of its `up --ready-file`."""
     nodes, routers = state["nodes"], state["routers"]
     if not isinstance(nodes, list) or not isinstance(routers, list):
-        raise RuntimeError("the ready file lists no nodes or no routers")
+        raise RuntimeError(
+            "the benchmark's cluster reported no nodes or no routers after its start: report this as a bug"
+        )
     cluster = BenchCluster(
         folder,
         str(state["router"]),

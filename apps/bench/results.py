@@ -115,16 +115,24 @@ def read_result(path: Path) -> RunResult:
         text = path.read_bytes()
         header = msgspec.json.decode(text, type=_Header)
         if header.format != FORMAT:
-            raise ValueError(f"{path} has format {header.format}, but this version reads format {FORMAT}")
+            raise ValueError(
+                f"{path} has format {header.format}, but this version reads format {FORMAT}: merge it with the "
+                "version that wrote it"
+            )
         if header.workload == "scale-out":
-            raise ValueError(f"{path} is the result of `bench scale-out`, which has no generators to merge")
+            raise ValueError(
+                f"{path} is the result of `bench scale-out`, which cannot be merged: pass only results of runs with "
+                "--generator"
+            )
         result = msgspec.json.decode(text, type=RunResult)
     except OSError as error:
         raise ValueError(f"{path} cannot be read: {error.strerror}") from error
     except msgspec.DecodeError as error:
         raise ValueError(f"{path} is not a result of a benchmark, as --output writes it: {error}") from error
     if not _matches_plan(result):
-        raise ValueError(f"{path} is damaged: its measurements do not match its plan")
+        raise ValueError(
+            f"{path} is damaged: its measurements do not match the options of its run; copy the file again"
+        )
     return result
 
 

@@ -254,7 +254,13 @@ class _MetricsRequest(asyncio.Protocol):
         if error is None and self._size <= SCRAPE_BYTES_MAX:
             self.response.set_result(b"".join(self._parts))
         else:
-            self.response.set_exception(error or OSError(f"the metrics response from {self._address} is too large"))
+            self.response.set_exception(
+                error
+                or OSError(
+                    f"the metrics response from {self._address} is too large: check its `metrics` address in "
+                    "cluster.yml"
+                )
+            )
 
 
 REQUEST_TIMEOUT_S: Final = 1.5

@@ -489,7 +489,7 @@ class ReadOnlyServer(Server):
                 f"{message} only one group's part of the data: {_format_unreachable_groups(unknown_groups)}",
             )
         if self._used_stale_read:
-            message = "cross-group transfers in flight are not counted here"
+            message = "the output may be incomplete: cross-group transfers in flight are not counted here"
             raise EngineStopped(self.without_group, f"{message}, as {self._missing_groups_text}")
 
     @property

@@ -248,8 +248,8 @@ def find_accounting_problems(
         first_pair = mismatched_pairs[0]
         location = f"groups {first_pair.groups[0]} and {first_pair.groups[1]}, ledger {cluster.code(first_pair.ledger)}"
         message = (
-            f"{location} differ by {first_pair.unexplained}: stop posting, and keep their data folders for "
-            "investigation"
+            f"the transit accounts of {location} differ by {first_pair.unexplained}: stop posting, and keep the "
+            "groups' data folders for investigation"
         )
         yield EngineStopped(ExitCode.CHECK_FAILED, message)
     if snapshot.reused:

@@ -34,7 +34,7 @@ def build_add_ledger_request(ledger: Ledger, requested_by: str | None = None) ->
 def require_in_use(response: AddLedgerResponse) -> None:
     """Raise `EngineStopped` if any group has not yet stored the new ledger."""
     if not response.in_use:
-        raise build_incomplete_error(f"{response.ledger.code} is not in use yet", response.unreachable)
+        raise build_incomplete_error(f"the new ledger {response.ledger.code} is not in use yet", response.unreachable)
 
 
 def build_incomplete_error(

@@ -76,7 +76,7 @@ def minor_units(number: Decimal, scale: int) -> int:
     too_long = len(integer_digits) + max(shift, 0) > AMOUNT_DIGITS_MAX
     units = 0 if too_long else int(integer_digits + "0" * shift or 0)
     if too_long or units > AMOUNT_MAX:
-        raise ValueError(f"{_abbreviate(number)} is more than an account can hold")
+        raise ValueError(f"{_abbreviate(number)} is more than an account can hold: use a smaller amount")
     return -units if sign else units
 
 

@@ -269,7 +269,10 @@ class Console:
         query = ReportQuery.from_parameters(page, request.query_params)
         report = await self._read_report(page, query, request)
         if report.has_more_lines:  # The sum of a column would be wrong.
-            raise ValueError(f"the names have more than {LEVELS_MAX:,} levels: narrow the selection for a CSV file")
+            raise ValueError(
+                f"the account names have more than {LEVELS_MAX:,} levels, which is too many for a CSV file: select "
+                "fewer accounts"
+            )
         text = await asyncio.to_thread(
             render_totals_csv, report.ledgers, report.grouping, report.from_ns, report.at_ns, report.basis
         )

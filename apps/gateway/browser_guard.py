@@ -35,7 +35,10 @@ class BrowserGuard:
             raise request_error(421, "HOST_UNKNOWN", message, "Host")
         origin = request.header(b"origin")
         if origin is not None and origin.partition("://")[2].lower() != host.lower():
-            message = f"the gateway does not serve pages of other sites; got the origin {quote_value(origin)}"
+            message = (
+                "the gateway does not accept requests from web pages of other sites; got the origin "
+                f"{quote_value(origin)}"
+            )
             raise request_error(403, "ORIGIN_FOREIGN", message, "Origin")
 
 

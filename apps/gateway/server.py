@@ -67,7 +67,7 @@ class ServerCertificate:
                 self._loaded = contents
                 LOG.info("loaded the renewed certificate %s", self._cert)
         except (ValueError, OSError) as error:
-            LOG.warning("the previous certificate stays in use: %s", error)
+            LOG.warning("the new certificate cannot be loaded, so the previous certificate stays in use: %s", error)
 
     def _read(self) -> tuple[bytes, bytes]:
         return read_pem(self._cert), read_key(self._key)

@@ -211,7 +211,10 @@ class SessionPool:
             return
         idle_token = next((token for token, session in self._sessions.items() if not session.requests), None)
         if idle_token is None:
-            message = f"{self._sessions_max} other tokens have requests in progress: retry, or raise --tokens-max"
+            message = (
+                f"the gateway has reached its limit of {self._sessions_max} different tokens with requests in "
+                "progress: retry, or raise --tokens-max"
+            )
             raise request_error(429, "TOO_MANY_TOKENS", message)
         self._evict(idle_token)
 

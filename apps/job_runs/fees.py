@@ -99,7 +99,10 @@ async def _require_uncharged(client: AsyncClient, first_month_jobs: Sequence[Job
     for note in await client.accounts([job.derive_key(INPUT_NOTE) for job in first_month_jobs]):
         match = _LEGACY_NOTE_PATTERN.search(note.description) if note else None
         if match and match[1].strip("0."):
-            message = f"its payments were charged with those of {first_month_jobs[0].day:%Y-%m}, by an older version"
+            message = (
+                f"an older version charged its payments together with those of {first_month_jobs[0].day:%Y-%m}, so "
+                "choose another month"
+            )
             raise EngineStopped(ExitCode.REFUSED, f"{month} was already billed: {message}")
 
 

@@ -83,7 +83,9 @@ def load_closed_days(server: Server, day: date) -> list[date]:
     response = server.call(server.admin.ReadDays, ReadDaysRequest())
     closed_days = [date.fromisoformat(closed_day.date) for closed_day in response.days.closed]
     if day not in closed_days:
-        raise MatchingError(f"{day} is not closed: see `posting-engine day list`")
+        raise MatchingError(
+            f"the business day {day} is not closed, so its interest cannot be calculated: see `posting-engine day list`"
+        )
     return closed_days
 
 
@@ -177,7 +179,8 @@ def append_note(server: Server, product: InterestProduct, note: ProductNote) -> 
         raise MatchingError("another process is working on the interest of these accounts: run the same command again")
     if result.outcome > TOOK_EFFECT_MAX:
         raise MatchingError(
-            f"the engine refused to store the interest job's state, with {Outcome(result.outcome).name}"
+            f"the engine refused to store the interest job's state, with {Outcome(result.outcome).name}: "
+            "`posting-engine errors` explains that outcome"
         )
     return product._replace(notes=(*product.notes, note))
 

@@ -167,8 +167,8 @@ async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> No
         message = f"the {job} belongs to another payer, {started_payroll.payer}, and nothing was posted"
         raise MatchingError(f"{message}: give this payroll a --name of its own, or correct --from")
     if replaced_note:
-        message = f"the list of the {job} was replaced, and nothing was posted"
-        raise MatchingError(f"{message}: continue with the current list, and --corrected")
+        message = f"the list of the {job} was replaced by a corrected list, and nothing was posted"
+        raise MatchingError(f"{message}: run this again with the current list and --corrected")
 
 
 async def _require_no_follow_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:

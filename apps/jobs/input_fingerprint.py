@@ -102,8 +102,8 @@ async def require_refused_payments(client: AsyncClient, job: Job, transfers: IdA
         raise MatchingError(f"{message}; nothing was posted: fix the accounts, and rerun the job that wrote this file")
     if not any(stored_transfers) and not await has_started(client, job):
         message = (
-            f"the file's column 'transfer' names no refused transfer, and the {job} was never started; nothing was "
-            "posted"
+            "the file's column 'transfer' marks it as a list of refused payments to retry, but it names no refused "
+            f"transfer, and the {job} was never started; nothing was posted"
         )
         raise MatchingError(f"{message}: use the options of the run that wrote the file, or rename the column")
 
@@ -124,7 +124,9 @@ async def record_input(client: AsyncClient, job: Job, summary: str, digest: str)
         stored_description = (await client.account(job.derive_key(INPUT_NOTE))).description
         if not stored_description.endswith(digest):  # Otherwise only the ledger was renamed.
             message = f"the job was started as {stored_description!r}, but its input is now {input_description!r}"
-            advice = "continue with the original list; a new --name posts all of this list in addition"
+            advice = (
+                "continue with the original list. Alternatively, a new --name posts all of this list as a separate job"
+            )
             corrected_advice = (
                 ", and --corrected posts only its unpaid lines, provided that it is the complete list"
                 if job.kind == "payroll"

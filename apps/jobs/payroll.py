@@ -184,8 +184,8 @@ def read_payroll(
     if total and _parse_amount(total, parser) != sum(amounts):
         message = f"line {total.number} has the total {total.cells['amount']}, but the lines above it add up to"
         raise MatchingError(
-            f"{message} {whole_units(sum(amounts), account_currency.scale):f}: is a line missing, or hidden by a "
-            "filter?"
+            f"{message} {whole_units(sum(amounts), account_currency.scale):f}: check whether a line is missing, or "
+            "hidden by a spreadsheet filter"
         )
     if refused_ids is None:
         _require_no_sum(lines, amounts)
@@ -212,11 +212,13 @@ def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[Hea
             net = next((cell for cell in header.cells if _strip_title_currency(cell.lower()) in NET_PAY_TITLES), title)
             if net != title and _strip_title_currency(title.lower()) not in NET_PAY_TITLES:
                 raise MatchingError(
-                    f"the file has the columns {title} and {net}: remove the one that is not to be paid"
+                    f"the file has the columns {title} and {net}, and either could be the amount: remove the one that "
+                    "is not to be paid"
                 )
             if (unit := _parse_title(title.lower())[1]) and not _is_currency(unit, account_currency):
                 raise MatchingError(
-                    f"the column {title!r} is in {unit.upper()}, but the accounts are in {account_currency.currency}"
+                    f"the column {title!r} is in {unit.upper()}, but the accounts are in {account_currency.currency}: "
+                    "check the file and --from"
                 )
             if CURRENCY not in titles and not unit:
                 require_heading_currency(text, header, account_currency.currency)
@@ -316,10 +318,12 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
                     sides[key] = sides[key] or cell
                 if cell.lower() in DO_NOT_PAY_VALUES or cell not in ("", sides.get(key, cell)):
                     message = (
-                        f"line {row.line_number} has {cell!r} under {title!r}, an ignored column that suggests that "
-                        "the line must not be paid"
+                        f"line {row.line_number} has {cell!r} under {title!r}, which suggests that the line must not "
+                        "be paid, but the payroll ignores that column"
                     )
-                    raise MatchingError(f"{message}: remove the line, or that column if all lines are to be paid")
+                    raise MatchingError(
+                        f"{message}: remove the line, or remove that column if all lines are to be paid"
+                    )
             says_sum = cells.get("account", "").isdecimal() and any(map(SUBTOTAL_LABEL.match, row.cells))
             yield PayrollLine(
                 row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum
@@ -367,7 +371,7 @@ def _require_no_sum(lines: Sequence[PayrollLine], amounts: Sequence[int]) -> Non
             is_of_some = 0 < count <= index and amounts[index] == sums[index] - sums[index - count]
             if is_of_all or is_of_some or (line.is_labelled_total and is_counted and index == other_count > 1):
                 message = f"line {line.number} may be the sum of others, not a payment to account {account}"
-                advice = "remove it, or if it is a payment, put it first and without a word such as Total"
+                advice = "remove it. If it is a payment, move it to the top, and remove any word such as Total"
                 raise MatchingError(f"{message}: {advice}")
 
 
@@ -434,10 +438,11 @@ def _build_amount_parser(
 ) -> AmountParser:
     for line in chain(lines, total):
         if "amount" not in line.cells:
-            raise MatchingError(f"line {line.number} has no amount")
+            raise MatchingError(f"line {line.number} has no amount: add the amount, or remove the line")
         if CURRENCY in line.cells and not _is_currency(line.cells[CURRENCY], account_currency):
             raise MatchingError(
-                f"line {line.number} is in {line.cells[CURRENCY]}, but the accounts are in {account_currency.currency}"
+                f"line {line.number} is in {line.cells[CURRENCY]}, but the accounts are in "
+                f"{account_currency.currency}: check the file and --from"
             )
     try:
         amounts = ((line.number, line.cells["amount"]) for line in chain(lines, total))

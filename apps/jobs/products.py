@@ -138,7 +138,7 @@ def resolve_new_terms(
     current = next((note for note in reversed(product.terms_notes) if note.since <= day), None)
     if current is None:
         raise MatchingError(
-            f"these accounts earn interest since {first_terms.since}, and not yet on {day}: choose a later --day"
+            f"these accounts earn interest since {first_terms.since}, which is after {day}: choose a later --day"
         )
     percent = current.percent if request.percent is None else request.percent
     basis = request.basis or current.basis

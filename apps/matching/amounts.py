@@ -71,7 +71,7 @@ def parse_units(text: str, scale: int, decimal: str = ".") -> int:
     """
     plain_text = "" if decimal != "." and "." in text else text.strip().replace(decimal, ".")
     if not _PLAIN.fullmatch(plain_text):
-        raise ValueError(f"{text!r} is not an amount")
+        raise ValueError(f"{text!r} is not an amount: expected a number such as 12.50")
     integer_part, _, fraction = plain_text.partition(".")
     # The fast path, taken by nearly all rows.
     if len(fraction) <= scale and len(integer_part) + scale <= _FAST_PATH_DIGITS_MAX:

@@ -174,12 +174,14 @@ def _read_records(text: FileText) -> Iterator[_Record]:
         if pending_record is not None:
             yield pending_record
         if code not in (FILE_HEADER, GROUP_HEADER, ACCOUNT_HEADER, DETAIL, *TRAILER_NAMES):
-            raise MatchingError(f"line {line_number}: {code[:20]!r} is not a BAI2 record type")
+            raise MatchingError(
+                f"line {line_number}: {code[:20]!r} is not a BAI2 record type: export the statement from the bank again"
+            )
         # Several files may have been concatenated.
         if code == FILE_HEADER and pending_record is not None and pending_record.code != FILE_TRAILER:
             raise MatchingError(
                 f"line {line_number}: a new BAI2 file starts before the previous file's trailer, so the previous file "
-                "is truncated"
+                "is truncated: download it again"
             )
         pending_record = _Record(code, _split_fields(fields_text), line_number, 1)
     if pending_record is not None:
@@ -336,7 +338,8 @@ def _skip_funds_fields(fields: list[str], index: int, location: str) -> int:
         return index + 1 + FIELDS_PER_FUNDS_TYPE.get(kind, 0)
     if not _COUNT.fullmatch(days := _get_field(fields, index + 1)):
         raise MatchingError(
-            f"{location}: funds type D is missing its number of distributions: export the statement from the bank again"
+            f"{location}: a record with the BAI2 funds type D is missing its number of distributions: export the "
+            "statement from the bank again"
         )
     return index + 2 + 2 * int(days)
 

@@ -159,7 +159,8 @@ def _require_no_dtd(data: InputFile) -> None:
 
     def refuse(*_: object) -> None:
         raise MatchingError(
-            "the file has a DTD, which no statement needs and which could make the parser fetch files or exhaust memory"
+            "the file has a DTD, which no statement needs and which could make the parser fetch files or exhaust "
+            "memory: remove the DOCTYPE declaration"
         )
 
     def end(tag: str, _: object) -> None:

@@ -189,7 +189,7 @@ class SplitAmountDetector:
         row = self._longest if is_longer else None if self._has_numbers else self._with_cents
         if row is not None:
             reason = f"line {row.line_number}: {self._join_cells(row)} could be one amount, or two cells"
-            raise MatchingError(f"{reason}: put it in quotes if it is one, and give all amounts decimals")
+            raise MatchingError(f"{reason}: put it in quotes if it is one amount, and write all amounts with decimals")
 
     def _join_cells(self, row: CsvRow) -> str:
         return f"{row.cell(self._amount)},{row.cell(self.next_title)}"
@@ -202,6 +202,6 @@ def _read_csv_rows(reader: Any) -> Iterator[tuple[int, list[str]]]:
             yield reader.line_num, cells
     except csv.Error as error:
         if "field limit" in str(error):
-            reason = f"a cell has more than {csv.field_size_limit()} characters: is a quote not closed?"
+            reason = f"a cell has more than {csv.field_size_limit()} characters: check for a missing closing quote"
             raise MatchingError(f"line {reader.line_num}: {reason}") from error
         raise MatchingError(f"line {reader.line_num}: {error}") from error

@@ -40,7 +40,7 @@ def parse_day(text: str, order: str = "dmy") -> date:
         day_text, name = (month_name[1], month_name[2]) if month_name[1].isdigit() else (month_name[2], month_name[1])
         month, day, year = _parse_month(name, text), int(day_text), _parse_year(month_name[3])
     else:
-        raise ValueError(f"{text!r} is not a date")
+        raise ValueError(f"{text!r} is not a date: expected a date such as 2026-12-17")
     try:
         return date(year, month, day)
     except ValueError as error:

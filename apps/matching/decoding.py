@@ -128,7 +128,7 @@ def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
             ) from error
         raise MatchingError(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
     if text.is_blank:
-        raise MatchingError("the file is empty")
+        raise MatchingError("the file is empty: download or export it again")
     return text
 
 

@@ -94,8 +94,8 @@ def find_new_lines(
         for index in find_start_indexes(lines, bank_lines, running_balances, opening_balance)
     ):
         advice = (
-            f"other lines of {lines[0].day} were already imported with that opening balance: --forget their file, or "
-            "export from a later date"
+            f"other lines of {lines[0].day} were already imported with that opening balance: withdraw their file with "
+            "--forget, or export from a later date"
         )
     raise MatchingError(f"{reason} {account_currency.format_amount(running_balances[-1])}: {advice}")
 
@@ -258,7 +258,10 @@ def _require_same_batches(
                 f"batch {stored_line.batch} was imported before, and its lines had other references, dates or texts"
             )
             advice = "import the unedited file, or withdraw the earlier one with --forget"
-            raise MatchingError(f"{reason}: {advice}; another merchant account needs an account of its own")
+            raise MatchingError(
+                f"{reason}: {advice}. If the batch belongs to another merchant account, import it with another "
+                "--account"
+            )
     shared_batches = {
         batch
         for batch, stored_line in imported_batch_lines
@@ -267,8 +270,8 @@ def _require_same_batches(
     for stored_line in new_lines:
         if stored_line.kind == LineKind.PAYOUT and normalize_counter(stored_line.batch) in shared_batches:
             reason = (
-                f"batch {stored_line.batch} was imported with some of these rows and another sum, and would be paid "
-                "out twice"
+                f"batch {stored_line.batch} was imported before with only some of these rows and another sum, and "
+                "would be paid out twice"
             )
             raise MatchingError(
                 f"{reason}: withdraw the partial file with --forget, then import the file that has all rows"
@@ -358,7 +361,10 @@ def find_file_lines(
         last_day = max(stored_line.day for stored_line in lines)
         search = search._replace(others=[stored_line for stored_line in search.others if stored_line.day > last_day])
     if later_line := _find_later_line(search, lines):
-        raise MatchingError(f"lines of {later_line.day} were imported after this file: --forget the later files first")
+        raise MatchingError(
+            f"this file cannot be withdrawn, because lines of {later_line.day} were imported after this file: "
+            "--forget the later files first"
+        )
     ids = {stored_line.id for stored_line in search.lines}
     remaining_lines = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
     return (
@@ -412,7 +418,10 @@ def _search_lines(
 
 def _require_imported(search: _FileSearch) -> _FileSearch:
     if not search.is_remainder_withdrawn:
-        raise MatchingError("not all lines of this file were imported: name the file that was imported")
+        raise MatchingError(
+            "--forget cannot withdraw this file, because not all lines of this file were imported: name the file "
+            "that was imported"
+        )
     return search
 
 
@@ -563,7 +572,8 @@ def _list_remaining_bank_lines(
             removed_amount += stored_line.amount
         elif removed_amount:
             raise MatchingError(
-                f"lines of {stored_line.day} were imported after this file: --forget the later files first"
+                f"this file cannot be withdrawn, because lines of {stored_line.day} were imported after this file: "
+                "--forget the later files first"
             )
         else:
             remaining_lines.append(stored_line)
@@ -592,7 +602,9 @@ def decode_spans(spans: Sequence[str], index_by_id: Mapping[bytes, int], order: 
         ids = base64.urlsafe_b64decode(span + "=")
         first_id, last_id = ids[:ID_BYTES], ids[ID_BYTES:]
         if first_id not in index_by_id or last_id not in index_by_id:
-            raise ValueError(f"the stored range {span} refers to unknown statement lines")
+            raise ValueError(
+                f"the record of an earlier import refers to unknown statement lines ({span}): report this as a bug"
+            )
         yield from order[index_by_id[first_id] : index_by_id[last_id] + 1]
 
 

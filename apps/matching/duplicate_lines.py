@@ -32,7 +32,7 @@ from apps.matching.ordering import StatementNumber, collect_statement_numbers, l
 ZONE_DAYS_MAX: Final = 1
 """Most days by which a different time zone can shift a row's date."""
 MONTHS: Final = 12
-_FORGET_ADVICE: Final = "--forget that file, which withdraws all of its days, and import one that covers them all"
+_FORGET_ADVICE: Final = "withdraw the earlier file with --forget, and import a file that covers all of its days"
 _STRIPE_ROW_ID: Final = re.compile(r"txn_\w+|(?:ch|py|po)_[0-9A-Za-z]{14,}")
 """Matches Stripe's id for a balance transaction or its source.
 
@@ -319,7 +319,7 @@ def _require_uncovered_days(
             "twice"
         )
         raise MatchingError(
-            f"{reason}: export from a later date, or if it is from another bank, give it an account of its own"
+            f"{reason}: export from a later date, or use another --account if the file is from another bank"
         )
 
 
@@ -371,7 +371,9 @@ def _require_same_date_order(
         swapped_digests.difference_update(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
         if swapped_digests.issuperset(map(turned, new_lines)):
             reason = "the file's rows were already imported with day and month swapped, and would be imported twice"
-            raise MatchingError(f"{reason}: if that was wrong, withdraw them with --forget and the other --dates")
+            raise MatchingError(
+                f"{reason}: if the earlier import was wrong, withdraw it with --forget and the --dates that it used"
+            )
 
 
 def _require_rows_once(new_lines: Iterable[StoredLine], imported_lines: Iterable[StoredLine]) -> None:

@@ -62,7 +62,9 @@ def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]
     poller.register(file, select.POLLIN)
     while True:
         if not is_regular and not poller.poll(timeout_s * 1000):
-            raise InputFileError(f"the file is a pipe that received no data for {timeout_s:g} s")
+            raise InputFileError(
+                f"the file is a pipe that received no data for {timeout_s:g} s: check the program that writes to it"
+            )
         bytes_read = os.read(file, CHUNK_BYTES - len(chunk))
         chunk, size = chunk + bytes_read, size + len(bytes_read)
         _require_size(size, bytes_max)
@@ -75,7 +77,9 @@ def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]
 
 def _require_size(size: int, bytes_max: int) -> None:
     if size > bytes_max:
-        raise InputFileError(f"the file exceeds the size limit of {_format_size(bytes_max)}")
+        raise InputFileError(
+            f"the file exceeds the size limit of {_format_size(bytes_max)}: divide it into smaller files"
+        )
 
 
 def require_short_lines(chunks: Iterable[bytes], end: bytes = b"\n", bytes_max: int = LINE_BYTES_MAX) -> None:

@@ -222,7 +222,8 @@ def require_currency(currency: str, account_currency: AccountCurrency, location:
     """Raise `CurrencyMismatch` if the currency is not the account's."""
     if currency.strip().upper() != account_currency.currency.upper():
         raise CurrencyMismatch(
-            f"{location} is in {currency or 'no currency'}, but the account is in {account_currency.currency}"
+            f"{location} is in {currency or 'no currency'}, but the account is in {account_currency.currency}: check "
+            "the file and --account"
         )
 
 

@@ -158,7 +158,9 @@ def read_mapping(path: Path) -> ColumnMapping:
     except (InputFileError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
         raise MatchingError(f"the mapping {path} cannot be read: {error}") from error
     except RecursionError as error:
-        raise MatchingError(f"the mapping {path} cannot be read: its lists are nested too deep") from error
+        raise MatchingError(
+            f"the mapping {path} cannot be read: its lists are nested too deep; use flat lists"
+        ) from error
     columns = _get_table(document, "columns", path)
     if unknown_keys := set(columns) - SINGLE_COLUMN_FIELDS - MULTI_COLUMN_FIELDS or set(document) - {
         "columns",
@@ -213,7 +215,7 @@ def _to_strings(value: object) -> tuple[str, ...]:
 def _get_table(document: dict[str, Any], name: str, path: Path) -> dict[str, Any]:
     table = document.get(name, {})
     if not isinstance(table, dict):
-        raise MatchingError(f"the mapping {path}: [{name}] must be a table")
+        raise MatchingError(f"the mapping {path}: [{name}] must be a table in TOML, with one `key = value` per line")
     return table
 
 
@@ -320,7 +322,8 @@ def read_settlement(
         unassigned_row := next((row for row in all_rows if not row.cell(title) and not row.label), None)
     ):
         raise MatchingError(
-            f"line {unassigned_row.line_number} has no account under {title}, but the file covers several accounts"
+            f"line {unassigned_row.line_number} has no account under {title}, but the file covers several accounts: "
+            "fill in that cell"
         )
     for account_number in numbers or [""]:
         if numbers[1:] and account_number != number:
@@ -408,8 +411,8 @@ def _build_statements(
         name = f"batch {batch}" if batch else "the file"
         if batch and (remainder := sum(line.amount for line in lines)):
             raise MatchingError(
-                f"{name} does not add up to its payout: {account_currency.format_amount(remainder)} "
-                "is left, so rows are missing"
+                f"{name} does not add up to its payout: {account_currency.format_amount(remainder)} is left, so rows "
+                "are missing; export the complete report"
             )
         day_balances = () if batch else _read_day_balances(members, balance_only_rows, mapping, formats)
         yield ParsedStatement(
@@ -609,7 +612,8 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
             )
             if is_status and FAILED_STATUS.match(row.cell(title)):
                 raise MatchingError(
-                    f"{reason}: list the values of that column that moved no money in the mapping's [skip]"
+                    f"{reason}: if some of its values mark rows that moved no money, list those values in the "
+                    "mapping's [skip]"
                 )
             is_out = (
                 SIGN_BY_SIDE.get(row.cell(title).lower(), 0) < 0
@@ -618,7 +622,8 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
             )
             if is_out and net and _parse_amount_cell(row, net, formats) > 0:
                 raise MatchingError(
-                    f"{reason}: make that column the mapping's `side`, or its `text` if it is not a side"
+                    f"{reason}: if it distinguishes debits from credits, make that column the mapping's `side`; "
+                    "otherwise map it as `text`"
                 )
 
 
@@ -783,8 +788,8 @@ def _parse_row_amounts(row: CsvRow, mapping: ColumnMapping, formats: _FileFormat
             return amount
         if row.cell(title).lower() not in SIGN_BY_SIDE:
             raise MatchingError(
-                f"line {row.line_number}, {title}: {row.cell(title)!r} is not a side; expected one of "
-                f"{', '.join(SIGN_BY_SIDE)}"
+                f"line {row.line_number}, {title}: {row.cell(title)!r} is not a side (debit or credit); expected one "
+                f"of {', '.join(SIGN_BY_SIDE)}"
             )
         return abs(amount) * SIGN_BY_SIDE[row.cell(title).lower()]
 

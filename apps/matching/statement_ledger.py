@@ -599,7 +599,10 @@ def _page_to_lines(page: EntryPage) -> Iterator[StoredLine]:
 def _require_posted(results: Sequence[Result]) -> None:
     for result in results:
         if not result.posted:
-            raise MatchingError(f"the engine refused {IdBytes(result.id)} with {result.outcome.name}")
+            raise MatchingError(
+                f"the statement could not be stored, because the engine refused {IdBytes(result.id)} with "
+                f"{result.outcome.name}: `posting-engine errors` explains that outcome"
+            )
 
 
 # A repair is an ordinary transfer on our account. Its reference names the repaired item, and its id is derived from the

@@ -201,7 +201,8 @@ class MatchingSession:
                 f"{match_counts[money_in_side]} would match after the change"
             )
             raise MatchingError(
-                f"--money-in is not changed: {message}; reverse those first if they were posted wrongly"
+                f"--money-in is not changed: {message}; if the matching entries were posted the wrong way round, "
+                "reverse them first"
             )
         if (ledger := self.statement_ledger.load_ledger_number()) is not None:
             self.statement_ledger.save_money_in_side(money_in_side, ledger)
@@ -496,10 +497,12 @@ class MatchingSession:
         reservation_ids = _find_item_reservations(reconciliation, item, reservations) if reservations else []
         if reservation_ids:
             message = (
-                f"nothing was posted: it may be the money reserved by {' and '.join(map(id_text, reservation_ids))}"
+                "nothing was posted: this statement line may be the money reserved by "
+                f"{' and '.join(map(id_text, reservation_ids))}"
             )
             raise MatchingError(
-                f"{message}; a commit would book it again: commit first, or pass --anyway to post regardless"
+                f"{message}, and a later commit would book it again: commit the reservation first, or pass --anyway "
+                "to post regardless"
             )
         objections = [] if anyway else self._collect_objections(reconciliation, item, reservations)
         if likely_objection := next((objection for objection in objections if objection.is_likely), None):
@@ -512,7 +515,7 @@ class MatchingSession:
             )
             raise MatchingError(
                 f"{message} cannot be ruled out; settle those first, or verify that the item is not booked and pass "
-                "--checked, which unlike --anyway still refuses if it finds a likely match"
+                "--checked"
             )
         if objections and not checked:
             raise MatchingError(f"nothing was posted: {objections[0].message}; otherwise pass --checked")
@@ -703,7 +706,8 @@ def _resolve_money_in_side(stored: Side | None, requested: Side | None) -> Side:
         side = f"{stored.name.lower()}s"
         message = f"money comes in on the {side} of this account, as stored at the first import"
         raise MatchingError(
-            f"{message}: leave --money-in out, or if that was wrong, add --change to it in `match files`"
+            f"{message}: leave --money-in out, or correct the stored setting with `match files --money-in SIDE "
+            "--change`"
         )
     return stored or requested or Side.DEBIT
 

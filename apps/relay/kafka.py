@@ -101,7 +101,7 @@ class KafkaSink(BrokerSink[int]):
         """Publish the batch's unsent events, and wait until Kafka has acknowledged all of them."""
         producer = self._producer
         if producer is None:
-            raise SinkUnavailable("Kafka is not connected")
+            raise SinkUnavailable("the relay is not connected to Kafka, and will reconnect")
         try:
             for event, value in self._select_unsent(batch):
                 self._produce(producer, self._choose_message_key(event), value)
@@ -164,7 +164,7 @@ class KafkaSink(BrokerSink[int]):
             deadline_s = monotonic() + BROKER_TIMEOUT_S
             while unfinished_partitions:
                 if monotonic() >= deadline_s:
-                    raise KafkaException(f"partition {min(unfinished_partitions)} is not responding")
+                    raise KafkaException(f"Kafka partition {min(unfinished_partitions)} is not responding")
                 message = consumer.poll(POLL_TIMEOUT_S)
                 if message is None:
                     continue

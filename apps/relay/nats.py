@@ -80,7 +80,7 @@ class NatsSink(BrokerSink[str]):
     def write(self, batch: EventBatch) -> None:
         """Publish the batch's unsent events in order, waiting for each acknowledgement."""
         if self._runner is None or self._connection is None:
-            raise SinkUnavailable("NATS is not connected")
+            raise SinkUnavailable("the relay is not connected to NATS, and will reconnect")
         try:
             self._runner.run(self._publish(self._connection, self._select_unsent(batch)))
         except NoStreamResponseError as error:

@@ -403,7 +403,7 @@ class PostgresSink(Sink):
         """
         connection = self._connection
         if connection is None:
-            raise SinkUnavailable("PostgreSQL is not connected")
+            raise SinkUnavailable("the relay is not connected to PostgreSQL, and will reconnect")
         try:
             with connection.transaction():
                 self._require_lock(
@@ -435,7 +435,7 @@ class PostgresSink(Sink):
         With `flush_all`, write every buffered event and renumber all entries that arrived out of order.
         """
         if self._reorderer is None:
-            raise SinkUnavailable("PostgreSQL is not connected")
+            raise SinkUnavailable("the relay is not connected to PostgreSQL, and will reconnect")
         events, cursor = self._merger.take(flush_all=flush_all)
         cursor = cursor or self._cursor
         with self._locked_transaction() as connection:

@@ -164,7 +164,7 @@ def compare_rows(
     """
     (late_accounts,) = connection.execute("SELECT count(*) FROM late_entries").fetchone() or (0,)
     if late_accounts:
-        message = f"the entries of {late_accounts} accounts are still waiting to be reordered"
+        message = f"the relay has not yet sorted the late entries of {late_accounts} accounts in PostgreSQL"
         raise EngineStopped(ExitCode.REFUSED, f"{message}: compare again once the relay has caught up")
     transfer_count = mismatch_count = expired_count = 0
     reported_mismatches = list[RowMismatch]()
@@ -431,7 +431,10 @@ class _CopyComparison:
                 if not is_same_account(_summarize_account_row(rows.get(account)), engine)
             }
             if len(suspects) > DIFFERING_ACCOUNTS_MAX:
-                message = f"more than {DIFFERING_ACCOUNTS_MAX} accounts have changed since the copy's last event"
+                message = (
+                    f"more than {DIFFERING_ACCOUNTS_MAX} accounts have changed since the last event that reached "
+                    "PostgreSQL"
+                )
                 raise EngineStopped(ExitCode.REFUSED, f"{message}: compare them once the relay has caught up")
         (count,) = self._connection.execute("SELECT count(*) FROM accounts").fetchone() or (0,)
         if count > copied_count:
@@ -452,7 +455,7 @@ class _CopyComparison:
         end = fetch_end_positions(self._client, timeout_s, NOTHING_COMPARED_MESSAGE)
         new_groups = end.keys() - places_of(self._cursor).keys()
         if new_groups:
-            message = f"the copy has no events from the new group {min(new_groups)}"
+            message = f"the PostgreSQL copy has no events from the new group {min(new_groups)}"
             raise EngineStopped(ExitCode.REFUSED, f"{message}: run the relay, then compare again")
         return end
 

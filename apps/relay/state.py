@@ -60,7 +60,9 @@ class RelayStateFile:
         """Save the cursor and an optional dead letter in one transaction. Raises `SinkUnavailable`."""
         database = self._database
         if database is None:
-            raise SinkUnavailable(f"{self._path} is not open")
+            raise SinkUnavailable(
+                f"the relay's cursor cannot be saved, because the state file {self._path} is not open"
+            )
         with _translate_sqlite_errors(self._path):
             # Sync a dead letter to disk, because the engine will not redeliver the event if it stores the cursor.
             if dead_letter is not None:
@@ -134,7 +136,7 @@ def open_dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
         with closing(connect(path)) as database:
             yield database
     except sqlite3.Error as error:
-        raise EngineStopped(ExitCode.FAILED, f"{path} cannot be used: {error}") from error
+        raise EngineStopped(ExitCode.FAILED, f"the relay's state file {path} cannot be used: {error}") from error
 
 
 def read_dead_letters(database: sqlite3.Connection) -> Iterator[DeadLetter]:
@@ -156,4 +158,4 @@ def _translate_sqlite_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise SinkUnavailable(f"{path} cannot be used: {error}") from error
+        raise SinkUnavailable(f"the relay's state file {path} cannot be used: {error}") from error

@@ -108,7 +108,7 @@ class WebhookEndpoint:
         if status in UNAVAILABLE_STATUSES:
             raise SinkUnavailable(f"{self.name} is unavailable or busy: it answered {status}", retry_after_s)
         if status == HTTP_CONTENT_TOO_LARGE:  # An event cannot be split into smaller requests.
-            advice = f"raise its limit, or its proxy's, above {len(body)} bytes"
+            advice = f"raise the request size limit of the receiver or its proxy above {len(body)} bytes"
             raise EventRejected(f"{self.name} answered {status} ({advice})", retry_after_s)
         if not 200 <= status < 300:
             raise EventRejected(f"{self.name} answered {status}", retry_after_s)

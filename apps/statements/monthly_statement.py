@@ -125,8 +125,8 @@ def load_days_before_first_close(server: Server, business_days: BusinessDays) ->
         if not is_permission_denied(error):
             raise
         message = (
-            f"days before {first_closed_day.date} use the current calendar's cutoff: reading the earlier calendar "
-            "needs the role audit"
+            f"days before {first_closed_day.date} use the current calendar's cutoff time, because reading the earlier "
+            "calendar needs the role audit"
         )
         click.echo(message, err=True)
         calendar = parse_calendar(business_days.calendar, 0)

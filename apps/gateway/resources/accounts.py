@@ -154,7 +154,7 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         try:
             ledger = await session.ledger_by_number((await read_account(session, call.path_id)).ledger)
         except NotAllowed as fault:
-            advice = "The request needs this role only to look up the account: send `ledger` to skip the lookup"
+            advice = "The request needs the missing role only to look up the account: send `ledger` to skip the lookup"
             raise ProblemError(session.describe_fault(fault, advice)) from None
     else:
         ledger = await session.ledger_by_code(body.ledger)

@@ -45,7 +45,11 @@ async def get_day_report(call: Call, query: inputs.DayReportQuery) -> outputs.Da
     """
     day, known_at = _path_day(call), None if query.known_at is None else parse_date(query.known_at, "known_at")
     if _turns.locked():
-        raise request_error(429, "OVERLOADED", f"{CONCURRENT_REPORTS_MAX} day reports are being read: retry later")
+        raise request_error(
+            429,
+            "OVERLOADED",
+            f"{CONCURRENT_REPORTS_MAX} day reports are already being read, which is the limit: retry later",
+        )
     async with _turns:
         report = await call.session.client.day_report(day, known_at=known_at, timeout_s=REPORT_TIMEOUT_S)
     return outputs.DayReport(

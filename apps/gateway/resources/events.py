@@ -153,7 +153,7 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
     message with status 200, because `EventSource` never reconnects after another status.
     """
     if query.after is not None and query.from_time is not None:
-        raise invalid_field("from", "cannot be combined with after: send only one of them")
+        raise invalid_field("from", "cannot be combined with the parameter `after`: send only one of them")
     open_stream = partial(
         call.session.client.event_batches,
         accounts=[parse_id(account, "account") for account in query.account],

@@ -82,7 +82,9 @@ def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int
     for index, part in enumerate(body.parts):
         credit = parse_id(part.credit, f"parts[{index}].credit")
         if credit == debit or credit in shares:
-            raise invalid_field(f"parts[{index}].credit", "must differ from debit and from the other parts")
+            raise invalid_field(
+                f"parts[{index}].credit", "must differ from the debit account and from the accounts of the other parts"
+            )
         shares[credit] = parse_share(part.share, f"parts[{index}].share")
     remainder_to = None if body.remainder_to is None else parse_id(body.remainder_to, "remainder_to")
     if remainder_to is not None and (body.by != "percentages" or remainder_to == debit):

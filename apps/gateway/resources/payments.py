@@ -36,7 +36,7 @@ async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainRe
     id, credit = call.choose_id(body.id), parse_id(body.credit, "credit")
     sources = [parse_id(source, f"sources[{index}]") for index, source in enumerate(body.sources)]
     if credit in sources:
-        raise invalid_field("credit", "must differ from all sources")
+        raise invalid_field("credit", "must differ from all accounts in `sources`")
     parties = Parties(sources[0], credit, await call.session.ledger_by_code(body.ledger))
     payment = prepare_posting(id, Kind[body.kind.upper()], parties, body, body.amount, expires_s=body.expires_after_s)
     legs = legs_from_sources(sources, payment.to_transfer())

@@ -314,8 +314,8 @@ async def _find_parties(call: Call, body: inputs.DependentTransfer, noun: str) -
         stored = await read_transfer(call.session, call.path_id, noun)
     except NotAllowed as fault:
         advice = (
-            f"The request needs this role only to look up the {noun}: send the {noun}'s `debit`, `credit` and `ledger` "
-            "to skip the lookup"
+            f"The request needs the missing role only to look up the {noun}: send the {noun}'s `debit`, `credit` and "
+            "`ledger` to skip the lookup"
         )
         raise ProblemError(call.session.describe_fault(fault, advice)) from None
     if debit is None and Flag.LINKED in stored.transfer.flags:

@@ -31,7 +31,11 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
     is_current = at_ns is None and not from_ns and query.basis == "booked"
     if _turns.locked():
-        raise request_error(429, "OVERLOADED", f"{CONCURRENT_TOTALS_MAX} totals are being computed: retry later")
+        raise request_error(
+            429,
+            "OVERLOADED",
+            f"{CONCURRENT_TOTALS_MAX} totals are already being computed, which is the limit: retry later",
+        )
     try:
         async with _turns, asyncio.timeout(TIMEOUT_S):
             totals = await call.session.client.totals(

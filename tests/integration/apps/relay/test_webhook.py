@@ -425,5 +425,5 @@ def test_retry_after_header_is_parsed_as_seconds_or_an_http_date() -> None:
 def test_http_413_error_advises_raising_the_receivers_size_limit(receiver: Receiver, tmp_path: Path) -> None:
     receiver.answer = lambda event: 413
     sender = webhook.WebhookEndpoint(receiver.url, webhook.load_or_create_secret(receiver.secret)[0])
-    with closing(sender), pytest.raises(EventRejected, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
+    with closing(sender), pytest.raises(EventRejected, match=r"413 \(raise the request size limit .* above 12 bytes"):
         sender.send("id", b'{"id": "id"}')

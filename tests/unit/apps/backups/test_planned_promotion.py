@@ -118,7 +118,7 @@ def test_standby_promotion_refuses_a_replica_that_is_past_the_planned_promotion_
     apply_all(primary, RECORDS[30:])
     back_up(tmp_path / "archive", {0: primary})
     assert not run("standby", tmp_path / "archive", "--to", tmp_path / "ahead", "--replicas", 2)
-    assert "after the end of the plan" in str(promote(tmp_path / "ahead"))
+    assert "after the end of the promotion plan" in str(promote(tmp_path / "ahead"))
 
 
 def test_standby_groups_promoted_on_separate_machines_get_the_newest_cluster_settings(tmp_path):
@@ -129,7 +129,7 @@ def test_standby_groups_promoted_on_separate_machines_get_the_newest_cluster_set
         groups.log(1, change_record(AnnounceLedger(77, "GBP", 2), machines[1].ledger_state.last_timestamp_ns + 1))
         groups.run(30)
         back_up(tmp_path / "archive", machines)
-    assert "the plan still needs group 1" in str(promote(tmp_path / "first", "--new-plan"))
+    assert "the promotion plan still needs group 1" in str(promote(tmp_path / "first", "--new-plan"))
     assert not promote(tmp_path / "second")
     assert not promote(tmp_path / "first")
     assert not run("promote", "--folder", tmp_path / "standby", "--yes")

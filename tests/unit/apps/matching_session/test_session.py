@@ -304,7 +304,8 @@ def test_correcting_entry_is_refused_if_an_open_reservation_may_explain_the_bank
     item = next(found.decision.items())
     if is_it:
         with pytest.raises(
-            MatchingError, match=f"nothing was posted: it may be the money reserved by {id_text(as_id(held.id))}"
+            MatchingError,
+            match=f"nothing was posted: this statement line may be the money reserved by {id_text(as_id(held.id))}",
         ):
             session.repair(found, item, OTHER, checked=True)
     else:
@@ -388,7 +389,7 @@ def test_undoing_the_correction_for_a_removed_bank_line_needs_a_bank_file_coveri
     client.posted[as_id(repair.id)] = replace(repair, effective_at=DAY + DAY_NS)
     other = file("c.csv", "21;1,00;y", account="DE02")
     refused = session.import_files([second, other])
-    assert "withdraws all of its days" in str(refused[second])
+    assert "a file that covers all of its days" in str(refused[second])
     assert "for bank account DE02" in str(refused[other])
     session.withdraw_files([first])
     assert session.import_files([second]) == {}
