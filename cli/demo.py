@@ -102,7 +102,9 @@ class DemoCluster:
                     return list(groups)
                 if time.monotonic() > deadline_s:
                     raise EngineStopped(
-                        ExitCode.FAILED, f"after {READY_S_MAX} s there are groups {problem}: {pending_groups}"
+                        ExitCode.FAILED,
+                        f"the demo stopped, because after {READY_S_MAX} s there are still groups {problem}: "
+                        f"{pending_groups}",
                     )
                 time.sleep(POLL_PAUSE_S)
 

@@ -374,7 +374,7 @@ def retry(url: str, state: Path, secret: Path) -> None:
             accepted_count += 1
     print_line(f"{accepted_count} events were taken, {refused_count} refused again.")
     if refused_count:
-        message = f"{receiver.name} refuses {refused_count} events: `posting-engine relay dead` lists them"
+        message = f"{receiver.name} still refuses {refused_count} events: `posting-engine relay dead` lists them"
         raise EngineStopped(ExitCode.REFUSED, message)
 
 

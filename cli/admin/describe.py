@@ -121,7 +121,7 @@ def _print_notes(description: DescribeClusterResponse, cluster: ClusterReader) -
     if pin_note := describe_pin(description):
         print_line(f"note: {pin_note}")
     for address in (router for router, is_serving in cluster.routers.items() if not is_serving):
-        print_line(f"note: the router at {address} does not serve")
+        print_line(f"note: the router at {address} does not serve requests")
     for difference in description.differences:
         if not difference.startswith(LEDGERS_ADDED_PREFIX):  # `up` and `settings` report these differences.
             print_line(f"note: {difference}")

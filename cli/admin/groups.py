@@ -314,7 +314,10 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
         if group.group not in descriptions_by_group or not descriptions_by_group[group.group].slots
     ]
     if empty_groups:
-        message = f"group {empty_groups[0]} of cluster.yml has no accounts yet: wait until `groups list` shows some"
+        message = (
+            f"group {empty_groups[0]} of cluster.yml has no accounts yet, so it is still being added: wait until "
+            "`groups list` shows its accounts"
+        )
         raise EngineStopped(ExitCode.REFUSED, message)
     if requested_group is not None and requested_group not in descriptions_by_group:
         group_list = ", ".join(map(str, descriptions_by_group))

@@ -49,9 +49,13 @@ def backup(
     It needs the role `audit` and must be able to reach the nodes directly.
     """
     if follow and check:
-        raise click.UsageError("--follow checks the archive continuously: leave --check out")
+        raise click.UsageError(
+            "--check cannot be combined with --follow, which checks the archive continuously: leave --check out"
+        )
     if follow and keep_days:
-        raise click.UsageError("--follow writes to a single archive: leave --keep out")
+        raise click.UsageError(
+            "--keep cannot be combined with --follow, which writes to a single archive: leave --keep out"
+        )
     require_no_other_backup(archive, is_rotated=bool(keep_days))  # This comes first, because the rest can be slow.
     source = BackupSource(target)
     compile_with_progress()

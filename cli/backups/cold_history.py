@@ -47,7 +47,10 @@ def repair_cold(archive: Path, config: Path) -> None:
     from engine.storage.cold.repair import repair_objects
 
     if (storage := open_cold_storage(cluster)) is None:
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{config} has no `cold_history` section: name the cluster's file")
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID,
+            f"{config} has no `cold_history` section: name the cluster.yml of a cluster that uses cold storage",
+        )
     checked_count = repaired_count = 0
     for name, was_repaired in repair_objects(newest_archive(archive), storage):
         checked_count, repaired_count = checked_count + 1, repaired_count + was_repaired

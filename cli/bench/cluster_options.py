@@ -74,7 +74,8 @@ def validate_cluster_options(target: ClusterTarget) -> None:
         if name := next(filter(is_typed, TEMPORARY_CLUSTER_OPTIONS), None):
             raise click.UsageError(
                 f"--{name.replace('_', '-')} is for a temporary cluster, but the cluster of "
-                f"{target.server or target.folder} was selected by --server, --folder or the environment"
+                f"{target.server or target.folder} was selected by --server, --folder or the environment: omit one of "
+                "the two"
             )
     elif name := next(filter(is_typed, RUNNING_CLUSTER_OPTIONS), None):
         raise click.UsageError(f"--{name} is for a running cluster: name it with --server or --folder")

@@ -55,7 +55,7 @@ def merge(results: tuple[Path, ...], as_json: bool, output: Path | None, report:
         numbers = ", ".join(map(str, summary.missing_generators))
         raise EngineStopped(
             ExitCode.INCOMPLETE,
-            f"pass the result file of every generator, because those of these generators are missing: {numbers}",
+            f"the results of these generators are missing: {numbers}; pass the result file of every generator",
         )
 
 

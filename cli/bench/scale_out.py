@@ -146,7 +146,11 @@ def scale_out(
     except (KeyboardInterrupt, EngineStopped) as error:
         if not series.measurements:
             raise
-        reason = error if isinstance(error, EngineStopped) else EngineStopped(ExitCode.INCOMPLETE, "it was interrupted")
+        reason = (
+            error
+            if isinstance(error, EngineStopped)
+            else EngineStopped(ExitCode.INCOMPLETE, "the measurement was interrupted")
+        )
         series.warnings.append(f"Some measurements are missing: {reason}")
         series.emit(outputs, rounds)
         raise EngineStopped(reason.code, f"the benchmark is incomplete: {reason}") from error
@@ -171,7 +175,7 @@ class _Series:
         summary = self._run(cluster, self._load.build_plan(shape, batch, self._load.duration_s), meter)
         (stream,) = summary.streams
         if not stream.posted:
-            raise EngineStopped(ExitCode.FAILED, f"{shape} posted nothing: raise --duration")
+            raise EngineStopped(ExitCode.FAILED, f"the cluster of shape {shape} posted nothing: raise --duration")
         measurement = Measurement(
             *shape, batch, stream.posted, stream.cross_share, stream.phases[0].transfers_per_s, meter.use
         )

@@ -248,7 +248,10 @@ def _select_fault_kinds(names: Sequence[str], commands: Sequence[str], *, has_sa
     """Return the kinds that `--faults` selects. Raises `EngineStopped` if the run cannot inject one of them."""
     for command in commands:
         if command in (*FAULT_OPTIONS, *FAULT_FAMILIES) and (command == "kill" or not shutil.which(command)):
-            raise EngineStopped(ExitCode.USAGE, f"--fault runs a shell command: use --faults {command} instead")
+            raise EngineStopped(
+                ExitCode.USAGE,
+                f"--fault runs a shell command, but {command} is a built-in fault: use --faults {command} instead",
+            )
     if not names:
         return list(FAULT_KINDS)
     try:

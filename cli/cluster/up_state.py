@@ -202,7 +202,7 @@ def wait_until_reloaded(
             report_progress(last_step := state.doing)
         if find_supervisor_pid(logs) != process:
             raise EngineStopped(
-                ExitCode.UNREACHABLE, "the `posting-engine up` that ran the cluster has ended: start it"
+                ExitCode.UNREACHABLE, "the `posting-engine up` that ran the cluster has ended: start it again"
             )
         if time.monotonic() > deadline_s:
             raise EngineStopped(

@@ -203,7 +203,10 @@ def _restart_under_supervisor(target: ClusterTarget, config: ClusterConfig, targ
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         description = cluster.description
     if stale_replicas := find_unrestarted_replicas(description, time.monotonic() - start_s):
-        problem = f"{' and '.join(stale_replicas)} kept running, for example because cluster.yml only added groups"
+        problem = (
+            f"the upgrade is incomplete: {' and '.join(stale_replicas)} kept running without a restart, for example "
+            "because a new group was being loaded"
+        )
         raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: run this again")
     for group in description.groups:
         for replica in group.replicas:

@@ -62,7 +62,7 @@ def command(
     it.
     """
     if accounts and (ledger or codes):
-        raise click.UsageError("--account cannot be used with --ledger or --code")
+        raise click.UsageError("--account cannot be used with --ledger or --code: select the accounts in only one way")
     selection = AccountSelection(accounts, server.ledger(ledger).number if ledger else 0, codes)
     results = write_statements(
         server, month, selection, to, form, has_names=not no_names, pdf_processes=count_usable_cpus()

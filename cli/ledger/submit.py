@@ -84,7 +84,10 @@ def _read_ledger(server: Server, account: bytes) -> LedgerInfo:
             raise
         first_ledger, *other_ledgers = server.ledgers.values()
         if other_ledgers:
-            message = f"you may not read accounts, so name their ledger, such as --ledger {first_ledger.code}"
+            message = (
+                "the accounts' ledger cannot be looked up, because you may not read accounts: name their ledger, "
+                f"such as --ledger {first_ledger.code}"
+            )
             raise EngineStopped(ExitCode.REFUSED, message) from error
         return first_ledger
 
@@ -147,7 +150,10 @@ def _warn_about_missing_details(request: PostTransfersRequest, results: Sequence
     if request.with_balances and not results[0].HasField("balances"):
         warnings.append("the server runs an older version that reports no balances: upgrade it")
     if request.transfers[0].metadata and not any(result.HasField("moved") for result in results):
-        warnings.append("the server may run an older version that ignores metadata: check with `transfer`")
+        warnings.append(
+            "the server may run an older version that ignores metadata: check the stored transfer with "
+            "`posting-engine transfer ID`"
+        )
     for warning in dict.fromkeys(warnings):
         click.echo(escape_for_terminal(warning), err=True)
 

@@ -355,7 +355,11 @@ def accept(server: Server, line: bytes, entries: tuple[bytes, ...], account: byt
             message = (
                 f"{id_text(item_id)} is open: {open_item.state.value}, by {result.format_amount(open_item.difference)}"
             )
-            click.echo(f"{message}; accept the entries that make up the rest too, or repair it", err=True)
+            click.echo(
+                f"{message}; run `match accept` with the remaining entries too, or post the difference with `match "
+                "repair`",
+                err=True,
+            )
             return
 
 

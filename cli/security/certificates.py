@@ -294,7 +294,8 @@ def _load_private_key(path: Path) -> ec.EllipticCurvePrivateKey:
         ) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise EngineStopped(
-            ExitCode.CONFIG_INVALID, f"{path} is not an elliptic-curve key: create the request yourself"
+            ExitCode.CONFIG_INVALID,
+            f"{path} is not an elliptic-curve key: create the certificate signing request with your own tools",
         )
     return key
 
@@ -319,7 +320,11 @@ def load_or_create_authority(folder: Path, cluster_id: str) -> CertificateAuthor
                 f"{problem}, or use --requests to create signing requests for the certificate authority",
             ) from error
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{key_file} is not an elliptic-curve key: use --requests")
+            raise EngineStopped(
+                ExitCode.CONFIG_INVALID,
+                f"{key_file} is not an elliptic-curve key, so this command cannot sign with it: use --requests to "
+                "create signing requests instead",
+            )
         if certificate.public_key() != key.public_key():
             problem = f"{key_file} is not the key of the first authority in {cert_file}"
             raise EngineStopped(

@@ -195,7 +195,9 @@ def _build_grants(
     )
     cluster_wide_role = next((role for role in roles if role not in PER_LEDGER_ROLES), None)
     if ledgers and cluster_wide_role is not None:
-        raise EngineStopped(ExitCode.USAGE, f"{cluster_wide_role} is for the whole cluster: leave out --ledger")
+        raise EngineStopped(
+            ExitCode.USAGE, f"the role {cluster_wide_role} is for the whole cluster: leave out --ledger"
+        )
     numbers = [_resolve_ledger_number(description.ledgers, ledger) for ledger in ledgers] or [ALL_LEDGERS]
     return [RoleGrant(name=caller, role=role, ledger=ledger_number) for ledger_number in numbers for role in roles]
 

@@ -133,7 +133,9 @@ POLL_INTERVAL_S: Final = 0.02
 EXIT_TIMEOUT_S: Final = 60.0
 FORK_TIMEOUT_S: Final = 300.0
 """Timeout for a fork. It is long because the first fork waits until the server has imported everything."""
-_NOT_STARTED_MESSAGE: Final = "the fork server started no process: see fork-server.log"
+_NOT_STARTED_MESSAGE: Final = (
+    "the fork server, which launches the cluster's nodes and routers, could not start a process: see fork-server.log"
+)
 
 
 class ForkedProcess:

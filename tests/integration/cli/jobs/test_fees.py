@@ -101,7 +101,7 @@ async def test_fee_for_a_payment_before_the_first_day_close_is_charged_in_the_pa
         assert "2025-12 has no closed business day" in (await charge(cluster, fees, *terms, month="2025-12"))[1]
         older = Job("fees", date(2026, 2, 28), 1, "8", "2026-02")
         assert await record_input(client, older, "0.00 EUR, 0.10 a payment, to somebody", "digest")
-        assert "with those of 2026-02, by an older version" in (await charge(cluster, fees, *terms, code=8))[1]
+        assert "its payments together with those of 2026-02" in (await charge(cluster, fees, *terms, code=8))[1]
         assert not (await charge(cluster, fees, "--amount", "1", code=8))[1]
 
 

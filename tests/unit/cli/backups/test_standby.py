@@ -303,7 +303,7 @@ def test_a_standby_that_has_dropped_cold_history_is_promoted(tmp_path: Path, los
     if loss == "majority":  # Only records without a journal block are validated, which reads earlier transfers.
         with open_archive(archive, CLUSTER, PART_BYTES) as writer:
             writer.commit({0: tail})
-        assert "a log record needs cold history" in refused(folder, ExitCode.UNREACHABLE)
+        assert "cannot be applied without old transfers from cold storage" in refused(folder, ExitCode.UNREACHABLE)
         shutil.copytree(tmp_path / "unmounted", cold)
     result = asked("promote", "--folder", folder, "--yes", *["--without-archive"] * (loss == "archive"))
     assert result.exit_code == 0, result.exception

@@ -112,7 +112,8 @@ def test_bench_merge_sums_load_generator_results_and_accepts_its_own_output(
 def test_bench_merge_reports_a_missing_load_generator_result(result_files: list[Path]) -> None:
     merged = invoke("merge", result_files[0])
     assert "generators in this report: 1 of 2" in merged.stdout
-    assert (merged.exception.code, str(merged.exception)[-10:]) == (ExitCode.INCOMPLETE, "missing: 2")
+    assert merged.exception.code == ExitCode.INCOMPLETE
+    assert "missing: 2;" in str(merged.exception)
 
 
 def first_stream(document: dict[str, Any]) -> dict[str, Any]:
