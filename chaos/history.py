@@ -420,7 +420,7 @@ def read_history(path: Path) -> History:
             elif call in calls:
                 _apply_response(calls[call], line)
             elif not call:
-                raise ValueError("the history line has no call number")
+                raise ValueError("a line of the chaos history does not say which call it belongs to")
         except (AttributeError, KeyError, TypeError, ValueError):
             skipped_lines.append(_build_skipped_line(line_number, text))
         else:
