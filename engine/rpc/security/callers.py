@@ -17,6 +17,7 @@ import grpc
 from engine.core.formats.records import Words
 from engine.core.roles import Policy, Role
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
+from engine.rpc.group_client import CALLER_KEY
 from engine.rpc.grpc.server import Context, Handlers, Server
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement
@@ -155,8 +156,6 @@ def encode_caller_name(name: str, *, is_uri: bool) -> str:
 
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
-CALLER_KEY: Final = "postingengine-caller"
-"""The metadata key that carries the caller's name."""
 INTERNAL_METADATA_PREFIX: Final = "postingengine-"
 """Prefix of the metadata keys that only nodes and routers may set."""
 STREAM_RECHECK_INTERVAL_S: Final = 5.0

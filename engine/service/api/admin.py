@@ -27,13 +27,13 @@ from engine.rpc.faults import (
     fault_to_status,
     statistics_disabled,
 )
-from engine.rpc.group_client import GroupClient
+from engine.rpc.group_client import CALLER_KEY, GroupClient
 from engine.rpc.group_client import epoch_metadata as by_epoch
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.process.process import REVERSIBLE_MARK, installed_version
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.security.certificates import unprotected_port_warnings
-from engine.service.api.callers import IDENTITY_KEY, caller_identity
+from engine.service.api.callers import caller_identity
 from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.hot_accounts.statistics import ActivityWindow, SplitAdvice
 from engine.service.reading.accounts import wait_for_account_count
@@ -316,7 +316,7 @@ class AdminServicer:
         """
         config, settings = self._replica.identity.config, self._replica.settings()
         identity_metadata, epoch_metadata = (
-            ((IDENTITY_KEY, caller_identity(context)),),
+            ((CALLER_KEY, caller_identity(context)),),
             by_epoch(settings.placement_epoch),
         )
         groups = {entry.group for entry in config.groups if entry.splits is None} | {

@@ -8,6 +8,7 @@ from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import owns_all_slots
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.group_client import (
+    CALLER_KEY,
     EPOCH_KEY,
     IDS_CLAIMED,
     RESENDS_WAITING,
@@ -20,8 +21,6 @@ from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
 
-IDENTITY_KEY: Final = "postingengine-caller"
-"""The metadata key under which a router names the original caller."""
 AT_LEADER_KEY: Final = "at-leader"
 """The metadata key that marks a client as posting directly to a leader, without a router.
 
@@ -141,7 +140,7 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
     epoch, snapshot_time = headers.get(EPOCH_KEY, ""), headers.get(SNAPSHOT_TIME_KEY, "")
     client_epoch = headers.get(AT_LEADER_KEY, "")
     return RequestMetadata(
-        truncate_identity(headers.get(IDENTITY_KEY, "")),
+        truncate_identity(headers.get(CALLER_KEY, "")),
         int(epoch) if epoch.isdecimal() else None,
         bool(headers.get(SPLIT_EPOCH_KEY)),
         AT_LEADER_KEY in headers,

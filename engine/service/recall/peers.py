@@ -20,7 +20,7 @@ from engine.core.split.buckets import AccountPresence, BucketReport, parse_bucke
 from engine.core.split.pools import AccountSide, BucketBalances
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.faults import CallFailed, deadline_passed
-from engine.rpc.group_client import GroupClient, epoch_metadata
+from engine.rpc.group_client import CALLER_KEY, GroupClient, epoch_metadata
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
 from engine.service.replica_core import ReplicaCore
@@ -37,7 +37,6 @@ REQUEST_S_MAX: Final = 30.0
 """How long a recall waits for one group."""
 MOVES_MAX: Final = 4096
 """The maximum number of moves that one leader has in progress."""
-_CALLER_KEY: Final = "postingengine-caller"
 _NS_PER_S: Final = 1_000_000_000
 
 
@@ -161,7 +160,7 @@ class BucketPeers:
 
     async def send_to_other_buckets(self, rows: Sequence[bytes], timeout_s: float) -> None:
         """Have all other groups log BUCKET records, and wait up to `timeout_s` for each to succeed or fail."""
-        cluster_id, metadata = self._replica.identity.config.cluster_id, ((_CALLER_KEY, self.identity),)
+        cluster_id, metadata = self._replica.identity.config.cluster_id, ((CALLER_KEY, self.identity),)
 
         async def send(group: int, deadline_s: float) -> bytes:
             request = MakeBucketsRequest(cluster_id=cluster_id, group=group, rows=b"".join(rows), attempt=1)
@@ -196,7 +195,7 @@ class BucketPeers:
             return await self._connections.read_local(request, deadline_s)
         addressed_request = ReadBucketsRequest(cluster_id=self._replica.identity.config.cluster_id, group=group)
         addressed_request.MergeFrom(request)
-        metadata = ((_CALLER_KEY, self.identity), *epoch_metadata(epoch))
+        metadata = ((CALLER_KEY, self.identity), *epoch_metadata(epoch))
         client = self._connections.client_of(group)
         return ReadBucketsResponse.FromString(
             await client.call(READ_BUCKETS, addressed_request.SerializeToString(), deadline_s, metadata)
@@ -275,7 +274,7 @@ class BucketPeers:
             responses = (await self._replica.step(record, Caller(self.identity, 1), deadline_s)).joined_responses()
         else:
             client, cluster_id = self._connections.client_of(group), self._replica.identity.config.cluster_id
-            options = StepRequestOptions(((_CALLER_KEY, self.identity),), ANY_PLACEMENT)
+            options = StepRequestOptions(((CALLER_KEY, self.identity),), ANY_PLACEMENT)
             responses = (
                 await send_steps(client, cluster_id, record._replace(compact=False), options, deadline_s)
             ).answers

@@ -10,10 +10,9 @@ from engine.core.cross_group.step_responses import encode_step_responses
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.group_client import GroupClient, LeaderResponse, create_group_client
+from engine.rpc.group_client import CALLER_KEY, GroupClient, LeaderResponse, create_group_client
 from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.service.api.callers import IDENTITY_KEY
 from engine.service.api.transaction_steps import handle_steps
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.recovery.step_sender import RecoveryStepSender
@@ -43,7 +42,7 @@ class _OwnGroupClient:
         """Apply the steps of a serialized `StepRequest`. Raises `CallFailed`."""
         request = StepRequest.FromString(join_parts(message))
         steps = decode_steps(request.rows, request.steps)
-        caller = Caller(str(dict(metadata)[IDENTITY_KEY]), request.attempt)
+        caller = Caller(str(dict(metadata)[CALLER_KEY]), request.attempt)
         result = await handle_steps(self._replica, steps, caller, deadline_s, check_stored_first=True)
         return LeaderResponse(StepResponse(answers=encode_step_responses(result.answers)).SerializeToString(), False)
 

@@ -19,8 +19,8 @@ from engine.core.roles import PER_LEDGER_ROLES, Role
 from engine.exit_codes import ExitCode
 from engine.peer.v1 import peer_service_pb2
 from engine.rpc.faults import Reason, fault_from_status
+from engine.rpc.group_client import CALLER_KEY
 from engine.rpc.security.access import ROLE_REQUIREMENTS
-from engine.rpc.security.callers import CALLER_KEY
 from engine.rpc.security.certificates import client_name, router_name, spiffe_uri
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2, totals_pb2
