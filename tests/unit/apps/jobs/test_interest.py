@@ -198,7 +198,7 @@ def test_interest_terms_change_only_if_the_change_is_explicitly_allowed() -> Non
         ),
         (KNOWN, TermsRequest(expense=identity(3)), LATER, "leave both out"),
         (KNOWN, TermsRequest(since=LATER), LATER, "leave --since out"),
-        (KNOWN, TermsRequest(), DAY - timedelta(days=1), "not yet on 2026-12-16"),
+        (KNOWN, TermsRequest(), DAY - timedelta(days=1), "which is after 2026-12-16"),
     ],
 )
 def test_invalid_or_conflicting_interest_terms_are_rejected(

@@ -882,8 +882,8 @@ def test_duplicate_or_corrected_swept_account_statement_is_rejected(session: Mat
 @pytest.mark.parametrize(
     ("before", "rows", "why"),
     [
-        ("po_1:1", "po_1:1 po_1:2", "batch po_1 was imported with some of these rows"),
-        ("po_1:1 po_1:2", "po_1:1", "batch po_1 was imported with some of these rows"),
+        ("po_1:1", "po_1:1 po_1:2", "batch po_1 was imported before with only some of these rows"),
+        ("po_1:1 po_1:2", "po_1:1", "batch po_1 was imported before with only some of these rows"),
         (":1", "po_1:1", "the row txn_1 was imported from another file"),
         ("po_2:2", "po_1:1 po_1:1", "the row txn_1 appears twice"),
         ("po_1:1", "po_1:2", ""),
@@ -1397,7 +1397,7 @@ def test_later_bank_file_imports_must_be_undone_before_earlier_ones(session: Mat
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     session.import_files([first, later])
     with pytest.raises(
-        MatchingError, match=r"a\.xml: lines of 2027-01-03 were imported after this file: --forget the later"
+        MatchingError, match=r"a\.xml: .* lines of 2027-01-03 were imported after this file: --forget the later"
     ):
         session.withdraw_files([first])
     lines = entry("8.00", payment("F-8")) + entry("1.00", payment("F-7"))
@@ -1442,7 +1442,7 @@ def test_undoing_a_bank_import_keeps_an_identical_line_of_another_statement(
     for _ in range(2):
         for path in (morning, evening):
             assert session.import_files([path]) == {}
-        with pytest.raises(MatchingError, match=r"m\.sta: lines of 2027-01-04 were imported after this file"):
+        with pytest.raises(MatchingError, match=r"m\.sta: .* lines of 2027-01-04 were imported after this file"):
             session.withdraw_files([morning])
         for _ in range(2):
             session.withdraw_files([evening])
