@@ -130,6 +130,6 @@ async def test_an_oversized_request_is_refused_before_it_is_queued():
             pass
 
     serve = wrap_unary_handler(ReadQueue(handler := EchoHandler(), LOOKUPS), CallLimiter(1))
-    with pytest.raises(CallFailed, match="more than 8,192: split it"):
+    with pytest.raises(CallFailed, match="more than 8,192 KiB: split it"):
         await serve(bytes(REQUEST_BYTES_MAX + 1), Context())
     assert not handler.batches
