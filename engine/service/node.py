@@ -45,6 +45,7 @@ from engine.rpc.tcp_transport.frames import (
     POST_TRANSFERS,
     READ_FRAME,
     READ_METHODS,
+    STEP,
     encode_greeting,
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
@@ -556,7 +557,8 @@ def _make_servers(
         POST_TRANSFERS: wrap(POST_TRANSFERS, build_bytes_handler(posting, "PostTransfers")),
         **{path: wrap(path, build_bytes_handler(peer, path.rpartition("/")[2])) for path in PEER_METHODS},
     }
-    short_handlers = {POST_TRANSFERS: traces.wrap_short(SinglePostHandler(replica, None).accept)}
+    singles = SinglePostHandler(replica, None)
+    short_handlers = {POST_TRANSFERS: traces.wrap_short(singles.accept), STEP: traces.wrap_short(singles.accept_step)}
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrap_with_check = with_placement_check(replica, wrap)
     binary_handlers |= {

@@ -26,7 +26,7 @@ from engine.service.writing.clock import GroupClock
 from engine.service.writing.cross_group_pause import CrossGroupPause
 from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.single_step import SingleStep
-from engine.service.writing.step_queue import StepSubmission
+from engine.service.writing.step_queue import SingleStepSubmission, StepSubmission
 from engine.service.writing.submission import (
     Caller,
     QueuedRequest,
@@ -204,14 +204,30 @@ class ReplicaCore:
         self.cross_group_pause.require_current_placement(submission, self.settings())
         if self.cross_group_pause.is_active:
             await self.cross_group_pause.wait_until_allowed(submission)
-        starts_transaction = submission.starts_transaction
-        in_flight_counter = self.cross_group_pause.count_in_flight(begins=starts_transaction)
-        self._step_deadlines.add(submission)
+        stop_watching = self._watch_steps(submission)
         try:
             return await self.batcher.step(submission)
         finally:
+            stop_watching()
+
+    def submit_single_step(self, submission: SingleStepSubmission) -> None:
+        """Do the work of `submit_steps` without waiting, if `Replica.can_step_single`. Raises `CallFailed`."""
+        self.cross_group_pause.require_current_placement(submission, self.settings())
+        self.batcher.step_single(submission)
+        if not submission.has_ended():
+            submission.on_end.append(self._watch_steps(submission))
+
+    def _watch_steps(self, submission: StepSubmission | RunSubmission) -> Callable[[], None]:
+        """Enforce the deadline of some steps and make a cutover wait for them, until the returned function runs."""
+        starts_transaction = submission.starts_transaction
+        in_flight_counter = self.cross_group_pause.count_in_flight(begins=starts_transaction)
+        self._step_deadlines.add(submission)
+
+        def stop_watching() -> None:
             in_flight_counter[0] -= starts_transaction
             self._step_deadlines.discard(submission)
+
+        return stop_watching
 
     def fail(self, stopped: EngineStopped) -> None:
         """End the process with a fatal error."""

@@ -1,22 +1,27 @@
-"""Serves a PostTransfers request with one packed transfer through callbacks (`engine.rpc.short_calls`).
+"""Serves a single transfer, or one step of a single cross-group transfer, through callbacks (`engine.rpc.short_calls`).
 
-The request is checked and admitted by the same functions as any batch. If the transfer gets a plain outcome, the
-response is sent from inside the callback that delivers it. In every other case, such as an invalid transfer, a retry or
-a transfer in doubt, a task continues with the ordinary code from the point that was reached.
+The request is checked and admitted by the same functions as any batch. If it gets a plain outcome, the response is sent
+from inside the callback that delivers the outcome. In every other case, such as an invalid transfer, a retry or a
+transfer in doubt, a task continues with the ordinary code from the point that was reached.
 """
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Final
 
 import numpy as np
+from google.protobuf.message import DecodeError
 
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.cross_group.step_record import PAYLOAD_HEADER
+from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.feature_scan import scan_transfers
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
-from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch
+from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
+from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch, clamp_attempt
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.group_client import TENTATIVE_POST
@@ -26,7 +31,7 @@ from engine.rpc.responses import serialize_single_result
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.texts import NO_TEXTS, select_referenced_texts
-from engine.service.api.callers import RequestMetadata, check_routing_epoch, parse_request_metadata
+from engine.service.api.callers import RequestMetadata, check_routing_epoch, parse_request_metadata, peer_address
 from engine.service.api.post_requests import (
     CountResults,
     PostRequest,
@@ -36,7 +41,13 @@ from engine.service.api.post_requests import (
     reports_amounts,
     serve_post,
 )
+from engine.service.api.step_requests import check_step_routing
+from engine.service.api.step_validation import require_supported_steps
+from engine.service.api.transaction_steps import resolve_step_flags
+from engine.service.api.underfunded_steps import StepBatchResult
 from engine.service.replica import Replica
+from engine.service.writing.single_step import SingleStep, parse_single_step
+from engine.service.writing.step_queue import SingleStepSubmission
 from engine.service.writing.submission import RESULT_FLAGS_OFFSET, Caller, SingleSubmission
 
 LOG: Final = logging.getLogger(__name__)
@@ -48,12 +59,14 @@ _ROW_END: Final = _ROW_START + RECORD_BYTES
 _FIRST_ATTEMPT: Final = b"\x18\x01"
 """The rest of a request that has no texts and is not a retry."""
 _FLAGS_OFFSET: Final = _ROW_START + 123
+_STEP_FLAGS_OFFSET: Final = PAYLOAD_HEADER.size + 1
+"""The offset of the first step's flags in encoded responses."""
 _ADJUST: Final = int(Kind.ADJUST)
 _DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
 
 
 class SinglePostHandler:
-    """Accepts the single posts of one stream, or of all routers. Use it only on the event loop."""
+    """Accepts the single posts and steps of one stream, or of all routers. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, count: CountResults | None) -> None:
         """`count` records the results in the metrics. It is None if a router has already counted them."""
@@ -78,6 +91,22 @@ class SinglePostHandler:
             return SinglePost(self, data, context)
         return None
 
+    def accept_step(self, data: bytes, context: Context) -> "SingleStepCall | None":
+        """Accept a serialized `StepRequest` with the first attempt of one valid step. Implements `ShortHandler`."""
+        replica, identity = self.replica, self.replica.identity
+        if len(data) > short_path.SINGLE_REQUEST_BYTES_MAX or not replica.can_step_single():
+            return None
+        try:
+            request = StepRequest.FromString(bytes(data))
+        except DecodeError:
+            return None
+        if request.attempt > 1 or request.group != identity.group or request.cluster_id != identity.config.cluster_id:
+            return None
+        step = parse_single_step(request.rows, request.steps, identity.group, self.validator)
+        if step is None or replica.batcher.may_need_thaw(step.row) or not short_path.is_taken():
+            return None
+        return SingleStepCall(replica, request, step, context)
+
     def check_sender(self, context: Context) -> tuple[RequestMetadata, Caller]:
         """Check the routing of a call, and return its metadata and the caller of a first attempt.
 
@@ -98,30 +127,17 @@ class SinglePostHandler:
         return sender
 
 
-class SinglePost(SingleSubmission):
+class _AcceptedCall(ABC):
     """One accepted request. Implements `ShortCall`. Use it only on the event loop."""
 
+    deadline_s: float
     _continuation: CallContinuation | None = None
 
-    def __init__(self, handler: SinglePostHandler, data: bytes, context: Context) -> None:
-        self._handler, self._data, self._context = handler, data, context
-
     def start(self, deadline_s: float, reply: Reply) -> None:
-        """Check the request and submit its transfer to the log."""
+        """Check the request and submit it to the log."""
         self.deadline_s, self._reply = deadline_s, reply
-        handler, data = self._handler, self._data
         try:
-            self._metadata, self.caller = handler.check_sender(self._context)
-            self.row = bytes(data[_ROW_START:_ROW_END])
-            if (
-                data[_ROW_END:] == _FIRST_ATTEMPT
-                and not self._metadata.uses_directory
-                and may_post_anything(self._context)
-                and handler.validator.is_valid(self.row)
-            ):
-                handler.replica.batcher.post_single(self, NO_TEXTS)
-            else:
-                self._start_after_parsing()
+            self._submit()
         except CallFailed as error:
             self.abort(error.fault)
         except Exception:
@@ -135,6 +151,44 @@ class SinglePost(SingleSubmission):
         else:
             self.abort(CALLER_CANCELLED)
 
+    @abstractmethod
+    def abort(self, fault: Fault) -> None:
+        """End the submission with `fault`, unless it has ended."""
+
+    @abstractmethod
+    def _submit(self) -> None:
+        """Do the work of `start`. Raises `CallFailed`."""
+
+    def _respond(self, response: bytes | Fault) -> None:
+        reply = self._reply
+        del self._reply  # It refers to this object, and a reference cycle per post would need garbage collections.
+        reply(response)
+
+    def _continue_in_task(self, rest: Coroutine[object, object, bytes]) -> None:
+        self._continuation = CallContinuation(rest, self.deadline_s, self._reply)
+        del self._reply
+
+
+class SinglePost(SingleSubmission, _AcceptedCall):
+    """An accepted transfer within this group."""
+
+    def __init__(self, handler: SinglePostHandler, data: bytes, context: Context) -> None:
+        self._handler, self._data, self._context = handler, data, context
+
+    def _submit(self) -> None:
+        handler, data = self._handler, self._data
+        self._metadata, self.caller = handler.check_sender(self._context)
+        self.row = bytes(data[_ROW_START:_ROW_END])
+        if (
+            data[_ROW_END:] == _FIRST_ATTEMPT
+            and not self._metadata.uses_directory
+            and may_post_anything(self._context)
+            and handler.validator.is_valid(self.row)
+        ):
+            handler.replica.batcher.post_single(self, NO_TEXTS)
+        else:
+            self._start_after_parsing()
+
     def on_end(self, fault: Fault | None) -> None:
         """Respond, or continue in a task if the transfer has no plain outcome or its amount needs a lookup."""
         handler = self._handler
@@ -147,12 +201,10 @@ class SinglePost(SingleSubmission):
             request = PostRequest(batch, [], self.caller, self._metadata)
             self._continue_in_task(finish_post(handler.replica, request, self, self.deadline_s, handler.count))
             return
-        reply = self._reply
-        del self._reply  # It refers to this object, and a reference cycle per post would need garbage collections.
         if fault is not None:
-            reply(fault)
+            self._respond(fault)
             return
-        reply(serialize_single_result(self.packed_results, handler.replica.identity.group, self.log_index))
+        self._respond(serialize_single_result(self.packed_results, handler.replica.identity.group, self.log_index))
         if handler.count is not None:
             handler.count(np.frombuffer(self.packed_results, RESULT_DTYPE), [])
 
@@ -177,6 +229,40 @@ class SinglePost(SingleSubmission):
                 replica.gate.require_texts(texts)
             replica.batcher.post_single(self, texts)
 
-    def _continue_in_task(self, rest: Coroutine[object, object, bytes]) -> None:
-        self._continuation = CallContinuation(rest, self.deadline_s, self._reply)
-        del self._reply
+
+class SingleStepCall(_AcceptedCall):
+    """An accepted RESERVE or DECIDE step of one cross-group transfer."""
+
+    def __init__(self, replica: Replica, request: StepRequest, step: SingleStep, context: Context) -> None:
+        self._replica, self._payload, self._sender = replica, request.steps, parse_request_metadata(context)
+        identity, epoch = self._sender.identity or peer_address(context), request.placement_epoch or None
+        self._step, self._caller = step, Caller(identity, clamp_attempt(request.attempt), epoch=epoch)
+
+    def abort(self, fault: Fault) -> None:
+        """End the submission with `fault`, unless it has ended. A step that was proposed may still take effect."""
+        self._submission.fail(fault)
+
+    def _submit(self) -> None:
+        replica, step, caller = self._replica, self._step, self._caller
+        submission = self._submission = SingleStepSubmission(step, caller, self.deadline_s, self._on_end)
+        check_step_routing(replica, step.row, self._payload, caller, self._sender)
+        require_supported_steps(replica, step, submission.scan.features, caller)
+        replica.submit_single_step(submission)
+
+    def _on_end(self) -> None:
+        submission = self._submission
+        try:
+            if submission.fault is not None:
+                self._respond(submission.fault)
+            elif (answers := encode_step_responses(submission.answers[0]))[_STEP_FLAGS_OFFSET]:
+                self._continue_in_task(self._resolve_flags(submission))
+            else:
+                self._respond(StepResponse(answers=answers, log_index=submission.log_index).SerializeToString())
+        except Exception:  # The exception would otherwise end the process, because a record is being applied.
+            LOG.exception("the response to a step could not be sent")
+
+    async def _resolve_flags(self, submission: SingleStepSubmission) -> bytes:
+        result = StepBatchResult(submission.answers[0], submission.log_index)
+        result = await resolve_step_flags(self._replica, submission.record, result, self._caller, self.deadline_s)
+        answers = encode_step_responses(result.answers)
+        return StepResponse(answers=answers, log_index=result.log_index).SerializeToString()

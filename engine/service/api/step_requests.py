@@ -97,6 +97,16 @@ def parse_step_request(data: bytes) -> tuple[StepRequest, bytes | memoryview]:
     return request, request.rows or leading_rows or b""
 
 
+def check_step_routing(
+    replica: Replica, rows: bytes | memoryview, payload: bytes, caller: Caller, sender: RequestMetadata
+) -> None:
+    """Raise `CallFailed` if new transactions were routed by an old placement, or their ids should have been claimed."""
+    if caller.epoch is not None:
+        require_epoch(caller.epoch, replica)
+        if is_missing_claims(sender, replica) and starts_caller_transfers(rows, payload):
+            raise CallFailed(IDS_NOT_CLAIMED)
+
+
 class StepRequestHandler:
     """Serves one replica's `Step` requests. Use it only on the event loop."""
 
@@ -184,10 +194,7 @@ class StepRequestHandler:
     ) -> tuple[bytes, int]:
         """Log and apply ordinary steps or runs, and return the encoded answers with their log index."""
         replica = self._replica
-        if caller.epoch is not None:
-            require_epoch(caller.epoch, replica)
-            if is_missing_claims(sender, replica) and starts_caller_transfers(rows, payload):
-                raise CallFailed(IDS_NOT_CLAIMED)
+        check_step_routing(replica, rows, payload, caller, sender)
         if is_run_payload(payload):
             submission = await handle_runs(replica, rows, payload, caller, deadline_s)
             return encode_results(submission.results), submission.log_index

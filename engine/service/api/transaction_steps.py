@@ -242,10 +242,10 @@ async def _log_new_steps(
     outcomes = StepBatchResult(submission.joined_responses(), submission.log_index)
     if not np.count_nonzero(outcomes.answers.entries["flags"]):
         return outcomes
-    return await _resolve_flags(replica, submission.record, outcomes, caller, deadline_s)
+    return await resolve_step_flags(replica, submission.record, outcomes, caller, deadline_s)
 
 
-async def _resolve_flags(
+async def resolve_step_flags(
     replica: Replica, record: StepRecord, outcomes: StepBatchResult, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
     """Handle the applied steps that were repeated, are in doubt or met an underfunded bucket."""

@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from engine import short_path
@@ -32,7 +33,7 @@ from engine.service.writing.map_budget import MapBudget
 from engine.service.writing.marked_queue import MarkedQueue, MarkedSubmission
 from engine.service.writing.request_queue import QueueContext, RequestQueue
 from engine.service.writing.run_queue import RunQueue, RunSubmission
-from engine.service.writing.step_queue import StepQueue, StepSubmission
+from engine.service.writing.step_queue import SingleStepSubmission, StepQueue, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
     Caller,
@@ -232,6 +233,15 @@ class Batcher:
             return submission
         finally:
             self.map_budget.finish(size_bytes)
+
+    def step_single(self, submission: SingleStepSubmission) -> None:
+        """Do the work of `step` for a single step, without waiting. `is_idle` must be true. Raises `CallFailed`."""
+        size_bytes = self._admit_steps(submission)
+        submission.first_seen_ns = self._clock_ns()
+        self._propose_at_once(self.steps.build_single_record(submission))
+        if not submission.has_ended():
+            self.map_budget.begin(size_bytes)
+            submission.on_end.append(partial(self.map_budget.finish, size_bytes))
 
     def _admit_steps(self, submission: AnyStepSubmission) -> int:
         """Raise `CallFailed` unless this leader accepts the steps. Queue their texts, and return the size of both."""

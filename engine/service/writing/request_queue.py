@@ -125,9 +125,7 @@ class RequestQueue(ABC, Generic[Request, Part]):
         """Build the next log record, or return None if no record is due."""
         while (self._urgent or self._ordinary) and self._is_due():
             if parts := self._fill():
-                record = self._encode(parts)
-                self._in_flight += 1
-                return Proposal(record, partial(self._on_applied, parts), partial(self._on_lost, parts))
+                return self._build_record(parts)
         return None
 
     def fail_queued(self, fault: Fault) -> None:
@@ -136,6 +134,11 @@ class RequestQueue(ABC, Generic[Request, Part]):
         self._urgent, self._ordinary, self.waiting_bytes = deque(), deque(), 0
         for request in requests:
             request.fail(fault)
+
+    def _build_record(self, parts: list[Part]) -> Proposal:
+        record = self._encode(parts)
+        self._in_flight += 1
+        return Proposal(record, partial(self._on_applied, parts), partial(self._on_lost, parts))
 
     def _is_urgent(self, request: Request) -> bool:
         return not request.is_new_work

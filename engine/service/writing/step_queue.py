@@ -9,6 +9,7 @@ their total cost.
 """
 
 import asyncio
+from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
@@ -47,6 +48,7 @@ from engine.service.writing.submission import (
     OUTCOME_UNKNOWN_MESSAGE,
     Caller,
     CallerTable,
+    Proposal,
     QueuedRequest,
     Results,
 )
@@ -204,6 +206,37 @@ class StepSubmission(QueuedRequest):
         return int(self._ends[step - 1]) if step else 0
 
 
+class SingleStepSubmission(StepSubmission):
+    """A submission of one step that ends with callbacks, because a future would wake its task too late."""
+
+    # The initial values are class attributes, because most of them never change.
+    count = row_count = 1
+    next_step = records = log_index = _answered_count = 0
+    marks, is_batched, _queued_bytes = b"", True, STEP_BYTES
+    fault: Fault | None = None
+
+    def __init__(self, step: SingleStep, caller: Caller, deadline_s: float, on_end: Callable[[], None]) -> None:
+        self.steps, self.caller, self.deadline_s, self.scan, self.answers = step, caller, deadline_s, step.scan(), {}
+        self.starts_transaction = bool(self.scan.features & versions.PREPARE)
+        self.on_end = [on_end]
+        """The callbacks to run, in order, after the step has its response or a `fault`. They must not raise."""
+
+    def has_ended(self) -> bool:
+        """Return whether the callbacks have been called."""
+        return not self.on_end
+
+    def complete(self) -> None:
+        """Run the callbacks, unless they have run."""
+        callbacks, self.on_end = self.on_end, []
+        for callback in callbacks:
+            callback()
+
+    def abort(self, fault: Fault) -> None:
+        """End the submission with `fault`."""
+        self.fault = fault
+        self.complete()
+
+
 class _StepRun(msgspec.Struct, frozen=True):
     """The consecutive two-phase commit steps that one call contributes to one log record."""
 
@@ -229,6 +262,12 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         bytes_target = min(steps_target * STEP_BYTES, SHARED_RECORD_BYTES_MAX * 3 // 4)
         super().__init__(context, bytes_max=context.limits.step_queue_bytes_max, bytes_target=bytes_target)
         self._batched_target = min(BATCHED_TARGET_MULTIPLIER * bytes_target, BATCHED_BYTES_MAX)
+
+    def build_single_record(self, submission: SingleStepSubmission) -> Proposal:
+        """Build the record of a step that skips the queue, which must be empty."""
+        return self._build_record(
+            [_StepRun(submission, *submission.take(STEP_BYTES), [(submission.caller.identity, 1)])]
+        )
 
     def _get_target(self) -> int:
         return self._batched_target if (self._urgent or self._ordinary)[0].is_batched else self._bytes_target

@@ -157,8 +157,12 @@ class QueuedRequest:
 
     def fail(self, fault: Fault) -> None:
         """Fail the request unless it has ended. If it is still queued, it will not be logged."""
-        if not self.done.done():
-            self.done.set_exception(CallFailed(fault))
+        if not self.has_ended():
+            self.abort(fault)
+
+    def abort(self, fault: Fault) -> None:
+        """Fail the whole call with `fault`. It must not have ended."""
+        self.done.set_exception(CallFailed(fault))
 
 
 class MissingRows(NamedTuple):
@@ -292,10 +296,6 @@ class Submission(QueuedRequest):
         self.missing.append(MissingRows(first, count, fault))
         self.in_flight -= 1
         self.complete_if_done()
-
-    def abort(self, fault: Fault) -> None:
-        """Fail the whole call with `fault`. It must not have ended."""
-        self.done.set_exception(CallFailed(fault))
 
     def complete_if_done(self) -> None:
         """Resolve the `done` future if none of this call's transfers is queued or in flight."""

@@ -15,7 +15,7 @@ from engine.replication.interface import ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.grpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
 from engine.rpc.streams import Streams
-from engine.rpc.tcp_transport.frames import POST_TRANSFERS
+from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import with_placement_check
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
@@ -146,8 +146,9 @@ class Node:
         handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
         if self.serves_short_calls:
             calls = CallLimiter(self.place.config.limits.calls_max)
-            accept = SinglePostHandler(replica, None).accept
-            handlers[POST_TRANSFERS] = offer_first(accept, handlers[POST_TRANSFERS], calls)
+            singles = SinglePostHandler(replica, None)
+            for method, accept in ((POST_TRANSFERS, singles.accept), (STEP, singles.accept_step)):
+                handlers[method] = offer_first(accept, handlers[method], calls)
         self.wire.endpoints[self.address] = Endpoint(process, handlers)
         self.replica = replica
         await replica.start()
