@@ -22,6 +22,7 @@ from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.short_calls import ShortCall
 from engine.rpc.tcp_transport.frames import STEP
 from engine.rpc.texts import Texts
+from engine.service.api.single_posts import SingleStepCall
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.wire import packed_request
@@ -179,6 +180,31 @@ async def test_fast_path_transfer_moves_money_once_if_a_group_request_is_slow_lo
     assert cluster.router._posting.state.claims.retained_rows == 1
     assert await cluster.post(transfer) == [Outcome.POSTED]
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-111, 111)
+
+
+async def test_leader_releases_its_counts_after_a_single_step_is_answered_repeated_or_cancelled(caller, monkeypatch):
+    cluster, calls, start = caller.cluster, [], SingleStepCall.start
+
+    def start_and_cancel_every_third(call, deadline_s, reply):
+        calls.append(call)
+        start(call, deadline_s, reply)
+        if len(calls) % 3 == 0:
+            call.cancel()
+
+    monkeypatch.setattr(SingleStepCall, "start", start_and_cancel_every_third)
+    transfers = [cluster.pay(caller.payer, caller.payee, 1) for _ in range(8)]
+    for transfer in transfers * 2:
+        await (await caller.start(transfer))[1]
+    assert any(call._continuation for call in calls) and any(call._submission.fault for call in calls)
+    assert await cluster.post(*transfers) == [Outcome.POSTED] * 8
+    assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-8, 8)
+
+    def is_released(replica):
+        budget, counters = replica.batcher.map_budget, replica.cross_group_pause._in_flight_counters
+        has_bytes = budget._unmeasured_bytes != budget._finished_bytes + budget._saving_bytes
+        return not (has_bytes or replica._step_deadlines._watched or any(counter[0] for counter in counters))
+
+    await until(lambda: all(is_released(call._replica) for call in calls), "no step is counted as in flight")
 
 
 async def test_failure_after_fast_path_fallback_reports_an_unknown_outcome_if_a_request_was_sent(
