@@ -52,11 +52,14 @@ class Placement:
 
         An id that is not 16 bytes long is assigned to the first group, which refuses it.
         """
-        packed_ids = b"".join(account if len(account) == 16 else bytes(16) for account in ids)
-        id_words = np.frombuffer(packed_ids, "<u8").reshape(-1, 2).copy()
+        invalid_items = [item for item, account in enumerate(ids) if len(account) != 16]
+        if invalid_items:
+            ids = [account if len(account) == 16 else bytes(16) for account in ids]
+        id_words = np.frombuffer(bytearray().join(ids), np.uint64).reshape(-1, 2)
         slots = compute_account_slots(id_words, 0, self.hash_seed, self.placement_hash)
-        groups: npt.NDArray[np.uint16] = self.group_of_slot[slots]
-        groups[[len(account) != 16 for account in ids]] = self.groups[0]
+        groups: npt.NDArray[np.uint16] = self.group_of_slot.take(slots)
+        if invalid_items:
+            groups[invalid_items] = self.groups[0]
         return groups
 
     def home_group(self, account: bytes) -> int:

@@ -219,36 +219,48 @@ class ReadQueue:
             self._schedule()
 
     def _schedule(self) -> None:
-        if not self._is_scheduled:
+        """Start the task of the next batch if one is due, and otherwise make sure that the timer runs."""
+        if self._is_scheduled or not self._waiting:
+            return
+        is_due = self._newest_task is None or self.loop.time() >= self._overlap_at_s
+        if is_due and self._running_count < self._limits.running_max:
             self._is_scheduled = True
-            self.loop.call_soon(self._start_batches, context=self._variables)
-
-    def _start_batches(self) -> None:
-        self._is_scheduled, now_s = False, self.loop.time()
-        room = min(self._limits.batch_reads_max, self._limits.running_max - self._running_count)
-        if self._newest_task is None or now_s >= self._overlap_at_s:
-            reads_by_metadata: dict[Metadata, list[Read]] = {}
-            for _ in range(min(room, len(self._waiting))):
-                read = self._waiting.popleft()
-                if read._reply is not None:
-                    reads_by_metadata.setdefault(read.metadata, []).append(read)
-            for reads in reads_by_metadata.values():
-                self._running_count += len(reads)
-                _Batch(self, reads, now_s)
-                self._newest_task, self._overlap_at_s = asyncio.create_task(self._run(reads)), now_s + OVERLAP_AFTER_S
-                self._tasks.add(self._newest_task)
-        if self._waiting and self._timer is None:
+            self._spawn(None)
+        elif self._timer is None:
             self._timer = self.loop.call_later(OVERLAP_AFTER_S, self._check_waiting)
 
-    async def _run(self, reads: list[Read]) -> None:
+    def _spawn(self, reads: list[Read] | None) -> None:
+        self._newest_task = self.loop.create_task(self._run(reads), context=self._variables.copy())
+        self._tasks.add(self._newest_task)
+
+    def _take_batch(self) -> list[Read]:
+        """Remove and return the reads for the calling task. Reads with other metadata get their own tasks."""
+        now_s, reads_by_metadata = self.loop.time(), dict[Metadata, list[Read]]()
+        room = min(self._limits.batch_reads_max, self._limits.running_max - self._running_count)
+        for _ in range(min(room, len(self._waiting))):
+            read = self._waiting.popleft()
+            if read._reply is not None:
+                reads_by_metadata.setdefault(read.metadata, []).append(read)
+        for index, reads in enumerate(reads_by_metadata.values()):
+            self._running_count += len(reads)
+            _Batch(self, reads, now_s)
+            if index:
+                self._spawn(reads)
+        self._is_scheduled, self._overlap_at_s = False, now_s + OVERLAP_AFTER_S
+        self._schedule()
+        return next(iter(reads_by_metadata.values()), [])
+
+    async def _run(self, reads: list[Read] | None) -> None:
+        """Serve the given batch, or else the reads that are waiting when this task starts."""
         task = cast("asyncio.Task[None]", asyncio.current_task())
         try:
-            await serve_batch(self._handler, reads)
+            if reads := reads or self._take_batch():
+                await serve_batch(self._handler, reads)
         finally:
             self._tasks.discard(task)
         if task is self._newest_task:
             self._newest_task = None
-            self.release(0)
+            self._schedule()
 
     def _check_waiting(self) -> None:
         """Fail the reads that have waited too long, and start a batch if the running batch is slow."""
