@@ -62,10 +62,12 @@ def not_found(what: str, id: Id) -> NotFound:
 
 
 def _request_accounts(
-    reads: Reader, ids: Iterable[Id], freshness: Freshness, deadline_s: float
+    reads: Reader, ids: Iterable[Id], freshness: Freshness, deadline_s: float, *, only_balances: bool = False
 ) -> Awaitable[api.GetAccountsResponse]:
     id_bytes = [as_id(account_id, "account") for account_id in ids]
-    request = api.GetAccountsRequest(ids=id_bytes, consistency=reads.consistency(freshness))
+    request = api.GetAccountsRequest(
+        ids=id_bytes, consistency=reads.consistency(freshness), only_balances=only_balances
+    )
     return reads.read(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
 
 
@@ -106,7 +108,7 @@ class Queries(ABC):
 
     async def _read_balances(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[Balance | None]:
         reads = self._get_reader()
-        response = await _request_accounts(reads, ids, freshness, deadline_s)
+        response = await _request_accounts(reads, ids, freshness, deadline_s, only_balances=True)
         balances: list[Balance | None] = []
         for item in response.accounts[:]:
             state = item.state

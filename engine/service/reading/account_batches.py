@@ -64,11 +64,12 @@ class AccountBatchReader:
             return
         consistency = CURRENT_STATE if has_waited else requests[0].consistency
         bounds, is_stale = [*accumulate(counts, initial=0)], consistency.HasField("stale")
+        with_texts = not all(request.only_balances for request in requests)
 
         def copy() -> tuple[dict[int, OpenReferences], AccountSnapshot]:
             rows = locate_accounts(replica, ids, bucket_items)
             undecided = {} if is_stale or has_waited else find_undecided_by_read(replica, rows, bounds)
-            return undecided, copy_accounts(replica, rows, is_stale=is_stale)
+            return undecided, copy_accounts(replica, rows, is_stale=is_stale, with_texts=with_texts)
 
         undecided, snapshot = await run_shared_job(replica, batch, consistency, copy)
         results = encode_accounts(snapshot, 0, item_numbers)

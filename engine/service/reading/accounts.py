@@ -116,8 +116,8 @@ def copy_without_prepared_funds(ledger_state: LedgerState, accounts: npt.NDArray
 
     Runs on the apply thread.
     """
-    rows, prepared_funds = ledger_state.account_rows()[accounts], ledger_state.tables.in_doubt[accounts]
-    if prepared_funds.any():
+    rows, prepared_funds = ledger_state.account_rows().take(accounts, 0), ledger_state.tables.in_doubt.take(accounts, 0)
+    if np.count_nonzero(prepared_funds):
         for low in (0, 2):
             column = DEBITS_RESERVED + low
             borrow = rows[:, column] < prepared_funds[:, low]
@@ -139,13 +139,16 @@ def locate_accounts(replica: Replica, ids: Sequence[bytes], bucket_items: Sequen
     return row_indexes
 
 
-def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_stale: bool) -> AccountSnapshot:
+def copy_accounts(
+    replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_stale: bool, with_texts: bool = True
+) -> AccountSnapshot:
     """Copy located accounts with their velocity limits, and overwrite `row_indexes`. Runs on the apply thread."""
     machine = replica.machine
     local_items = (row_indexes >= 0).nonzero()[0]
-    rows = copy_without_prepared_funds(machine.ledger_state, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
-    prepared_funds = machine.ledger_state.tables.in_doubt[row_indexes[local_items]] if is_stale else None
-    balance_maxima = _read_balance_maxima(machine.ledger_state, rows, row_indexes[local_items])
+    table_indexes = row_indexes[local_items]
+    rows = copy_without_prepared_funds(machine.ledger_state, table_indexes).reshape(-1).view(ACCOUNT_DTYPE)
+    prepared_funds = machine.ledger_state.tables.in_doubt[table_indexes] if is_stale else None
+    balance_maxima = _read_balance_maxima(machine.ledger_state, rows, table_indexes)
     row_indexes[local_items] = np.arange(len(local_items))
     ledger_state, limits_by_row, periods = machine.ledger_state, {}, {}
     if ledger_state.velocity_row_count and len(
@@ -166,7 +169,9 @@ def copy_accounts(replica: Replica, row_indexes: npt.NDArray[np.int64], *, is_st
             zone: LimitPeriods(names[zone], now_ns, *ledger_state.find_period_ends(now_ns, zone)) for zone in set(zones)
         }
         periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
-    texts, redacted_rows = _load_texts(machine, rows, np.arange(min(len(rows), IDS_PER_JOB_MAX)))
+    texts, redacted_rows = (
+        _load_texts(machine, rows, np.arange(min(len(rows), IDS_PER_JOB_MAX))) if with_texts else ({}, set())
+    )
     read_at = replica.read_point()
     return AccountSnapshot(
         row_indexes, rows, prepared_funds, texts, read_at, limits_by_row, periods, balance_maxima, redacted_rows

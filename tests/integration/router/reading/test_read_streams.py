@@ -11,8 +11,9 @@ from engine.rpc.driver.background import BackgroundCommits
 from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from engine.service.consistent_reads import ConsistentReader
+from engine.service.reading import accounts
 from engine.service.writing import transaction_waiters
-from postingengine import AsyncClient, Client, Consistency, Fault, NotFound
+from postingengine import Account, AsyncClient, Client, Consistency, Fault, NotFound
 from postingengine.sending.endpoints import Endpoint
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
@@ -35,7 +36,7 @@ async def cluster(tmp_path_factory):
         await cluster.node.make_accounts(DOLLARS, ledger=2)
         await cluster.post(*(cluster.pay(cluster.bank, wallet, n) for n, wallet in enumerate(cluster.wallets, 1)))
         admin = spiffe_uri(config.cluster_id, client_name("admin"))
-        grants = [RoleGrant(name=admin, role=role) for role in ("admin", "read", "post")]
+        grants = [RoleGrant(name=admin, role=role) for role in ("admin", "read", "post", "accounts")]
         await change_roles(cluster, grant=[*grants, shop_grant(cluster, 1)], policy="enforced")
         yield cluster
 
@@ -89,6 +90,17 @@ async def test_a_revoked_role_applies_to_the_next_read_of_an_open_stream(cluster
         await change_roles(cluster, grant=[shop_grant(cluster, 1)])
         with pytest.raises(Fault, match="role read"):
             await client.balance(DOLLARS)
+
+
+async def test_balance_reads_no_texts_and_an_account_in_the_same_batch_keeps_them(cluster, monkeypatch):
+    loads, load_texts, described = [], accounts._load_texts, identity(50_002)
+    monkeypatch.setattr(accounts, "_load_texts", lambda *arguments: loads.append(1) or load_texts(*arguments))
+    async with streaming_client(cluster) as client:
+        (await client.create_accounts([Account(described, 1, description="Savings")])).results()
+        loads.clear()
+        assert ((await client.balance(described)).posted, loads) == (0, [])
+        _, account = await asyncio.gather(client.balance(described), client.account(described))
+        assert account.description == "Savings"
 
 
 async def test_read_blocked_on_a_cross_group_commit_expedites_it_and_delays_no_other_read(cluster, monkeypatch):
