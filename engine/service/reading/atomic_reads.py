@@ -15,6 +15,7 @@ A read does not wait for transactions that start later. A stale read waits for n
 """
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
@@ -89,9 +90,12 @@ def find_undecided(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenRef
 
     Runs on the apply thread.
     """
+    return replica.machine.open_queries.find_unresolved_on(accounts, _get_expiry_time_ns(replica))
+
+
+def _get_expiry_time_ns(replica: Replica) -> int:
     # Another group may have moved the log's time ahead of this replica's clock.
-    now_ns = max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns)
-    return replica.machine.open_queries.find_unresolved_on(accounts[accounts >= 0], now_ns)
+    return max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns)
 
 
 def find_undecided_by_read(
@@ -99,17 +103,13 @@ def find_undecided_by_read(
 ) -> dict[int, OpenReferences]:
     """Do the work of `find_undecided` for a batch, whose read `i` has `accounts[bounds[i] : bounds[i + 1]]`.
 
-    Reads that need not wait are omitted. The batch is searched by halves, because few reads usually have to wait.
+    Reads that need not wait are omitted.
     """
-    undecided, ranges = {}, [(0, len(bounds) - 1)]
-    while ranges:
-        first, end = ranges.pop()
-        if len(transactions := find_undecided(replica, accounts[bounds[first] : bounds[end]])):
-            if end - first == 1:
-                undecided[first] = transactions
-            else:
-                ranges += (first, (first + end) // 2), ((first + end) // 2, end)
-    return undecided
+    transactions, is_matched = replica.machine.open_queries.match_unresolved(accounts, _get_expiry_time_ns(replica))
+    reads = {bisect_right(bounds, item) - 1 for item in is_matched.nonzero()[0].tolist()}
+    if len(reads) == 1:
+        return {reads.pop(): transactions}
+    return {read: find_undecided(replica, accounts[bounds[read] : bounds[read + 1]]) for read in reads}
 
 
 async def wait_for_expiry(replica: Replica, overdue: OpenReferences, deadline_s: float) -> None:

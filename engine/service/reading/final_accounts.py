@@ -9,8 +9,6 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.formats.records import (
-    AMOUNT,
-    DEBIT,
     DEBITS_POSTED,
     DEBITS_RESERVED,
     FLAGS_WORD,
@@ -18,28 +16,22 @@ from engine.core.formats.records import (
     AccountFlag,
     Words,
 )
-from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
-from engine.core.kernel.open_transactions import ACCOUNTS, PLAN
+from engine.core.formats.words import LOW_32_MASK
 from engine.core.ledger_state import LedgerState
 from engine.rpc.message_codec import ids_to_words
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.snapshot_reads import advance_log_time
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import (
-    POSITION_COLUMN,
-    REFERENCE_COLUMNS,
-    RESERVED_NS_COLUMN,
     OpenReferences,
 )
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.account_pages import Mask
 from engine.storage.views.entry_loops import I64Array, U64Array
 from engine.storage.views.past_totals import KnownTotals
-from engine.storage.views.search_index import NEVER_NS, concatenate_ranges
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKET_BIT: Final = np.uint64(AccountFlag.BUCKET << 16)
-_NO_REFERENCES: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
 
 
 class FinalAccounts(NamedTuple):
@@ -108,41 +100,9 @@ def _copy_accounts(machine: StateMachine, ids: Words, until_ns: U64Array) -> Fin
     """Copy the accounts, and find their open transactions. Runs on the apply thread."""
     ledger_state = machine.ledger_state
     rows, times_ns = ledger_state.locate_accounts(ids), np.minimum(until_ns, ledger_state.last_timestamp_ns)
-    table, undecided, is_final = ledger_state.tables.accounts.take(rows, 0), _NO_REFERENCES, np.ones(len(ids), np.bool_)
-    if ledger_state.open_transaction_count and len(undecided := machine.open_queries.find_transactions_on(rows)):
-        is_final, undecided = _match_transactions(machine, rows, times_ns.astype(np.int64), undecided)
+    table = ledger_state.tables.accounts.take(rows, 0)
+    undecided, must_wait = machine.open_queries.match_prepared_until(rows, times_ns)
     known = KnownTotals(rows, table[:, DEBITS_POSTED:DEBITS_RESERVED], ledger_state.next_position)
     is_bucket = (rows >= 0) & (table[:, FLAGS_WORD] & BUCKET_BIT != 0)
-    columns = table[:, LEDGER_WORD] & LOW_32_MASK, is_bucket, times_ns, is_final
+    columns = table[:, LEDGER_WORD] & LOW_32_MASK, is_bucket, times_ns, ~must_wait
     return FinalAccounts(ids, known, *columns, machine.applied_index, ledger_state.last_timestamp_ns, undecided)
-
-
-def _match_transactions(
-    machine: StateMachine, rows: I64Array, times_ns: I64Array, transactions: OpenReferences
-) -> tuple[Mask, OpenReferences]:
-    """Return which accounts have no transaction that was prepared by their time, and the transactions of the others."""
-    accounts, indexes = np.unique(rows, return_inverse=True)
-    owners, leg_accounts = _list_leg_accounts(machine, transactions)
-    slots = accounts.searchsorted(leg_accounts) % len(accounts)
-    is_wanted = (accounts[slots] == leg_accounts) & (leg_accounts >= 0)
-    owners, slots = owners[is_wanted], slots[is_wanted]
-    prepared_ns = transactions[owners, RESERVED_NS_COLUMN]
-    first_prepared_ns, last_read_ns = np.full(len(accounts), NEVER_NS), np.zeros(len(accounts), np.int64)
-    np.minimum.at(first_prepared_ns, slots, prepared_ns)
-    np.maximum.at(last_read_ns, indexes, times_ns)
-    return times_ns < first_prepared_ns[indexes], transactions[np.unique(owners[prepared_ns <= last_read_ns[slots]])]
-
-
-def _list_leg_accounts(machine: StateMachine, transactions: OpenReferences) -> tuple[I64Array, I64Array]:
-    """Return the index of the transaction and the account table row for each side of each leg."""
-    table, table_rows = machine.ledger_state.tables.transactions, transactions[:, 0]
-    leg_counts = (table[table_rows, PLAN] & LOW_16_MASK).astype(np.int64)
-    singles, chains = np.flatnonzero(leg_counts == 1), np.flatnonzero(leg_counts != 1)
-    sides = table[table_rows[singles], ACCOUNTS]
-    owners, rows = [singles, singles], [(sides & LOW_32_MASK).astype(np.int64), (sides >> SHIFT_32).astype(np.int64)]
-    if len(chains):
-        starts = transactions[chains, POSITION_COLUMN]
-        legs = machine.store.journal.rows_at(concatenate_ranges(starts, starts + leg_counts[chains]).astype(np.uint64))
-        owners.append(chains.repeat(2 * leg_counts[chains]))
-        rows.append(machine.ledger_state.find_accounts(legs[:, DEBIT:AMOUNT].reshape(-1, 2)))
-    return np.concatenate(owners), np.concatenate(rows)

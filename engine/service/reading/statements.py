@@ -26,6 +26,7 @@ from engine.core.formats.records import REFERENCE
 from engine.core.formats.texts import may_have_texts
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.formatting import NS_PER_S
+from engine.host.threads import count_disk_reads
 from engine.rpc.faults import (
     NOT_FOUND,
     CallFailed,
@@ -53,7 +54,7 @@ from engine.service.reading.inherited_references import fill_in_inherited_refere
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
-from engine.service.writing.inline_applier import INLINE_DURATION_S_MAX, disk_reads
+from engine.service.writing.inline_applier import INLINE_DURATION_S_MAX
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
@@ -322,9 +323,9 @@ class StatementReader:
         """
 
         def run() -> T | None:
-            started_s, earlier_reads = time.perf_counter(), disk_reads()
+            started_s, earlier_reads = time.perf_counter(), count_disk_reads()
             result = self._run_without_waiting(job)
-            is_slow = time.perf_counter() - started_s > INLINE_DURATION_S_MAX and disk_reads() > earlier_reads
+            is_slow = time.perf_counter() - started_s > INLINE_DURATION_S_MAX and count_disk_reads() > earlier_reads
             self._backoff_jobs = BACKOFF_JOBS if is_slow else max(0, self._backoff_jobs - 1)
             return result
 

@@ -182,6 +182,8 @@ class Applier:
         """Returns whether callers wait for records that this replica proposed, as they may after it stopped leading."""
         self.has_subscribers = False
         """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
+        self.on_delivery: Callable[[], None] = _no_op
+        """Called after a committed record has arrived, so that any later job sees the record."""
         self.on_save: list[Callable[[], None]] = []
         """Called on the apply thread after each save."""
         self.on_apply: list[Callable[[float, Results | None], None]] = []
@@ -210,6 +212,7 @@ class Applier:
         else:
             self._backlog.add((log_index, term, record), is_awaited=self.has_subscribers or self._saves_soon())
         self._delivery.advance_to(log_index)
+        self.on_delivery()
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()

@@ -228,12 +228,7 @@ class InlineApplier:
 
     def _note_slowness(self, duration_s: float) -> None:
         if duration_s > INLINE_DURATION_S_MAX:
-            previous_reads, self._disk_reads = self._disk_reads, disk_reads()
+            previous_reads, self._disk_reads = self._disk_reads, count_disk_reads()
             # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
             if self._disk_reads > previous_reads:
                 self._backoff_records = INLINE_BACKOFF_RECORDS
-
-
-def disk_reads() -> int:
-    """Return how many times the calling thread has waited for a disk read."""
-    return count_disk_reads()

@@ -1,8 +1,8 @@
 """Lets reads and transfers wait until the cross-group transactions that they depend on have finished in this group.
 
 A waiter names only the transactions that were open on its accounts when it arrived
-(`open_queries.find_transactions_on`), so later transactions cannot delay it. One apply-thread job per poll serves all
-waiters.
+(`open_queries.find_transactions_on`), so later transactions cannot delay it. One job checks all waiters after
+a log record arrives, because only a record can finish a transaction.
 """
 
 import asyncio
@@ -64,8 +64,11 @@ class RecoveryBackoff:
         return waited_for[due_indexes]
 
 
+PROMPT_CHECKS_MAX: Final = 4
 POLL_INTERVAL_S: Final = 0.002
-"""Interval between checks of which awaited transactions are still open."""
+"""The shortest interval between checks, after `PROMPT_CHECKS_MAX` consecutive checks have ended no wait."""
+INLINE_TRANSACTIONS_MAX: Final = 4096
+"""The most awaited transactions that one check examines on the event loop."""
 RECOVERY_CHECK_INTERVAL_S: Final = 0.05
 """Interval between checks of which awaited transactions are due for recovery."""
 RECOVERIES_PER_CHECK_MAX: Final = 32
@@ -108,6 +111,8 @@ class TransactionWaiter:
         self.on_next_wait: dict[Callable[[], None], None] = {}
         """Callbacks that are called and removed when the next wait starts."""
         self._drive_at_s = 0.0
+        self._needs_check = asyncio.Event()
+        applier.on_delivery = self._needs_check.set
         self._waiting: list[_WaitingRequest] = []
         self._poll_task: asyncio.Task[None] | None = None
 
@@ -123,6 +128,7 @@ class TransactionWaiter:
             self.on_next_wait.popitem()[0]()
         request = _WaitingRequest(chains)
         self._waiting.append(request)
+        self._needs_check.set()
         if self._poll_task is None or self._poll_task.done():
             self._poll_task = asyncio.create_task(self._poll(), name="chains that are waited for")
         try:
@@ -148,19 +154,26 @@ class TransactionWaiter:
 
     async def _poll(self) -> None:
         """Poll while any request is waiting. An error during a poll fails all of its waiters."""
-        while self._waiting:
-            requests = [waiter for waiter in self._waiting if not waiter.done.done()]
+        loop, fruitless_checks = asyncio.get_running_loop(), 0
+        while requests := [waiter for waiter in self._waiting if not waiter.done.done()]:
+            self._needs_check.clear()
             try:
                 await self._poll_once(requests)
             except Exception as error:
                 for waiter in requests:
                     if not waiter.done.done():
                         waiter.done.set_exception(error)
-            await asyncio.sleep(POLL_INTERVAL_S)
+            if all(waiter.done.done() for waiter in requests):
+                fruitless_checks = 0
+                continue
+            fruitless_checks = 0 if any(waiter.done.done() for waiter in requests) else fruitless_checks + 1
+            if fruitless_checks >= PROMPT_CHECKS_MAX:
+                await asyncio.sleep(POLL_INTERVAL_S)
+            timer = loop.call_at(self._drive_at_s + POLL_INTERVAL_S, self._needs_check.set)
+            await self._needs_check.wait()
+            timer.cancel()
 
     async def _poll_once(self, waiters: list[_WaitingRequest]) -> None:
-        if not waiters:
-            return
         awaited_transactions, now_s = (
             np.concatenate([waiter.transactions for waiter in waiters]),
             asyncio.get_running_loop().time(),
@@ -169,12 +182,16 @@ class TransactionWaiter:
         if now_s >= self._drive_at_s:
             self._drive_at_s = now_s + RECOVERY_CHECK_INTERVAL_S
             due_transactions = self._backoff.select_due(awaited_transactions, self._now_ns())
-        open_mask, transactions_to_recover = await run_on_readable(
-            self._applier, self._machine, partial(self._check_open, awaited_transactions), due_transactions
+        check = partial(self._check_open, awaited_transactions)
+        open_mask, transactions_to_recover = await (
+            run_on_readable(self._applier, self._machine, check, due_transactions)
+            if len(due_transactions) or len(awaited_transactions) > INLINE_TRANSACTIONS_MAX
+            else self._applier.run(partial(check, due_transactions), is_short=True)
         )
-        ends = np.cumsum([len(waiter.transactions) for waiter in waiters])[:-1]
-        for waiter, is_open in zip(waiters, np.split(open_mask, ends), strict=True):
-            waiter.transactions = waiter.transactions[is_open]
+        end = 0
+        for waiter in waiters:
+            start, end = end, end + len(waiter.transactions)
+            waiter.transactions = waiter.transactions[open_mask[start:end]]
             if not len(waiter.transactions) and not waiter.done.done():
                 waiter.done.set_result(None)
         if transactions_to_recover:

@@ -14,6 +14,7 @@ from engine.storage.cross_group.open_transactions import (
     describe_oldest_open,
     find_overdue_on,
     list_open_transaction_ages,
+    mask_reserved_accounts,
 )
 from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.journal.journal import Journal
@@ -45,6 +46,12 @@ class OpenTransactionQueries:
         """Return references to the open cross-group transactions on `accounts`, which are rows of the account table."""
         return self._transactions_by_account.find(accounts)
 
+    def match_prepared_until(
+        self, accounts: npt.NDArray[np.int64], until_ns: npt.NDArray[np.uint64]
+    ) -> tuple[OpenReferences, npt.NDArray[np.bool_]]:
+        """Return the open transactions that were prepared on an account by its time, and which accounts have any."""
+        return self._transactions_by_account.match(accounts, until_ns)
+
     def check_still_open(self, references: OpenReferences) -> npt.NDArray[np.bool_]:
         """Return which of the referenced transactions and reservations are still open."""
         return check_still_open(self._ledger_state, references)
@@ -64,7 +71,17 @@ class OpenTransactionQueries:
         """Return references to the open transactions and overdue reservations on `accounts` that other groups must
         resolve.
         """
-        return np.concatenate((self.find_transactions_on(accounts), self.find_overdue_on(accounts, now_ns)))
+        return self.match_unresolved(accounts, now_ns)[0]
+
+    def match_unresolved(
+        self, accounts: npt.NDArray[np.int64], now_ns: int
+    ) -> tuple[OpenReferences, npt.NDArray[np.bool_]]:
+        """Return the result of `find_unresolved_on`, and a mask of the `accounts` that contribute to it."""
+        references, is_matched = self._transactions_by_account.match(accounts)
+        if len(overdue := self.find_overdue_on(accounts, now_ns)):
+            references = np.concatenate((references, overdue))
+            is_matched |= mask_reserved_accounts(self._ledger_state, accounts, overdue)
+        return references, is_matched
 
     def find_waiting(self, moment_ns: int) -> OpenReferences:
         """Return references to the transactions prepared at or before `moment_ns` that are still open, in order of

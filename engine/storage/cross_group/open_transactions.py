@@ -20,6 +20,7 @@ from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT, RESERVATION_HIGH_WA
 from engine.core.kernel.open_transactions import ABORT_AT, ACCOUNTS, PLAN, PREPARED_AT
 from engine.core.kernel.open_transactions import POSITION as PREPARED_POSITION
 from engine.core.kernel.reservations import DEADLINE, POSITION, RESERVED_AT, ROWS
+from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.storage.cross_group.held_chains import StateSpan
 from engine.storage.cross_group.transaction_states import TransactionStateReader
@@ -89,6 +90,8 @@ POSITION_COLUMN: Final = 1
 COORDINATOR_COLUMN: Final = 2
 RESERVED_NS_COLUMN: Final = 3
 _SPAN_COLUMNS: Final = 3
+_LAST_WANTED, _FIRST_PREPARED = 0, 1
+_NO_TIMES: Final = np.empty(0, np.uint64)
 
 
 def find_prepared_until(ledger_state: LedgerState, moment_ns: int) -> OpenReferences:
@@ -142,18 +145,24 @@ class AccountTransactionFinder:
 
         `accounts` holds indexes into the account table. Negative indexes are ignored.
         """
-        transactions, row_count = (
-            self._ledger_state.tables.transactions,
-            int(self._ledger_state.tables.counters[TRANSACTION_HIGH_WATER]),
-        )
-        wanted_accounts = np.unique(accounts[accounts >= 0])
-        if not self._ledger_state.open_transaction_count or not len(wanted_accounts):
-            return _NOTHING_OPEN
-        self._cache_leg_accounts(transactions, row_count)
-        references = np.empty((row_count, REFERENCE_COLUMNS), np.int64)
-        return references[
-            : _list_on_accounts(transactions, row_count, self._spans, self._leg_accounts, wanted_accounts, references)
-        ].copy()
+        return self.match(accounts)[0]
+
+    def match(
+        self, accounts: npt.NDArray[np.int64], until_ns: npt.NDArray[np.uint64] = _NO_TIMES
+    ) -> tuple[OpenReferences, npt.NDArray[np.bool_]]:
+        """Return the result of `find`, and a mask of the `accounts` that have such a transaction.
+
+        `until_ns` may give each of the `accounts` a time. A transaction that was prepared later does not count for it.
+        """
+        tables, is_matched = self._ledger_state.tables, np.zeros(len(accounts), np.bool_)
+        if not self._ledger_state.open_transaction_count or not len(accounts):
+            return _NOTHING_OPEN, is_matched
+        row_count = tables.counters.item(TRANSACTION_HIGH_WATER)
+        self._cache_leg_accounts(tables.transactions, row_count)
+        references, times = np.empty((row_count, REFERENCE_COLUMNS), np.int64), np.zeros((len(accounts), 2), np.uint64)
+        table = tables.transactions, row_count, self._spans, self._leg_accounts
+        count = _list_on_accounts(*table, accounts.copy(), until_ns, np.sort(accounts), times, references, is_matched)
+        return references[:count].copy(), is_matched
 
     def _cache_leg_accounts(self, transactions: Words, row_count: int) -> None:
         """Read and cache the accounts of each open multi-leg transaction that is not cached yet."""
@@ -204,9 +213,13 @@ def _concatenate_ranges(starts: npt.NDArray[np.int64], counts: npt.NDArray[np.in
 
 
 @helper
-def _is_among(accounts: npt.NDArray[np.int64], account: np.int64) -> bool:
-    index = np.searchsorted(accounts, account)
-    return bool(index < len(accounts) and accounts[index] == account)
+def _find_slot(sorted_accounts: npt.NDArray[np.int64], account: np.int64) -> int:
+    """Return the index of the first account that is not lower than `account`, or else the last index."""
+    low, high = 0, len(sorted_accounts) - 1
+    while low < high:
+        middle = (low + high) >> 1
+        low, high = (middle + 1, high) if sorted_accounts[middle] < account else (low, middle)
+    return low
 
 
 @entry("i8(u8[:, ::1], i8, i8[:, ::1], i8[::1])")
@@ -226,33 +239,46 @@ def _list_uncached(
     return count
 
 
-@entry("i8(u8[:, ::1], i8, i8[:, ::1], i8[::1], i8[::1], i8[:, ::1])")
+@entry("i8(u8[:, ::1], i8, i8[:, ::1], i8[::1], i8[::1], u8[::1], i8[::1], u8[:, ::1], i8[:, ::1], b1[::1])")
 def _list_on_accounts(
     rows: Words,
     row_count: int,
     spans: npt.NDArray[np.int64],
     leg_accounts: npt.NDArray[np.int64],
     accounts: npt.NDArray[np.int64],
+    until_ns: npt.NDArray[np.uint64],
+    sorted_accounts: npt.NDArray[np.int64],
+    times: Words,
     references: OpenReferences,
+    is_matched: npt.NDArray[np.bool_],
 ) -> int:
-    """Fill `references` with the open transactions that involve any of the sorted `accounts`, and return their
-    count.
+    """Fill `references` and `is_matched` for `AccountTransactionFinder.match`, and return the number of references.
+
+    `times` must be zeros. It receives the latest wanted time and the earliest prepare time of each sorted account.
     """
+    for item in range(len(accounts)):
+        slot = _find_slot(sorted_accounts, accounts[item])
+        times[slot, _LAST_WANTED] = max(times[slot, _LAST_WANTED], until_ns[item] if len(until_ns) else ALL_ONES)
+        times[slot, _FIRST_PREPARED] = ALL_ONES
     count = 0
     for row in range(row_count):
         if rows[row, OPEN] == np.uint64(0):
             continue
-        touches = False
-        if rows[row, PLAN] & LOW_16_MASK == np.uint64(1):
-            touches = _is_among(accounts, np.int64(rows[row, ACCOUNTS] & LOW_32_MASK)) or _is_among(
-                accounts, np.int64(rows[row, ACCOUNTS] >> SHIFT_32)
-            )
-        else:
-            for index in range(spans[row, 1], spans[row, 2]):
-                touches = touches or _is_among(accounts, leg_accounts[index])
-        if touches:
+        is_single, is_wanted = rows[row, PLAN] & LOW_16_MASK == np.uint64(1), False
+        for side in range(2 if is_single else spans[row, 2] - spans[row, 1]):
+            if is_single:
+                account = np.int64(rows[row, ACCOUNTS] >> SHIFT_32 if side else rows[row, ACCOUNTS] & LOW_32_MASK)
+            else:
+                account = leg_accounts[spans[row, 1] + side]
+            slot, prepared_ns = _find_slot(sorted_accounts, account), rows[row, PREPARED_AT]
+            if account >= 0 and sorted_accounts[slot] == account and prepared_ns <= times[slot, _LAST_WANTED]:
+                times[slot, _FIRST_PREPARED], is_wanted = min(times[slot, _FIRST_PREPARED], prepared_ns), True
+        if is_wanted:
             _write_reference(rows, row, references, count)
             count += 1
+    for item in range(len(accounts)):
+        prepared_ns = times[_find_slot(sorted_accounts, accounts[item]), _FIRST_PREPARED]
+        is_matched[item] = prepared_ns != ALL_ONES and (not len(until_ns) or prepared_ns <= until_ns[item])
     return count
 
 
@@ -269,6 +295,13 @@ def find_overdue_on(ledger_state: LedgerState, accounts: npt.NDArray[np.int64], 
     return _build_reservation_references(ledger_state, rows[is_on_accounts])
 
 
+def mask_reserved_accounts(
+    ledger_state: LedgerState, accounts: npt.NDArray[np.int64], reservations: OpenReferences
+) -> npt.NDArray[np.bool_]:
+    """Return which of the `accounts` are debited or credited by any of the referenced reservations."""
+    return np.isin(accounts, ledger_state.tables.reservations[-1 - reservations[:, 0], ROWS].view(np.uint32))
+
+
 def _build_reservation_references(ledger_state: LedgerState, rows: npt.NDArray[np.int64]) -> OpenReferences:
     reservations = ledger_state.tables.reservations[rows]
     coordinators = (reservations[:, LEDGER] >> SHIFT_32 & LOW_16_MASK) - np.uint64(1)
@@ -283,8 +316,10 @@ def _find_overdue_rows(ledger_state: LedgerState, now_ns: int) -> npt.NDArray[np
     """
     tables = ledger_state.tables
     count = int(tables.counters[REMOTE_DEADLINE_COUNT])
-    rows = np.empty(count, np.int64)
     heap, moves = tables.remote_deadlines, tables.deadline_moves
+    if not count or heap.item(0) > now_ns:
+        return _NOTHING_OPEN[:, 0]
+    rows = np.empty(count, np.int64)
     return np.sort(rows[: _list_overdue(heap, count, tables.reservations, moves, np.uint64(now_ns), rows)])
 
 
@@ -319,8 +354,8 @@ def check_still_open(ledger_state: LedgerState, references: OpenReferences) -> n
     is_reservation = references[:, 0] < 0
     rows = np.where(is_reservation, -1 - references[:, 0], references[:, 0])
     transaction_words, reservation_words = (
-        transactions[rows % len(transactions)][:, [15, 6]],
-        reservations[rows % len(reservations)][:, [15, 12]],
+        transactions[rows % len(transactions)][:, [OPEN, PREPARED_POSITION]],
+        reservations[rows % len(reservations)][:, [OPEN, POSITION]],
     )
     current_words = np.where(is_reservation[:, None], reservation_words, transaction_words)
     is_open: npt.NDArray[np.bool_] = (current_words[:, 0] != 0) & (

@@ -352,7 +352,7 @@ async def test_slow_disk_read_moves_the_next_records_to_the_apply_thread(
 ):
     monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
     reads = itertools.count(1)
-    monkeypatch.setattr(inline_applier, "disk_reads", lambda: next(reads))
+    monkeypatch.setattr(inline_applier, "count_disk_reads", lambda: next(reads))
     async with running() as bench:
         bench.put(b"slow")
         for number in range(inline_applier.INLINE_BACKOFF_RECORDS + 1):
@@ -369,7 +369,7 @@ async def test_slow_disk_read_moves_the_next_records_to_the_apply_thread(
 
 async def test_slow_record_without_disk_reads_keeps_inline_apply_enabled(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(inline_applier, "INLINE_DURATION_S_MAX", SLOW_S / 2)
-    monkeypatch.setattr(inline_applier, "disk_reads", lambda: 0)
+    monkeypatch.setattr(inline_applier, "count_disk_reads", lambda: 0)
     async with running() as bench:
         bench.put(b"slow", SMALL, SMALL)
         await bench.told_all(3)

@@ -18,7 +18,9 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed
+from engine.service.writing import transaction_waiters
 from engine.service.writing.transaction_waiters import RecoveryBackoff, TransactionWaiter
+from engine.storage.cross_group.open_queries import OpenTransactionQueries
 from engine.storage.cross_group.open_transactions import (
     AccountTransactionFinder,
     OpenReferences,
@@ -38,7 +40,7 @@ class _Here:
         self.ledger_state, self.looks = _ledger_state(), looks
         self.driven: list[int] = []
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run(self, job: Callable[[], T], is_short: bool = False) -> T:
         return job()
 
     @property
@@ -102,6 +104,26 @@ def test_in_flight_cross_group_transactions_are_found_by_the_accounts_they_touch
     assert on == {0: [], 1: [one], 2: [one], 3: [], 4: [], 5: [], 6: [], 7: [three], 8: [three], 9: []}
     assert chains.find(np.array([8, 4, 1])).tolist() == [one, three]
     assert journal.read == 3, "the legs of a chain are read once"
+    accounts = np.array([1, 8, -1, 1, 3, 7])
+    for times_ns, expected_references, expected_items in (
+        ([20, 40, 99, 21, 99, 40], [one], [3]),
+        ([21, 40, 99, 20, 99, 41], [one, three], [0, 5]),
+        ([20, 40, 99, 20, 99, 40], [], []),
+    ):
+        references, is_matched = chains.match(accounts, np.array(times_ns, np.uint64))
+        assert (references.tolist(), is_matched.nonzero()[0].tolist()) == (expected_references, expected_items)
+
+
+async def test_waiter_checks_after_a_log_record_arrives_and_not_in_between(monkeypatch):
+    monkeypatch.setattr(transaction_waiters, "RECOVERY_CHECK_INTERVAL_S", 3600)
+    here = _Here(looks=2)
+    waiter, deadline_s = TransactionWaiter(here, here, time.time_ns), asyncio.get_running_loop().time() + 5
+    wait = asyncio.create_task(waiter.wait_until_finished(np.array([[0, 20, 3, 21]]), deadline_s))
+    while here.looks == 2:
+        await asyncio.sleep(0.02)
+    assert here.looks == 1
+    here.on_delivery()
+    assert not len(await wait)
 
 
 async def test_waiter_returns_after_its_transactions_finish() -> None:
@@ -171,6 +193,8 @@ def test_overdue_cross_group_reservations_are_found_by_account() -> None:
     assert find_overdue_on(ledger_state, np.array([1]), 60).tolist() == [[-1, 100, 2, 5]]
     assert find_overdue_on(ledger_state, np.array([2]), 60).tolist() == [[-1, 100, 2, 5], [-3, 102, 2, 5]]
     assert not len(find_overdue_on(ledger_state, np.array([1]), 49))
+    _, is_matched = OpenTransactionQueries(ledger_state, None, None).match_unresolved(np.array([4, 3, -1, 2]), 50)
+    assert is_matched.tolist() == [True, False, False, True]
     found = find_overdue_on(ledger_state, np.array([2]), 60)
     assert check_still_open(ledger_state, found).tolist() == [True, True]
     ledger_state.tables.reservations[0, 15] = 0
