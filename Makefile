@@ -69,11 +69,23 @@ $(BIN)/python:
 	@test -n "$(PYTHON)" || { echo "No Python 3.11 to 3.14 with pip is on the PATH: install one, or name it with PYTHON=."; exit 1; }
 	$(PYTHON) -m venv --without-pip $(VENV)
 
-# Python compiles the modules that the engine imports at their first use, which is faster than compiling all of them.
-$(BUILD)/runtime.stamp: requirements/build.txt requirements/runtime.txt pyproject.toml client/pyproject.toml | $(BIN)/python
-	@mkdir -p $(BUILD)
+# Pip uses one processor, so two jobs each install a part of runtime.txt. They write no byte code, because the engine
+# imports few of the installed modules. `select_pins` prints the pins of the large packages if $1 is 1, or the others.
+LARGE_PACKAGES := cryptography|grpcio|llvmlite|numba|numpy
+select_pins = awk '/^[a-z]/ { is_large = /^($(LARGE_PACKAGES))==/ } is_large == $1' requirements/runtime.txt
+.INTERMEDIATE: $(BUILD)/large.pins $(BUILD)/small.pins
+
+$(BUILD)/large.pins: requirements/runtime.txt | $(BIN)/python
+	@mkdir -p $(BUILD) && $(call select_pins,1) >$@
+	$(INSTALL) --no-compile --no-deps -r $@
+	@$(BIN)/python -m compileall -qq $(PACKAGES) || true
+
+$(BUILD)/small.pins: requirements/build.txt requirements/runtime.txt | $(BIN)/python
+	@mkdir -p $(BUILD) && $(call select_pins,0) >$@
 	$(INSTALL) --no-compile -r requirements/build.txt
-	$(INSTALL) --no-compile --no-build-isolation --use-pep517 -r requirements/runtime.txt
+	$(INSTALL) --no-compile --no-deps --no-build-isolation --use-pep517 -r $@
+
+$(BUILD)/runtime.stamp: $(BUILD)/large.pins $(BUILD)/small.pins pyproject.toml client/pyproject.toml
 	$(PIP) install --no-deps --no-build-isolation --editable .
 	@touch $@
 

@@ -9,7 +9,6 @@ import gc
 import importlib
 import multiprocessing
 import os
-import pkgutil
 import re
 import shutil
 import signal
@@ -25,6 +24,7 @@ from typing import Final
 import click
 
 from apps.common.child_process import exit_with_parent
+from engine.core.compiler.claims import share_compilation
 from engine.core.compiler.machine_code import (
     ENGINE_FOLDER,
     compute_marker_name,
@@ -36,16 +36,16 @@ from engine.exit_codes import ExitCode, require
 
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")
 _MODULES_BY_WORKER: Final = (
-    ("engine.core.kernel.steps", "engine.core.kernel.step_replay", "engine.core.runs.kernel"),
-    ("engine.core.kernel.apply", "engine.core.kernel.check_request", "engine.core.kernel.replay"),
-    (),
+    ("engine.core.kernel.apply", "engine.core.runs.kernel", "engine.core.kernel.steps"),
+    ("engine.core.kernel.replay", "engine.core.kernel.step_replay"),
+    ("engine.core.kernel.steps",),
 )
-"""The modules that each worker process compiles first. The modules of one worker share most of their helpers.
+"""The modules that each worker process imports first. The modules of one worker share most of their helpers.
 
-More workers would not be faster, because each one recompiles the helpers that its modules share with the others.
+Further workers would gain little, because each one recompiles the helpers that its modules share with the others.
 """
-_WORKER_GC_THRESHOLD: Final = 200_000
-"""Allocations between a worker's garbage collections. The compiler creates millions of objects that stay alive."""
+_LATE_PACKAGES: Final = ("engine.core.kernel.", "engine.core.runs.", "engine.service.")
+"""The packages that import the modules above. They come late, so that a worker rarely claims another's modules."""
 PROGRESS_INTERVAL_S: Final = 10.0
 _CACHED_FUNCTION_PATTERN: Final = re.compile(r"^@_?(?:entry|cached_jit)\(", re.MULTILINE)
 """Matches the decorator of a function whose machine code is cached, in order to count such functions."""
@@ -107,53 +107,51 @@ def _hold_compile_lock(announce: Announce) -> Iterator[None]:
 def _compile_all(announce: Announce) -> None:
     start_s, total = time.monotonic(), sum(_count_compiled_functions().values())
     cached_before = _list_cached_functions()  # The cache may hold the functions of earlier versions.
-    workers = min(count_usable_cpus(), len(_MODULES_BY_WORKER))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
-        "processor came with it. It takes about three minutes, more where processors are slow or busy."
+        "processor came with it. It takes about a minute, more where processors are slow or busy."
     )
     # The workers are daemons, so stopping or killing this process does not wait for them.
-    running_workers = [
+    running_workers = workers = [
         multiprocessing.get_context("spawn").Process(
             target=_run_compile_worker, args=(os.getpid(), modules), daemon=True
         )
-        for modules in _divide_modules(workers)
+        for modules in _order_modules(count_usable_cpus())
     ]
-    for worker in running_workers:
+    for worker in workers:
         worker.start()
     while running_workers:
         ended_sentinels = wait([worker.sentinel for worker in running_workers], PROGRESS_INTERVAL_S)
         running_workers = [worker for worker in running_workers if worker.sentinel not in ended_sentinels]
         compiled = len(_list_cached_functions() - cached_before)
         announce(f"{min(compiled, total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
-    _import_engine()  # Reports the error if a worker has failed.
+    for worker in workers:
+        worker.join()
+    if any(worker.exitcode for worker in workers):
+        _import_engine()  # Compiles the functions that the failed worker had claimed, or reports its error.
     announce(f"{total} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     (find_cache_root() / compute_marker_name()).touch()
 
 
-def _divide_modules(workers: int) -> list[list[str]]:
+def _order_modules(cpu_count: int) -> list[list[str]]:
     """Return the modules that each worker imports, in order.
 
-    After its own modules, each worker goes through all others. Neighboring workers start from opposite ends and find
-    each other's results in the cache, so they finish together whatever their own modules cost.
+    Every worker goes through all modules and skips the functions that another worker has claimed, so the workers finish
+    together.
     """
-    own_modules = [sum(_MODULES_BY_WORKER[worker_index::workers], ()) for worker_index in range(workers)]
-    other_modules = [module for module in _count_compiled_functions() if module not in sum(own_modules, ())]
-    return [
-        [*modules, *(other_modules if worker_index % 2 else reversed(other_modules))]
-        for worker_index, modules in enumerate(own_modules)
-    ]
+    counts = _count_compiled_functions()
+    modules = sorted(counts, key=lambda module: (not counts[module], module.startswith(_LATE_PACKAGES)))
+    return [[*first_modules, *modules] for first_modules in _MODULES_BY_WORKER[:cpu_count]]
 
 
 def _count_compiled_functions() -> dict[str, int]:
-    """Return the number of cached functions in each module that has any, in the order of the modules' names."""
-    counts = {
-        ".".join(path.relative_to(ENGINE_FOLDER.parent).with_suffix("").parts): len(
+    """Return the number of cached functions in each module of the engine, in the order of the modules' names."""
+    return {
+        ".".join(path.relative_to(ENGINE_FOLDER.parent).with_suffix("").parts).removesuffix(".__init__"): len(
             _CACHED_FUNCTION_PATTERN.findall(path.read_text())
         )
         for path in sorted(ENGINE_FOLDER.rglob("*.py"))
     }
-    return {module: count for module, count in counts.items() if count}
 
 
 def _list_cached_functions() -> set[tuple[Path, int]]:
@@ -200,14 +198,15 @@ def _run_compile_worker(parent: int, modules: Iterable[str]) -> None:
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     exit_with_parent(parent)
-    gc.set_threshold(_WORKER_GC_THRESHOLD)
-    _import_modules(modules)
+    gc.disable()  # The compiler creates millions of objects, and most of them stay alive.
+    os.environ["NUMBA_DISABLE_ERROR_MESSAGE_HIGHLIGHTING"] = "1"  # Type inference discards thousands of errors.
+    with share_compilation(find_cache_root()):
+        _import_modules(modules)
+    os._exit(0)  # Freeing the compiler's objects would take seconds.
 
 
 def _import_engine() -> None:
-    import engine
-
-    _import_modules(module.name for module in pkgutil.walk_packages(engine.__path__, "engine."))
+    _import_modules(_count_compiled_functions())
 
 
 def _import_modules(modules: Iterable[str]) -> None:

@@ -1,5 +1,6 @@
 """Calls compiled functions without Numba's dispatcher, for code that always passes arrays of the same types."""
 
+import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
 
@@ -22,5 +23,7 @@ def skip_type_checks(compiled: Function) -> Function:
 
 def load_machine_code(compiled: Function) -> Function:
     """Return the machine code of a function's first signature, for arguments that it can check by itself."""
+    if inspect.isfunction(compiled):  # Another worker compiles this function (`engine.core.compiler.claims`).
+        return compiled
     dispatcher = cast(Any, compiled)
     return cast(Function, dispatcher.get_overload(dispatcher.signatures[0]))

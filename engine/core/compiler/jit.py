@@ -5,6 +5,7 @@ otherwise load stale machine code (`engine.core.compiler.code_digest`). By defau
 model and one source path. `engine.core.compiler.machine_code` explains why this cache is portable instead.
 """
 
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar, cast
@@ -17,10 +18,12 @@ from numba.core import cgutils, config
 from numba.core.caching import UserProvidedCacheLocator
 from numba.core.codegen import JITCodeLibrary
 from numba.core.compiler import Compiler
+from numba.core.registry import CPUDispatcher
 from numba.core.typeconv.castgraph import Conversion
 from numba.core.typing.templates import AttributeTemplate, infer_getattr
 from numba.extending import NativeValue, lower_getattr_generic, models, register_model, unbox
 
+from engine.core.compiler.claims import claim_entry_point
 from engine.core.compiler.code_digest import compute_code_digest, compute_file_digest
 from engine.core.compiler.machine_code import detect_cpu_level, find_cache_root
 from engine.core.compiler.typing_cache import install_typing_cache
@@ -33,6 +36,8 @@ from engine.core.compiler.typing_cache import install_typing_cache
 IS_SUPPORTED_NUMBA: Final = numba.__version__.startswith("0.68.")
 _WRAPPER: Final = "_ZN7cpython"
 """The prefix of the symbol through which Python calls a compiled function."""
+_UNUSED_PASSES: Final = ("inline_closure_likes", "nopython_rewrites")
+"""Numba's optimizations of closures and array expressions. The kernel has neither, but searching takes time."""
 
 if IS_SUPPORTED_NUMBA:
     install_typing_cache()
@@ -112,11 +117,14 @@ class _CustomLibraryCompiler(Compiler):
     library: type[JITCodeLibrary]
 
     def define_pipelines(self) -> Any:
-        """Install the custom code library, and return the default pipelines. Numba calls this method."""
+        """Install the custom code library, and return the passes that the kernel needs. Numba calls this method."""
         state = self.state
         state.library = self.library(state.targetctx.codegen(), state.func_id.func_qualname)
         state.library.enable_object_caching()
-        return super().define_pipelines()  # type: ignore[no-untyped-call]
+        (pipeline,) = super().define_pipelines()  # type: ignore[no-untyped-call]
+        pipeline.passes = [(step, title) for step, title in pipeline.passes if step.name() not in _UNUSED_PASSES]
+        pipeline.finalize()
+        return [pipeline]
 
 
 class HelperCompiler(_CustomLibraryCompiler):
@@ -137,6 +145,18 @@ class LargeEntryCompiler(_CustomLibraryCompiler):
     library = _LargeEntryLibrary
 
 
+class _HelperDispatcher(CPUDispatcher):
+    """A kernel helper that is compiled once per combination of argument types.
+
+    By default, Numba compiles a function again for each constant that a caller passes. That gains nothing, because LLVM
+    propagates the constants after it has inlined the helper.
+    """
+
+    def get_call_template(self, args: Any, kws: Any) -> Any:
+        """Compile the helper for a call, without the values of constant arguments. Numba calls this method."""
+        return super().get_call_template(tuple(map(types.unliteral, args)), kws)
+
+
 # Numba passes a tuple of arrays field by field, which copies 400 words for the ledger state and a batch at every call
 # that is not inlined. With the type below, the tuple stays on the entry point's stack and helpers receive its address.
 
@@ -149,6 +169,11 @@ class TupleByAddress(types.Type):
         self.tuple_type: Any = types.NamedTuple(fields, tuple_class)  # type: ignore[no-untyped-call]
         super().__init__(f"&{self.tuple_type}")
 
+    @property
+    def mangling_args(self) -> tuple[str, tuple[int]]:
+        """The type's part in symbol names. By default, it would list all fields and fill most of the machine code."""
+        return self.tuple_type.instance_class.__name__, (zlib.crc32(self.name.encode()),)
+
     def can_convert_from(self, context: Any, other: Any) -> Any:
         """Tell Numba that the plain named tuple, which Python passes to an entry point, converts safely to this
         type.
@@ -158,17 +183,25 @@ class TupleByAddress(types.Type):
 
 @register_model(TupleByAddress)
 class _AddressModel(models.PrimitiveModel):
-    """The Numba data model that represents a `TupleByAddress` as a pointer."""
+    """The Numba data model that represents a `TupleByAddress` as a pointer to bytes.
+
+    A pointer to the tuple's own type would repeat that type's long definition in every instruction that uses it.
+    """
 
     def __init__(self, manager: Any, address_type: TupleByAddress) -> None:
-        super().__init__(manager, address_type, manager.lookup(address_type.tuple_type).get_value_type().as_pointer())  # type: ignore[no-untyped-call]
+        super().__init__(manager, address_type, cgutils.voidptr_t)  # type: ignore[no-untyped-call]
 
 
 @unbox(TupleByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
 def _unbox_to_stack(address_type: TupleByAddress, python_tuple: Any, boxing: Any) -> Any:
-    native_tuple = boxing.unbox(address_type.tuple_type, python_tuple)
-    address = cgutils.alloca_once_value(boxing.builder, native_tuple.value)  # type: ignore[no-untyped-call]
-    return NativeValue(address, native_tuple.is_error, native_tuple.cleanup)  # type: ignore[no-untyped-call]
+    """Emit code that stores each array as soon as it is unboxed, because LLVM is slow on one value of 400 words."""
+    builder, is_error = boxing.builder, cgutils.false_bit
+    address = cgutils.alloca_once(builder, boxing.context.get_value_type(address_type.tuple_type))  # type: ignore[no-untyped-call]
+    for field, array_type in enumerate(address_type.tuple_type):
+        array = boxing.unbox(array_type, boxing.pyapi.tuple_getitem(python_tuple, field))
+        builder.store(array.value, cgutils.gep_inbounds(builder, address, 0, field))  # type: ignore[no-untyped-call]
+        is_error = builder.or_(is_error, array.is_error)
+    return NativeValue(builder.bitcast(address, cgutils.voidptr_t), is_error)  # type: ignore[no-untyped-call]
 
 
 @infer_getattr
@@ -184,7 +217,8 @@ class _FieldResolver(AttributeTemplate):
 
 @lower_getattr_generic(TupleByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
 def _lower_field_access(context: Any, builder: Any, address_type: TupleByAddress, address: Any, name: str) -> Any:
-    return _load_invariant_field(builder, address, address_type.tuple_type.fields.index(name))
+    tuple_address = builder.bitcast(address, context.get_value_type(address_type.tuple_type).as_pointer())
+    return _load_invariant_field(builder, tuple_address, address_type.tuple_type.fields.index(name))
 
 
 def _load_invariant_field(builder: Any, tuple_address: Any, field: int) -> Any:
@@ -210,10 +244,7 @@ _CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = detect_cpu_level(), _CONFIG.CPU_FEATURE
 _COMMON_OPTIONS: Final[dict[str, Any]] = {"error_model": "numpy", "_nrt": False}
 _ENTRY_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "nogil": True, "no_cfunc_wrapper": True}
 # Helpers are never called from Python, and compile much faster without the wrappers for such calls.
-_NO_WRAPPER_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
-_HELPER_OPTIONS: Final[dict[str, Any]] = (
-    {**_NO_WRAPPER_OPTIONS, "pipeline_class": HelperCompiler} if IS_SUPPORTED_NUMBA else _NO_WRAPPER_OPTIONS
-)
+_HELPER_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
 REQUEST_ROWS_TYPE: Final = types.Array(types.uint64, 2, "A", readonly=True, aligned=False)
 """The Numba type of transfers that may still lie in a request, where they are read-only and start at any address."""
 CONTIGUOUS_REQUEST_ROWS_TYPE: Final = types.Array(types.uint64, 2, "C", readonly=True, aligned=False)
@@ -257,6 +288,8 @@ def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], F
         """Compile an entry point for `signature` when its module is imported, or load it from the cache."""
 
         def compile_now(function: Function) -> Function:
+            if not claim_entry_point(f"{function.__module__}.{function.__qualname__}"):
+                return function  # This worker does not need the function, because compiled code never calls it.
             pipeline_options = (
                 {"pipeline_class": LargeEntryCompiler if function.__name__ in _LARGE else EntryCompiler}
                 if IS_SUPPORTED_NUMBA
@@ -273,6 +306,7 @@ def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], F
 
 
 def _compile(function: Function, signature: Any, folder: Path, **options: Any) -> Any:
+    """Compile a function, or load it from the cache."""
     folder /= f"kernel-{compute_code_digest(function, signature, sorted(options.items()), _COMPILER_DIGEST)}"
     saved_config = _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES
     _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = str(folder), f"{__name__}.{PortableCacheLocator.__name__}"
@@ -298,10 +332,17 @@ def cached_jit(signature: Any, **options: Any) -> Callable[[Function], Function]
 
 def helper(function: Function) -> Function:
     """Mark a kernel function that only compiled code calls. It is inlined into each entry point that uses it."""
-    return cast(Function, numba.njit(forceinline=True, **_HELPER_OPTIONS)(function))
+    return _make_helper(function, forceinline=True)
 
 
 def outlined(function: Function) -> Function:
     """Mark a kernel helper on a rare path. It is not forced inline, so that the hot loop stays small."""
     # Without the explicit False, a function inherits `forceinline` from the helper that happens to call it first.
-    return cast(Function, numba.njit(forceinline=False, **_HELPER_OPTIONS)(function))
+    return _make_helper(function, forceinline=False)
+
+
+def _make_helper(function: Function, forceinline: bool) -> Function:
+    options = {**_HELPER_OPTIONS, "nopython": True, "forceinline": forceinline}
+    if IS_SUPPORTED_NUMBA:
+        return cast(Function, _HelperDispatcher(function, targetoptions=options, pipeline_class=HelperCompiler))
+    return cast(Function, numba.jit(**options)(function))

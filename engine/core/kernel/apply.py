@@ -233,7 +233,6 @@ def apply_batch(tables: LedgerTables, work: WorkArrays) -> I64:
 
     The journal rows overwrite the start of the batch.
     """
-    # A literal 0 would make Numba compile each helper a second time.
     record_index = row_index = lookup_end = np.int64(0)
     record_count = np.int64(len(work.batch))
     accounts_before = tables.counters[ACCOUNT_COUNT]

@@ -1,16 +1,17 @@
 """Tests that kernels compile once at first start, with progress output and at most one process per available CPU."""
 
 import os
+import pkgutil
 import re
 import signal
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+import engine
 from cli.cluster import kernels
 from engine.core.compiler import machine_code
 from engine.exit_codes import EngineStopped
@@ -22,7 +23,6 @@ def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterato
     machine_code.find_cache_root.cache_clear()
     monkeypatch.setattr(kernels, "_MODULES_BY_WORKER", (("engine.core.bounds",), ("engine.core.outcomes",)))
     monkeypatch.setattr(kernels, "_count_compiled_functions", lambda: {"engine.core.bounds": 100})
-    monkeypatch.setattr(kernels.pkgutil, "walk_packages", lambda *_: [])
     yield tmp_path / "cache"
     machine_code.find_cache_root.cache_clear()  # later tests start processes, and tell them the place
 
@@ -54,11 +54,17 @@ def test_compilation_progress_ignores_functions_cached_by_an_earlier_version(not
     assert messages[-2].startswith("1 of ")
 
 
-@pytest.mark.parametrize("workers", [1, 2, 3])
-def test_each_large_kernel_has_one_worker_and_every_module_has_at_least_one(workers: int) -> None:
-    modules = Counter(module for own_modules in kernels._divide_modules(workers) for module in own_modules)
-    assert set(modules) == set(kernels._count_compiled_functions())
-    assert modules["engine.core.kernel.apply"] == modules["engine.core.kernel.steps"] == 1
+@pytest.mark.parametrize("cpu_count", [1, 2, 3])
+def test_each_cpu_gets_a_worker_that_imports_every_module(cpu_count: int) -> None:
+    modules = {"engine", *(module.name for module in pkgutil.walk_packages(engine.__path__, "engine."))}
+    assert [set(own_modules) for own_modules in kernels._order_modules(cpu_count)] == [modules] * cpu_count
+
+
+def test_error_in_a_worker_is_raised_and_leaves_the_cache_incomplete(nothing_compiled, monkeypatch):
+    monkeypatch.setattr(kernels, "_count_compiled_functions", lambda: {"engine.missing": 1})
+    with pytest.raises(ModuleNotFoundError, match=r"engine\.missing"):
+        kernels.compile_once(lambda _: None)
+    assert not machine_code.is_cache_complete()
 
 
 def test_unwritable_cache_folder_is_reported_before_compiling(nothing_compiled: Path) -> None:
@@ -96,9 +102,10 @@ def test_kernel_cache_copied_for_a_wheel_has_no_misses(tmp_path: Path) -> None:
     kernels.copy_into(tmp_path, lambda _: None)
     script = "\n".join(
         (
+            "from numba.extending import is_jitted",
             "import sys; from cli.cluster.kernels import _import_engine; _import_engine()",
             "modules = [module for name, module in list(sys.modules.items()) if name.startswith('engine.')]",
-            "stats = [one.stats for module in modules for one in vars(module).values() if hasattr(one, 'stats')]",
+            "stats = [one.stats for module in modules for one in vars(module).values() if is_jitted(one)]",
             "print(sum(one.cache_hits.total() for one in stats), sum(one.cache_misses.total() for one in stats))",
         )
     )

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch import warm_up
+from engine.core.compiler.direct_calls import load_machine_code
 from engine.core.compiler.jit import IS_SUPPORTED_NUMBA, TupleByAddress, helper, make_entry_decorator, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
@@ -62,6 +63,8 @@ def test_compiled_helpers_mutate_arrays_passed_by_address(tmp_path: Path) -> Non
         assert pair.sums.tolist() == [1 + last, 2 + 2 * last]
     with pytest.raises(TypeError, match="No matching definition"):
         compiled(Pair(np.ones(2, np.uint8), pair.rows))
+    with pytest.raises(TypeError, match="can't unbox array"):
+        load_machine_code(compiled)(Pair(np.ones(0, np.uint8), pair.rows))
 
 
 @outlined
@@ -160,6 +163,18 @@ def test_jit_compiler_rejects_a_call_from_compiled_code_to_a_python_facing_entry
     callee = compile_entry(add)
     with pytest.raises(TypeError, match="calls the entry point add: move the shared code into a @helper"):
         compile_entry(lambda numbers, other: callee(numbers, other + 1))
+
+
+@helper
+def _multiply(number: Any, factor: Any) -> Any:
+    return number * factor
+
+
+@needs_custom_pipeline
+def test_helper_is_compiled_once_for_different_constant_arguments(tmp_path):
+    compiled = make_entry_decorator(tmp_path)((I64_NUMBER,))(lambda number: _multiply(number, 2) + _multiply(3, 5))
+    assert compiled(10) == 35
+    assert _multiply.signatures == [(I64_NUMBER, I64_NUMBER)]
 
 
 def test_kernel_compiles_without_a_writable_cache_folder(tmp_path: Path) -> None:
