@@ -38,7 +38,7 @@ from bench.cluster import run_benchmark, running_cluster
 from bench.options import at_least, create_parser, parse_fraction, parse_seconds
 from cli.cluster.kernels import compile_with_progress
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.formats.records import RECORD_BYTES, Words
+from engine.core.formats.records import ID, RECORD_BYTES, Words
 from engine.core.outcomes import Outcome, ResultFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
@@ -64,9 +64,9 @@ class GrowthLoad(BulkLoad):
         """Build the rows of one batch of the stream, shape (n, 16)."""
         rows = super().build_batch(batch_index, rng)
         numbers = np.arange(len(rows), dtype=np.uint64) + batch_index * len(rows)
-        rows[:, 0] = ((FIRST_ID_TIME_MS + numbers // IDS_PER_MS) << 16 | 7 << 12 | numbers % IDS_PER_MS).byteswap()
+        rows[:, ID] = ((FIRST_ID_TIME_MS + numbers // IDS_PER_MS) << 16 | 7 << 12 | numbers % IDS_PER_MS).byteswap()
         is_random = (rng.random(len(rows)) < self._random_share) & (numbers > 0)
-        rows[is_random, 0] = rng.integers(0, 1 << 64, len(rows), np.uint64)[is_random]
+        rows[is_random, ID] = rng.integers(0, 1 << 64, len(rows), np.uint64)[is_random]
         return rows
 
     def save_progress(self, file: Path) -> None:

@@ -16,7 +16,7 @@ from apps.bench.batches import account_ids, batch_between
 from apps.bench.plan import Plan
 from apps.bench.results import BalanceCheck, SharedBalance
 from apps.common.output import report_progress
-from engine.core.formats.records import Words
+from engine.core.formats.records import AMOUNT, ID, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, Client, Fault, id_of_name
 from postingengine.results import BatchResults
@@ -99,8 +99,8 @@ def _build_funding(plan: Plan, ids: npt.NDArray[np.uint64], indexes: range, ledg
     payees = np.array([index for index in indexes if index != BANK])
     pairs = np.stack((np.full(len(payees), BANK), payees), axis=1)
     rows = batch_between(ids, pairs, 1, ledger=ledger, rng=np.random.default_rng(plan.seed))
-    rows[:, 0:2] = ~ids[payees]
-    rows[:, 6] = np.where(payees == HOT, HOT_OPENING_BALANCE, plan.opening_balance)
+    rows[:, ID : ID + 2] = ~ids[payees]
+    rows[:, AMOUNT] = np.where(payees == HOT, HOT_OPENING_BALANCE, plan.opening_balance)
     return rows
 
 

@@ -5,7 +5,19 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import RECORD_WORDS, Kind, Words
+from engine.core.formats.records import (
+    AMOUNT,
+    CREDIT,
+    DEBIT,
+    FOLLOWED,
+    ID,
+    LAST_WORD,
+    LEDGER,
+    RECORD_WORDS,
+    Kind,
+    Words,
+)
+from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 
 AMOUNT_MAX: Final = 100
 
@@ -49,12 +61,12 @@ def batch_between(
     """
     count = len(pairs)
     rows = np.zeros((count, RECORD_WORDS), np.uint64)
-    rows[:, 0:2] = time_ordered_ids(count, first, rng)
-    rows[:, 2:4] = accounts[pairs[:, 0]]
-    rows[:, 4:6] = accounts[pairs[:, 1]]
-    rows[:, 6] = rng.integers(1, AMOUNT_MAX + 1, count)
-    rows[:, 14] = ledger
-    rows[:, 15] = np.uint64(1) | np.uint64(Kind.POST << 16)
+    rows[:, ID : ID + 2] = time_ordered_ids(count, first, rng)
+    rows[:, DEBIT : DEBIT + 2] = accounts[pairs[:, 0]]
+    rows[:, CREDIT : CREDIT + 2] = accounts[pairs[:, 1]]
+    rows[:, AMOUNT] = rng.integers(1, AMOUNT_MAX + 1, count)
+    rows[:, LEDGER] = ledger
+    rows[:, LAST_WORD] = np.uint64(1) | np.uint64(Kind.POST << 16)
     return rows
 
 
@@ -76,15 +88,13 @@ def draw_account_pairs(
 # Reservations: a POST is turned into a RESERVE and a COMMIT that together move the same money.
 
 RESERVATION_TIMEOUT_S: Final = 3600
-_TIMEOUT_SHIFT: Final = np.uint64(32)
-_LEDGER_MASK: Final = np.uint64((1 << 32) - 1)
 
 
 def build_reserves(rows: Words) -> Words:
     """Convert `n` packed POST transfers into RESERVE transfers for the same accounts and amounts, shape (n, 16)."""
     reserves = rows.copy()
-    reserves[:, 14] |= np.uint64(RESERVATION_TIMEOUT_S) << _TIMEOUT_SHIFT
-    reserves[:, 15] = np.uint64(1 | Kind.RESERVE << 16)
+    reserves[:, LEDGER] |= np.uint64(RESERVATION_TIMEOUT_S) << SHIFT_32
+    reserves[:, LAST_WORD] = np.uint64(1 | Kind.RESERVE << 16)
     return reserves
 
 
@@ -94,10 +104,10 @@ def build_commits(rows: Words, ids: npt.NDArray[np.uint64]) -> Words:
     `ids` holds the ids of the commits, shape (n, 2).
     """
     commits = rows.copy()
-    commits[:, 8:10] = rows[:, 0:2]
-    commits[:, 0:2] = ids
-    commits[:, 14] &= _LEDGER_MASK
-    commits[:, 15] = np.uint64(1 | Kind.COMMIT << 16)
+    commits[:, FOLLOWED : FOLLOWED + 2] = rows[:, ID : ID + 2]
+    commits[:, ID : ID + 2] = ids
+    commits[:, LEDGER] &= LOW_32_MASK
+    commits[:, LAST_WORD] = np.uint64(1 | Kind.COMMIT << 16)
     return commits
 
 
@@ -114,9 +124,9 @@ def expected_balances(batches: list[Words], ids: npt.NDArray[np.uint64]) -> npt.
     sorted_keys = _as_sort_keys(ids)[order]
     total = np.zeros(len(ids), np.int64)
     for batch in batches:
-        amounts = batch[:, 6].astype(np.int64)
-        np.subtract.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, 2:4]))], amounts)
-        np.add.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, 4:6]))], amounts)
+        amounts = batch[:, AMOUNT].astype(np.int64)
+        np.subtract.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, DEBIT : DEBIT + 2]))], amounts)
+        np.add.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, CREDIT : CREDIT + 2]))], amounts)
     return total
 
 

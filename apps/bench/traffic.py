@@ -10,6 +10,7 @@ import numpy.typing as npt
 from apps.bench.accounts import FIRST_CUSTOMER, HOT, IntArray, RunAccounts
 from apps.bench.batches import batch_between, draw_account_pairs
 from apps.bench.plan import Stream
+from engine.core.formats.records import AMOUNT, ID
 from engine.exit_codes import EngineStopped, ExitCode
 
 BLOCK_TRANSFERS_MIN: Final = 512
@@ -53,8 +54,11 @@ def generate_calls(stream: Stream, accounts: RunAccounts, rng: np.random.Generat
         first_id = max(next_id, time.time_ns() // 1_000_000 << ID_COUNTER_BITS)
         next_id = first_id + count
         rows = batch_between(accounts.ids, pairs, first_id, ledger=accounts.ledger, rng=rng)
-        rows[:, 1] ^= np.uint64(id_salt)
-        amounts, crosses = rows[:, 6].astype(np.int64), accounts.groups[pairs[:, 0]] != accounts.groups[pairs[:, 1]]
+        rows[:, ID + 1] ^= np.uint64(id_salt)
+        amounts, crosses = (
+            rows[:, AMOUNT].astype(np.int64),
+            accounts.groups[pairs[:, 0]] != accounts.groups[pairs[:, 1]],
+        )
         if stream.is_hot_split:
             crosses &= (pairs != HOT).all(axis=1)
         for first in range(0, count, stream.batch):

@@ -10,7 +10,7 @@ import numpy.typing as npt
 
 from bench.bulk import CALL_S_MAX, open_stub, read_balances
 from bench.contention.sending import Outcomes
-from engine.core.formats.records import Kind, Words, extract_kinds
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, Kind, Words, extract_kinds
 from engine.core.outcomes import Outcome
 from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
@@ -79,10 +79,12 @@ class ExpectedBalances:
         """Update the expected balances from batches of packed transfers, given the outcome of each transfer."""
         for batch, row_outcomes in zip(batches, outcomes, strict=True):
             took_effect = row_outcomes == Outcome.POSTED
-            moves_money = np.isin(extract_kinds(batch[:, 15]), MONEY_MOVING_KINDS)
+            moves_money = np.isin(extract_kinds(batch[:, LAST_WORD]), MONEY_MOVING_KINDS)
             posted_rows = batch[took_effect & moves_money]
-            np.subtract.at(self.change, self._find_indexes(posted_rows[:, 2]), posted_rows[:, 6].astype(np.int64))
-            np.add.at(self.change, self._find_indexes(posted_rows[:, 4]), posted_rows[:, 6].astype(np.int64))
+            np.subtract.at(
+                self.change, self._find_indexes(posted_rows[:, DEBIT]), posted_rows[:, AMOUNT].astype(np.int64)
+            )
+            np.add.at(self.change, self._find_indexes(posted_rows[:, CREDIT]), posted_rows[:, AMOUNT].astype(np.int64))
             self.refused += int((~took_effect).sum())
 
     def _find_indexes(self, first_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:

@@ -13,7 +13,8 @@ import numpy.typing as npt
 
 from apps.bench.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
 from bench.contention.accounts import FEES, LEDGER, PAYER, WorkloadAccounts
-from engine.core.formats.records import RECORD_WORDS, Kind, Words
+from engine.core.formats import records
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, RECORD_WORDS, Kind, Words
 
 IntArray = npt.NDArray[np.int64]
 ZIPF_RANK_MIN: Final = 1
@@ -67,13 +68,13 @@ class MixGenerator:
         """Build a POST for each (debit, credit) pair of account indexes. `pairs` has shape (n, 2)."""
         count = len(pairs)
         rows = np.zeros((count, RECORD_WORDS), np.uint64)
-        rows[:, 0:2] = time_ordered_ids(count, 1 + 2 * self._id_count, self._rng)
+        rows[:, ID : ID + 2] = time_ordered_ids(count, 1 + 2 * self._id_count, self._rng)
         self._id_count += count
-        rows[:, 2:4] = self._cast.ids[pairs[:, 0]]
-        rows[:, 4:6] = self._cast.ids[pairs[:, 1]]
-        rows[:, 6] = amounts
-        rows[:, 14] = LEDGER
-        rows[:, 15] = np.uint64(1 | Kind.POST << 16)
+        rows[:, DEBIT : DEBIT + 2] = self._cast.ids[pairs[:, 0]]
+        rows[:, CREDIT : CREDIT + 2] = self._cast.ids[pairs[:, 1]]
+        rows[:, AMOUNT] = amounts
+        rows[:, records.LEDGER] = LEDGER
+        rows[:, LAST_WORD] = np.uint64(1 | Kind.POST << 16)
         return rows
 
     def _insert_reservations(self, rows: Words, reserved: npt.NDArray[np.bool_]) -> Words:

@@ -17,7 +17,7 @@ from bench.contention.checks import ClusterAuditor, ExpectedBalances
 from bench.contention.journals import JournalRowCounter, JournalRows
 from bench.contention.mixes import MixGenerator
 from bench.contention.sending import RetryingSender, SliceResult, post_all
-from engine.core.formats.records import Words
+from engine.core.formats.records import AMOUNT, Words
 from engine.core.outcomes import Outcome
 
 UNIFORM: Final = "uniform"
@@ -153,7 +153,7 @@ class RatioBenchmark:
 
     async def _fund(self, batches: Sequence[Words]) -> None:
         """Fund the hot payer account, which cannot be overdrawn, with the total amount of these batches."""
-        money = sum(int(batch[:, 6].sum()) for batch in batches)
+        money = sum(int(batch[:, AMOUNT].sum()) for batch in batches)
         if money:
             await self._post([self._mix.build_posts(np.array([[BANK, PAYER]]), np.array([money]))])
 
