@@ -13,18 +13,16 @@ import time
 from pathlib import Path
 from typing import Final
 
-import numpy as np
-
-from apps.bench.batches import account_ids, uniform_batch
+from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import LEDGER, create_accounts, open_stub, post_batches
+from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, LEDGER
 from bench.cluster import print_progress, run_benchmark, run_command
 from bench.live import latency_metrics, live_posts, take_completed
 from bench.options import at_least, create_parser
+from bench.uniform_load import UniformLoad
 from postingengine import AsyncClient
 from postingengine.testing import Engine
 
-BATCH_TRANSFERS: Final = 8000
 SEED: Final = 1
 WAIT_S_MAX: Final = 300.0
 POLL_INTERVAL_S: Final = 2.0
@@ -46,21 +44,21 @@ def main() -> None:
 
 
 async def _run(engine: Engine, options: argparse.Namespace) -> dict[str, object]:
-    channel, stub = open_stub(engine.address)
-    async with channel:
-        ids, rng = account_ids(options.accounts, SEED), np.random.default_rng(SEED)
-        await create_accounts(stub, ids, ledger=LEDGER)
-        print_progress(f"posting {options.thousands},000 transfers")
-        for first_id in range(0, options.thousands * 1000, BATCH_TRANSFERS):
-            batch = uniform_batch(ids, BATCH_TRANSFERS, first_id, ledger=LEDGER, rng=rng)
-            await post_batches(stub, [batch.tobytes()], in_flight=1)
+    load = UniformLoad(BenchCluster(engine.folder, engine.address, (), ()), SEED, options.accounts)
+    await load.create_accounts()
+    batches = -(-options.thousands * 1000 // BATCH_TRANSFERS)
+    print_progress(f"posting {batches * BATCH_TRANSFERS:,} transfers")
+    for posted_batches in range(0, batches, BATCHES_PER_MILLION):
+        await load.post(min(BATCHES_PER_MILLION, batches - posted_batches))
     async with engine.async_client(timeout_s=CALL_S_MAX) as client:
-        return await _measure_adding_group(client, engine.folder, options)
+        figures = await _measure_adding_group(client, engine.folder, [row.tobytes() for row in load.ids], options)
+    return {"transfers_before": batches * BATCH_TRANSFERS, **figures}
 
 
-async def _measure_adding_group(client: AsyncClient, cluster: Path, options: argparse.Namespace) -> dict[str, object]:
-    ids, rng = account_ids(options.accounts, SEED), random.Random(SEED)
-    accounts = [account_id.tobytes() for account_id in ids]
+async def _measure_adding_group(
+    client: AsyncClient, cluster: Path, accounts: list[bytes], options: argparse.Namespace
+) -> dict[str, object]:
+    rng = random.Random(SEED)
 
     async def pay() -> None:
         debit, credit = rng.sample(accounts, 2)
@@ -87,7 +85,6 @@ async def _measure_adding_group(client: AsyncClient, cluster: Path, options: arg
         posts_after = take_completed(posts)
     return {
         "accounts": options.accounts,
-        "transfers_before": options.thousands * 1000,
         "live_posts_per_s": options.live,
         **latency_metrics("ms_before", posts_before),
         **latency_metrics("ms_reloading", reload_posts),

@@ -8,7 +8,6 @@ interest is accrued and credited for every customer. A job that skips an account
 import argparse
 import asyncio
 import csv
-import itertools
 import json
 import multiprocessing
 import tempfile
@@ -22,13 +21,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from apps.bench.batches import uniform_batch
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import LEDGER, open_stub, post_batches
+from bench.bulk import LEDGER
 from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, run_command, running_cluster
 from bench.live import latency_metrics, live_posts, take_completed
 from bench.options import at_least, create_parser
+from bench.uniform_load import UniformLoad
 from engine.rpc.sockets import open_channel
 from postingengine import Account, AsyncClient, id_of_name, new_id
 from postingengine.transfers import Kind, pack
@@ -95,7 +94,7 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
             with_live_s = await _run_job(cluster, "payroll", *payroll, "--name", "another")
             during_payroll = take_completed(posts)
             print_progress(f"closing {options.days} days under full load")
-            with _background_bulk_load(cluster.router):
+            with _background_bulk_load(cluster):
                 await asyncio.sleep(BASELINE_S)
                 posts.clear()
                 closes = await _close_days(cluster.router, days)
@@ -159,9 +158,9 @@ async def _run_job(cluster: BenchCluster, *words: str) -> float:
 
 
 @contextmanager
-def _background_bulk_load(address: str) -> Iterator[None]:
+def _background_bulk_load(cluster: BenchCluster) -> Iterator[None]:
     """Post bulk load at full speed from a child process for the duration of the block."""
-    process = multiprocessing.get_context("spawn").Process(target=_post_until_killed, args=(address,), daemon=True)
+    process = multiprocessing.get_context("spawn").Process(target=_post_until_killed, args=(cluster,), daemon=True)
     process.start()
     try:
         yield
@@ -172,25 +171,16 @@ def _background_bulk_load(address: str) -> Iterator[None]:
         process.join()
 
 
-def _post_until_killed(address: str) -> None:
+def _post_until_killed(cluster: BenchCluster) -> None:
     exit_quietly_on_interrupt()
-    asyncio.run(_post_bulk(address))
+    asyncio.run(_post_bulk(cluster))
 
 
-async def _post_bulk(address: str) -> None:
-    rng = np.random.default_rng(1)
-    ids = np.frombuffer(b"".join(id_of_name(name).bytes for name in NAMED_ACCOUNTS[-2:]), np.uint64).reshape(-1, 2)
-    channel, stub = open_stub(address)
-    async with channel:
-        for round_index in itertools.count():
-            first_id = 1 + round_index * BATCHES_PER_ROUND * BATCH_TRANSFERS
-            batches = [
-                uniform_batch(
-                    ids, BATCH_TRANSFERS, first_id + index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng
-                ).tobytes()
-                for index in range(BATCHES_PER_ROUND)
-            ]
-            await post_batches(stub, batches)
+async def _post_bulk(cluster: BenchCluster) -> None:
+    load = UniformLoad(cluster, seed=1, accounts=2)
+    await load.create_accounts()
+    while True:
+        await load.post(BATCHES_PER_ROUND)
 
 
 async def _close_days(address: str, days: Sequence[str]) -> list[tuple[float, float]]:

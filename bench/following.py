@@ -26,9 +26,10 @@ import numpy.typing as npt
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
 from apps.bench.usage import read_usage
-from bench.bulk import BATCH_TRANSFERS, LEDGER, BulkLoad, BulkRun, Stub, create_accounts, open_stub, post_batches
+from bench.bulk import BATCH_TRANSFERS
 from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
+from bench.uniform_load import UniformLoad
 from engine.config import REPLICAS_MAX
 from engine.core.formats.records import TIMESTAMP, as_words
 from postingengine import Client
@@ -88,32 +89,26 @@ def _parse_options() -> argparse.Namespace:
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
-    load = BulkLoad(options.seed)
-    channel, stub = open_stub(cluster.router)
+    load = UniformLoad(cluster, options.seed)
     rounds_alone: list[BulkRound] = []
     rounds_with_subscriber: list[BulkRound] = []
     reports: list[SubscriberReport] = []
-    async with channel:
-        await create_accounts(stub, load.ids, ledger=LEDGER)
-        for turn in range(options.turns):
-            print_progress(f"round {turn + 1} of {options.turns}")
-            for has_subscriber in (turn % 2 == 0, turn % 2 == 1):  # Alternate which variant runs first.
-                warm_up, measured_batches = load.take(options.before), load.take(options.batches)
-                if not has_subscriber:
-                    rounds_alone.append(await _measure_bulk(cluster, stub, warm_up, measured_batches))
-                    continue
-                with _subscriber(cluster.router) as subscriber:
-                    rounds_with_subscriber.append(
-                        await _measure_bulk(cluster, stub, warm_up, measured_batches, subscriber.pid)
-                    )
-                    reports.append(await _wait_for_report(subscriber, len(warm_up) + len(measured_batches)))
-        rate = statistics.median(result.per_s for result in rounds_alone) / 2
-        print_progress("at half load")
-        steady_batches = load.take(options.half_batches)
-        with _subscriber(cluster.router) as subscriber:
-            call_ms = await _post_at_rate(stub, steady_batches, rate)
-            half_load_report = await _wait_for_report(subscriber, len(steady_batches))
-        differences = await load.count_wrong_balances(stub)
+    await load.create_accounts()
+    for turn in range(options.turns):
+        print_progress(f"round {turn + 1} of {options.turns}")
+        for has_subscriber in (turn % 2 == 0, turn % 2 == 1):  # Alternate which variant runs first.
+            if not has_subscriber:
+                rounds_alone.append(await _measure_bulk(cluster, load, options))
+                continue
+            with _subscriber(cluster.router) as subscriber:
+                rounds_with_subscriber.append(await _measure_bulk(cluster, load, options, subscriber.pid))
+                reports.append(await _wait_for_report(subscriber, options.before + options.batches))
+    rate = statistics.median(result.per_s for result in rounds_alone) / 2
+    print_progress("at half load")
+    with _subscriber(cluster.router) as subscriber:
+        half_load = await load.post(options.half_batches, rate=rate)
+        half_load_report = await _wait_for_report(subscriber, options.half_batches)
+    differences = await load.count_wrong_balances(cluster)
     return {
         "replicas": options.replicas,
         "alone_transfers_per_s": round(statistics.median(result.per_s for result in rounds_alone)),
@@ -127,8 +122,8 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         "behind_s": round(statistics.median(report.catch_up_s for report in reports), 2),
         "subscriber_cpu_us_per_event": round(statistics.median(report.cpu_us for report in reports), 2),
         "half_load_transfers_per_s": round(rate),
-        "half_load_call_ms_p50": round(call_ms[0]),
-        "half_load_call_ms_p99": round(call_ms[1]),
+        "half_load_call_ms_p50": round(half_load.call_ms_p50),
+        "half_load_call_ms_p99": round(half_load.call_ms_p99),
         "half_load_lag_ms_p50": round(half_load_report.lags_ms[0]),
         "half_load_lag_ms_p99": round(half_load_report.lags_ms[1]),
         "differences": differences,
@@ -136,14 +131,9 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
 
 
 async def _measure_bulk(
-    cluster: BenchCluster,
-    stub: Stub,
-    before: Sequence[bytes],
-    measured_batches: Sequence[bytes],
-    subscriber: int | None = None,
+    cluster: BenchCluster, load: UniformLoad, options: argparse.Namespace, subscriber: int | None = None
 ) -> BulkRound:
-    """Post the warm-up batches `before`, then measure throughput and CPU cost while posting the `measured_batches` at
-    full speed.
+    """Post one round at full speed, and return its throughput and CPU cost after the warm-up.
 
     `subscriber` is the subscriber's pid, if one is running.
     """
@@ -152,21 +142,8 @@ async def _measure_bulk(
         usages = [*cluster.node_usage(), *cluster.router_usage(), *([read_usage(subscriber)] if subscriber else [])]
         return time.process_time() + sum(usage.cpu_s for usage in usages)
 
-    await post_batches(stub, before)
-    before_s = cpu_s()
-    run = await post_batches(stub, measured_batches)
-    return BulkRound(run.posted / run.seconds, (cpu_s() - before_s) / run.posted * 1e6)
-
-
-async def _post_at_rate(stub: Stub, batches: Sequence[bytes], rate: float) -> tuple[float, float]:
-    """Post `rate` transfers per second without waiting for responses. Return the p50 and p99 call latency in ms."""
-    calls: list[asyncio.Task[BulkRun]] = []
-    began_s = time.monotonic()
-    for batch_index, packed_batch in enumerate(batches):
-        await asyncio.sleep(max(0.0, began_s + batch_index * BATCH_TRANSFERS / rate - time.monotonic()))
-        calls.append(asyncio.create_task(post_batches(stub, [packed_batch], in_flight=1)))
-    runs = await asyncio.gather(*calls)
-    return _percentiles([np.array(run.latencies_ms) for run in runs])
+    run = await load.post(options.batches, warm_up_batches=options.before, read_cpu_s=cpu_s)
+    return BulkRound(run.per_s, run.cpu_s / run.posted * 1e6)
 
 
 @contextmanager

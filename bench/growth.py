@@ -1,6 +1,6 @@
 """`python -m bench.growth`: measures rate, memory, disk and startup time as a ledger grows by millions.
 
-Bulk batches go to one group, as in `bench.smoke`. With `--folder` the data is kept, and the next run continues where
+Bulk batches go to one group, as in `bench uniform`. With `--folder` the data is kept, and the next run continues where
 this one stopped, so its start time is that of the grown ledger. At the end, the very first transfer is retried, and
 every balance is compared with the sum of all batches, including those of earlier runs.
 

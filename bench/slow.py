@@ -20,15 +20,16 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from apps.bench.batches import account_ids
+from apps.bench.batches import draw_account_pairs
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions
-from bench.bulk import ACCOUNTS, LEDGER, create_accounts, open_stub
+from bench.bulk import LEDGER
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser, parse_positive
-from bench.single import round_robin_pairs
+from bench.uniform_load import UniformLoad
 from postingengine import Client
 
+SEED: Final = 1
 WARM_UP_POSTS: Final = 500
 """Number of warm-up posts, enough for all lazily started threads to exist."""
 LOOP: Final = "loop"
@@ -76,7 +77,8 @@ def _list_threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
 
 def trace_posts(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms: float) -> dict[str, object]:
     """Post while sampling thread statistics, and return the metrics. Raise RuntimeError if a post is refused."""
-    pairs = round_robin_pairs(len(accounts), WARM_UP_POSTS + posts).tolist()
+    groups, rng = np.zeros(len(accounts), np.uint16), np.random.default_rng(SEED)
+    pairs = draw_account_pairs(groups, WARM_UP_POSTS + posts, crossing=False, rng=rng).tolist()
     with Client(cluster.router) as client, ExitStack() as exit_stack:
 
         def post_ms(debit: int, credit: int) -> float:
@@ -116,12 +118,10 @@ def _read_schedstat(file: int) -> bytes:
 
 
 async def _prepare_accounts(cluster: BenchCluster) -> list[bytes]:
-    ids = account_ids(ACCOUNTS, 1)
-    channel, stub = open_stub(cluster.router, None)
-    async with channel:
-        await create_accounts(stub, ids, ledger=LEDGER)
+    load = UniformLoad(cluster, SEED)
+    await load.create_accounts()
     await wait_until_idle(cluster)
-    return [row.tobytes() for row in ids]
+    return [row.tobytes() for row in load.ids]
 
 
 def main() -> None:

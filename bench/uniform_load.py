@@ -4,6 +4,7 @@ A benchmark can thus alternate the load with its own steps, on the same accounts
 """
 
 import time
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -31,19 +32,17 @@ from engine.core.placement import compute_account_slots
 from engine.core.settings import list_slot_owners
 from postingengine import AsyncClient
 from postingengine.results import BatchResults
-from postingengine.v1.account_pb2 import Limits
 
 FIXED_RATE_CALLS_MAX: Final = 256
 """Most calls in flight at a fixed rate."""
 
 
 class LoadRun(NamedTuple):
-    """The measurements of one series of batches, from its start to its last response."""
+    """The measurements of one series of batches. Only the latencies include the warm-up."""
 
     posted: int
     per_s: float
-    client_cpu_s: float
-    """The CPU time of this process, without generating the batches."""
+    cpu_s: float
     call_ms_p50: float
     call_ms_p99: float
 
@@ -55,40 +54,55 @@ class UniformLoad:
         self._cluster, self._seed, self._runs = cluster, seed, 0
         ids = account_ids(FIRST_CUSTOMER + accounts, seed)  # The generator skips the first ids, which it reserves.
         self._accounts = RunAccounts(LEDGER, ids, account_groups(cluster, ids))
-        self.ids, self.groups = ids[FIRST_CUSTOMER:], self._accounts.groups[FIRST_CUSTOMER:]
+        self.ids = ids[FIRST_CUSTOMER:]
         self.expected: IntArray = np.zeros(accounts, np.int64)
         """The predicted balances in minor units. A benchmark adds the changes that it makes by other means."""
 
-    async def create_accounts(self, debit_limits: Limits | None = None) -> None:
+    async def create_accounts(self) -> None:
         """Create the accounts, which may be overdrawn."""
         channel, stub = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
-            await create_accounts(stub, self.ids, ledger=LEDGER, debit_limits=debit_limits)
+            await create_accounts(stub, self.ids, ledger=LEDGER)
 
-    async def post(self, batches: int, *, rate: float | None = None, cross_share: float | None = None) -> LoadRun:
-        """Post at least one batch. Raise RuntimeError unless every transfer is POSTED.
+    async def post(
+        self,
+        batches: int,
+        *,
+        rate: float | None = None,
+        warm_up_batches: int = 0,
+        read_cpu_s: Callable[[], float] = time.process_time,
+    ) -> LoadRun:
+        """Post at least one batch, at `rate` transfers per second. Raise RuntimeError unless every transfer is POSTED.
 
-        `rate` and `cross_share` are those of a `Stream`.
+        The measured batches follow the warm-up without a pause. `read_cpu_s` returns the CPU time to report.
         """
-        ended_s = ended_cpu_s = 0.0
+        calls, responses = warm_up_batches + batches, 0
+        readings: list[tuple[float, float]] = []
+
+        def read_clocks_if_due() -> None:
+            if responses in (warm_up_batches, calls):
+                readings.append((time.perf_counter(), read_cpu_s()))
 
         async def post_batch(packed: bytes) -> BatchResults:
-            nonlocal ended_s, ended_cpu_s
+            nonlocal responses
             results = await client.post_batch(packed)
-            ended_s, ended_cpu_s = time.perf_counter(), time.process_time()
+            responses += 1
+            read_clocks_if_due()
             return results
 
-        cluster, plan = self._cluster, self._plan_next_run(rate, cross_share)
-        load = Load(post_batch, plan, self._accounts, Share(1, 0, 1), retry_s=0.0, calls_max=batches)
+        cluster, plan = self._cluster, self._plan_next_run(rate)
+        load = Load(post_batch, plan, self._accounts, Share(1, 0, 1), retry_s=0.0, calls_max=calls)
         async with AsyncClient(cluster.router, credentials=cluster.credentials, timeout_s=CALL_S_MAX) as client:
             await client.ledgers()  # Connecting must not count as latency.
-            began_s, began_cpu_s = time.perf_counter(), time.process_time()
+            read_clocks_if_due()
             (result,) = (await load.run(0.0)).streams
         self.expected += load.changes[FIRST_CUSTOMER:]
-        if missing := batches * BATCH_TRANSFERS - load.posted:
+        if missing := calls * BATCH_TRANSFERS - load.posted:
             raise RuntimeError(f"{missing} transfers were not posted: {result.counts.refused | result.counts.failed}")
         p50_ms, p99_ms = percentiles_ms(merge_histograms([result.phases[0].latency]), (50.0, 99.0))
-        return LoadRun(load.posted, load.posted / (ended_s - began_s), ended_cpu_s - began_cpu_s, p50_ms, p99_ms)
+        (began_s, began_cpu_s), (ended_s, ended_cpu_s) = readings
+        posted = batches * BATCH_TRANSFERS
+        return LoadRun(posted, posted / (ended_s - began_s), ended_cpu_s - began_cpu_s, p50_ms, p99_ms)
 
     async def count_wrong_balances(self, cluster: BenchCluster) -> int:
         """Count the accounts whose balance differs from `expected`, in the loaded cluster or in a restored copy."""
@@ -96,7 +110,7 @@ class UniformLoad:
         async with channel:
             return int((await read_balances(stub, self.ids) != self.expected).sum())
 
-    def _plan_next_run(self, rate: float | None, cross_share: float | None) -> Plan:
+    def _plan_next_run(self, rate: float | None) -> Plan:
         self._runs += 1
         calls = CALLS_IN_FLIGHT if rate is None else FIXED_RATE_CALLS_MAX
         return Plan(
@@ -109,7 +123,7 @@ class UniformLoad:
             warm_up_s=0.0,
             duration_s=DURATION_S_MAX,
             arrivals="even",
-            streams=(Stream("transfers", BATCH_TRANSFERS, rate, calls, 0.0, DURATION_S_MAX, cross_share=cross_share),),
+            streams=(Stream("transfers", BATCH_TRANSFERS, rate, calls, 0.0, DURATION_S_MAX),),
             phases=build_single_phase(DURATION_S_MAX),
         )
 

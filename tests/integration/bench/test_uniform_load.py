@@ -16,6 +16,8 @@ async def test_uniform_load_generator_posts_all_batches_and_detects_refusals_and
         await load.post(1)
     await load.create_accounts()
     assert [(await load.post(3, rate=rate)).posted for rate in (None, 10_000)] == [30, 30]
+    run = await load.post(2, warm_up_batches=3, read_cpu_s=iter([1.0, 3.5]).__next__)
+    assert (run.posted, run.cpu_s) == (20, 2.5)
     assert await load.count_wrong_balances(cluster) == 0
     load.expected[0] += 1
     assert await load.count_wrong_balances(cluster) == 1
