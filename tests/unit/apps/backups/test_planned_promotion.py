@@ -137,3 +137,17 @@ def test_standby_groups_promoted_on_separate_machines_get_the_newest_cluster_set
         state = read_state(tmp_path / ("second" if group else "first"), group, "a")
         assert 77 in state.settings.announced
         assert state.head.log_index == read_state(tmp_path / "standby", group, "a").head.log_index
+
+
+def test_standby_promotion_refuses_an_archive_that_is_outdated_in_only_one_group(tmp_path):
+    with world(tmp_path / "primary", seed=5, records=5) as groups:
+        machines = dict(enumerate(groups.machines))
+        back_up(tmp_path / "archive", machines)
+        spread_standby(tmp_path, first=["group-0/a"], second=["group-1/a"])
+        shutil.copytree(tmp_path / "archive", tmp_path / "old archive")
+        groups.log(1, change_record(AnnounceLedger(77, "GBP", 2), machines[1].ledger_state.last_timestamp_ns + 1))
+        back_up(tmp_path / "archive", machines)
+    assert "still needs group 1" in str(promote(tmp_path / "first", "--new-plan"))
+    shutil.rmtree(tmp_path / "archive")
+    (tmp_path / "old archive").rename(tmp_path / "archive")
+    assert "update this machine's copy" in str(promote(tmp_path / "second"))

@@ -287,3 +287,10 @@ async def test_weekends_and_holidays_belong_to_the_next_business_day() -> None:
     assert (await groups.changes().change_calendar(asked)).next.date == "2026-12-30"
     told = [await groups.close(day) for day in ("2026-12-23", "2026-12-28")]
     assert [one.next.date for one in told] == ["2026-12-28", "2026-12-29"]
+
+
+@pytest.mark.parametrize("updated_group", range(GROUPS))
+async def test_newest_calendar_is_reported_if_only_one_group_has_it(updated_group: int) -> None:
+    groups = Groups(Random(1))
+    groups.settings[updated_group] = msgspec.structs.replace(FIRST, days=CalendarState(CHRISTMAS))
+    assert (await groups.changes().read()).calendar == calendar_message(CHRISTMAS)

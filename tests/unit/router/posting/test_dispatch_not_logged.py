@@ -188,3 +188,16 @@ def test_prepare_blocked_by_an_undecided_transaction_is_retried_with_backoff(row
 
 def _told(fault: Fault) -> tuple[int | None, Logged]:
     return fault.item, fault.logged
+
+
+@pytest.mark.parametrize("unresponsive", [0, 1])
+def test_chain_reports_the_group_whose_response_was_lost_instead_of_an_overloaded_group(unresponsive: int) -> None:
+    async def work() -> None:
+        cluster = Cluster(3)
+        first, second, last = (names_in(group, 3, 1, "account")[0] for group in range(3))
+        cluster.ways[unresponsive].says = lambda *_: CallFailed(outcome_unknown("the response was lost"))
+        cluster.ways[1 - unresponsive].says = lambda *_: BUSY
+        results = await cluster.post(linked(row("c1", debit=first, credit=second), row("c2", debit=first, credit=last)))
+        assert [fault.message for fault in results.faults.values()] == ["the response was lost"] * 2
+
+    run(work())

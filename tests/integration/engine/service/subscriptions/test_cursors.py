@@ -458,7 +458,6 @@ async def test_invalid_cursor_request_is_rejected_with_its_reason(
     assert fault.reason == reason
 
 
-@pytest.mark.long
 async def test_subscriptions_beyond_the_limit_are_refused_and_leave_no_state(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,3 +149,13 @@ def test_single_voter_confirms_a_linearizable_read_immediately(make_bench):
     bench = make_bench(members=("a",))
     bench.run(1.0)
     assert ask(bench) == [1]
+
+
+def test_response_from_an_earlier_term_does_not_confirm_a_read(leader):
+    """Round numbers begin again after a restart, so a delayed response can carry the current round's number."""
+    answers = ask(leader)
+    (number,) = questions(leader, "b")
+    leader.receive("b", PreVote(leader.log.status().term - 1, number, False))
+    assert answers == []
+    answer(leader, "b", number)
+    assert answers == [1]
