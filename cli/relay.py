@@ -59,7 +59,7 @@ def schema_option(help_text: str) -> Callable[[Command], Command]:
 
 def _require_name(_context: click.Context, _option: click.Parameter, name: str) -> str:
     if not name:
-        raise click.BadParameter("the name is empty; give a name, such as posting_engine")
+        raise click.BadParameter("this option's value is empty; give a name, such as posting_engine")
     return name
 
 

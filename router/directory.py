@@ -226,7 +226,9 @@ class ClusterDirectory:
             try:
                 self.placement = Placement(settings_from_description(description))
             except ValueError as error:
-                logger.warning("a node reported an invalid slot assignment: %s; keeping the previous placement", error)
+                logger.warning(
+                    "a node reported an invalid map of accounts to groups: %s; keeping the previous map", error
+                )
                 return
             self.loaded.set()
 

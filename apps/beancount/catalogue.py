@@ -143,7 +143,11 @@ class ImportCatalogue:
         (result,) = (await call_with_retries(self._stub.CreateAccounts, request, lambda reply: reply.results)).results
         if result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED or is_conflict(result.outcome):
             return bool(result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED)
-        raise EngineStopped(ExitCode.REFUSED, f"the import cannot create an account: {Outcome.Name(result.outcome)}")
+        raise EngineStopped(
+            ExitCode.REFUSED,
+            f"the import cannot create an account: {Outcome.Name(result.outcome)}; `posting-engine errors` explains "
+            "that outcome",
+        )
 
 
 def find_connected_accounts(transactions: Iterable[Collection[bytes]]) -> list[set[bytes]]:

@@ -108,7 +108,10 @@ def _require_accepted(batch: BatchResults, action: str) -> list[int]:
     """Return the group of each result, or raise `EngineStopped` if any item was refused."""
     results = batch.results()
     if refusal := next((result for result in results if result.refused), None):
-        raise EngineStopped(ExitCode.REFUSED, f"the cluster refused to {action}: {refusal.outcome.name}")
+        raise EngineStopped(
+            ExitCode.REFUSED,
+            f"the cluster refused to {action}: {refusal.outcome.name}; `posting-engine errors` explains that outcome",
+        )
     return [result.group for result in results]
 
 

@@ -79,7 +79,7 @@ class _GroupEventBuffer:
         """Remove and return the next event."""
         event = self.next
         if event is None:
-            raise IndexError("the event stream has no next event")
+            raise IndexError("an event was requested after the end of the event stream: report this as a bug")
         self.cursor = Place(event.position + 1, event.journal_time)
         self._advance()
         return event

@@ -167,7 +167,7 @@ async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> No
         message = f"the {job} belongs to another payer, {started_payroll.payer}, and nothing was posted"
         raise MatchingError(f"{message}: give this payroll a --name of its own, or correct --from")
     if replaced_note:
-        message = f"the list of the {job} was replaced by a corrected list, and nothing was posted"
+        message = f"the list of payments of the {job} was replaced by a corrected list, and nothing was posted"
         raise MatchingError(f"{message}: run this again with the current list and --corrected")
 
 

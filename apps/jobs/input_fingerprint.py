@@ -98,7 +98,7 @@ async def require_refused_payments(client: AsyncClient, job: Job, transfers: IdA
         record and as_id(record.transfer.debit) == id.tobytes()
         for record, id in zip(stored_transfers, accounts, strict=False)
     ):
-        message = "this file lists refused debits, but a payroll would credit the accounts"
+        message = "this file lists refused debits of another job, but a payroll would credit the accounts"
         raise MatchingError(f"{message}; nothing was posted: fix the accounts, and rerun the job that wrote this file")
     if not any(stored_transfers) and not await has_started(client, job):
         message = (

@@ -58,7 +58,10 @@ def _parse_year(text: str) -> int:
 
 def _parse_month(name: str, text: str) -> int:
     if name[:3].lower() not in _MONTH_NAMES:
-        raise ValueError(f"{text!r} has the month {name}: only numbers and English names are known")
+        raise ValueError(
+            f"{text!r} has the month {name}: only numbers and English names are known, so export the file with "
+            "numeric dates"
+        )
     return _MONTH_NAMES.index(name[:3].lower()) + 1
 
 

@@ -124,7 +124,8 @@ def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
     except UnicodeError as error:
         if bom_encoding or encoding:
             raise MatchingError(
-                f"line {error} is not {chosen_encoding}: the file is damaged, or in another encoding"
+                f"line {error} is not {chosen_encoding}: the file is damaged, or in another encoding; download it "
+                "again, or correct --encoding"
             ) from error
         raise MatchingError(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
     if text.is_blank:

@@ -151,7 +151,7 @@ def _check_balances(statements: list[ParsedStatement], account_currency: Account
                 f"{account_currency.format_amount(total)}"
             )
             reason = f"{statement.name} {sums}, but closes with {account_currency.format_amount(statement.closing)}"
-            raise MatchingError(f"{reason}: lines are missing, or were changed")
+            raise MatchingError(f"{reason}: lines are missing, or were changed; download the file again")
     for previous_statement, next_statement in pairwise(statements):
         if _is_continuous(previous_statement, next_statement):
             continue

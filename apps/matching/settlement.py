@@ -48,8 +48,8 @@ SINGLE_COLUMN_FIELDS: Final = frozenset(
 )
 MULTI_COLUMN_FIELDS: Final = frozenset({"fees", "references", "text"})
 COLUMN_KEYS_HELP: Final = (
-    f"{', '.join(sorted(SINGLE_COLUMN_FIELDS | MULTI_COLUMN_FIELDS))}; a signed amount is `net`, or has a "
-    "`side`; `currency` may be a code"
+    f"{', '.join(sorted(SINGLE_COLUMN_FIELDS | MULTI_COLUMN_FIELDS))}; map a signed amount as `net`, and a debit or "
+    "credit indicator as `side`; `currency` may be a column or a currency code"
 )
 """The keys allowed in the `[columns]` table of a CSV column mapping file, as text for help and errors."""
 OTHER_MAPPING_KEYS: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")

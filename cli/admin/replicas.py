@@ -72,7 +72,10 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
                 print_line("note: two replicas tolerate no failure, because both must acknowledge each write")
             return
         if not waiter.wait_for_next_poll(change.waits_for):
-            message = f"group {group} waits for {change.waits_for}: fix that, then run this command again"
+            message = (
+                f"the change of replicas is unfinished, because group {group} waits for {change.waits_for}: fix that, "
+                "then run this command again"
+            )
             raise EngineStopped(ExitCode.REFUSED, message)
 
 

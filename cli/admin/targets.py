@@ -35,7 +35,9 @@ def _parse_gateway(url: str) -> tuple[str, str]:
     parts = urlsplit(url if "://" in url else f"//{url}")
     has_other_parts = parts.path.strip("/") or parts.query or "@" in parts.netloc
     if parts.scheme not in ("", "http", "https") or parts.hostname in (None, *WILDCARD_HOSTS) or has_other_parts:
-        raise ValueError("give only the scheme, host and port at which Prometheus reaches the gateway")
+        raise ValueError(
+            "the gateway's URL is invalid: give only the scheme, host and port at which Prometheus reaches the gateway"
+        )
     if not parts.port:
         raise ValueError(f"{url!r} has no port: add the port of the gateway's --listen")
     return parts.scheme, parts.netloc

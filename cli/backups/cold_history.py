@@ -62,4 +62,8 @@ def repair_cold(archive: Path, config: Path) -> None:
             f"{archive} has no copy of the objects that were already in cold storage when the archive was created, so "
             "they were not checked"
         )
-        raise EngineStopped(ExitCode.INCOMPLETE, f"{message}: use an older or complete archive, or `verify` this one")
+        raise EngineStopped(
+            ExitCode.INCOMPLETE,
+            f"{message}: use an older archive or one made with `backup --complete`, or check the objects with "
+            "`verify` on this archive",
+        )

@@ -302,7 +302,7 @@ def _handle_interrupt(path: Path) -> Iterator[None]:
         message = (
             f"run `chaos judge {path}` to check the history recorded so far" if path.exists() else "no load had begun"
         )
-        raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {message}") from interrupt
+        raise EngineStopped(ExitCode.INCOMPLETE, f"the chaos run was stopped: {message}") from interrupt
 
 
 def _list_routers(target: ClusterTarget) -> list[str]:

@@ -229,7 +229,8 @@ def check_upgrade(description: DescribeClusterResponse, version: str) -> Upgrade
             if replica.format_level > FORMAT_LEVEL or _parse_version(read_version(replica)) > _parse_version(version):
                 problem = f"replica {replica.replica} of group {group.group} runs version {replica.version}"
                 checks.refused.append(
-                    f"{problem}, but the installed version {version} may be unable to read that replica's data"
+                    f"{problem}, but the installed version {version} may be unable to read that replica's data: "
+                    "install at least the replica's version"
                 )
     return checks
 

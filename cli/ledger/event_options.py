@@ -23,7 +23,7 @@ def _parse_start(text: str) -> str | int:
     try:
         return parse_time(text)
     except ValueError as error:
-        raise ValueError(f"{error}, or a cursor that --json showed") from error
+        raise ValueError(f"{error}, or a cursor from the output of `events --json`") from error
 
 
 class EventFilterOptions(TypedDict):

@@ -184,7 +184,10 @@ def pay(
     if via is None and len(sources) > 1 and len(recipients) > 1:
         raise click.UsageError("several --from and several --to need --via, an account that the money passes through")
     if reserve and (via is not None or len(recipients) > 1):
-        raise click.UsageError("--reserve needs a single --to and no --via: split the amount after its commit")
+        raise click.UsageError(
+            "--reserve needs a single --to and no --via: reserve for one account, and divide the money after you "
+            "commit the reservation"
+        )
     if timeout and not reserve:
         raise click.UsageError("--timeout requires --reserve")
     ledger = resolve_ledger(submission.server, sources[0], code_or_number)

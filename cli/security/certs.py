@@ -73,7 +73,10 @@ def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = Fal
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
     requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainTextMode.REFUSED
     if secure and not requires_tls:
-        problem = "This cluster accepts unencrypted connections, although its source cluster required certificates"
+        problem = (
+            "This cluster accepts unencrypted connections, although the cluster that it was copied from required "
+            "certificates"
+        )
         warning = f"{problem}: anyone who reaches its ports can read and post everything, whatever `roles list` says."
         click.echo(f"warning: {warning}", err=True)
     if not isinstance(section, SecurityConfig):

@@ -47,7 +47,7 @@ The timeout doubles after every server has timed out, because the groups may be 
 """
 STALL_WARNING_S: Final = 10.0
 """Time without any response on an event stream after which the client logs one warning."""
-_GROUP_UNAVAILABLE_WARNING: Final = "group %s does not answer: its events are missing until it does"
+_GROUP_UNAVAILABLE_WARNING: Final = "group %s does not answer: its events are delayed until it does"
 GROUP_MAX: Final = 1023
 BALANCE_READS_MAX: Final = 32
 """Most balance reads that run concurrently while account balances are added to a batch of events."""

@@ -132,7 +132,10 @@ def id_of_name(name: str) -> uuid.UUID:
     if name != name.strip():
         raise ValueError(f"the name {name!r} begins or ends with whitespace: write {name.strip()!r}")
     if name.startswith(NAME_PREFIX):
-        raise ValueError(f"the name {name!r} has the command line's prefix: write {name.removeprefix(NAME_PREFIX)!r}")
+        raise ValueError(
+            f"the name {name!r} has the command line's prefix `name:`, which the client does not take: write "
+            f"{name.removeprefix(NAME_PREFIX)!r}"
+        )
     text = unicodedata.normalize("NFC", name).encode()
     digest = hashlib.blake2b(text, digest_size=ID_BYTES, person=_NAME_DIGEST_PERSON).digest()
     return NameId(custom(digest), text.decode())

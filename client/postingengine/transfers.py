@@ -387,7 +387,9 @@ def _out_of_range(
         fault = misfit_of(value, name, maximum)
         if fault is not None:
             return fault
-    return invalid("a field of the transfer has an invalid type or is out of range")
+    return invalid(
+        "a field of the transfer has an invalid type or is out of range: check its ids, amount, ledger, code and flags"
+    )
 
 
 def misfit_of(value: object, name: str, most: int) -> InvalidItem | None:

@@ -19,7 +19,10 @@ def require_search_filter(request: ListTransfersRequest) -> None:
         or request.from_time
         or request.to_time
     ):
-        message = "name an account or a reference to search for, or give metadata, codes or a time range"
+        message = (
+            "a search needs a filter: name an account or a reference to search for, or give metadata, codes or a "
+            "time range"
+        )
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="account"))
 
 

@@ -128,7 +128,11 @@ class Streams:
         if self._is_ending:
             raise CallFailed(_STOPPING)
         if len(self._open) >= STREAMS_MAX:
-            raise CallFailed(overloaded(f"{STREAMS_MAX} streams are open, the most allowed; use PostTransfers instead"))
+            raise CallFailed(
+                overloaded(
+                    f"{STREAMS_MAX} streams are open, the most allowed on this server; use PostTransfers instead"
+                )
+            )
         stream = _Stream(context, post, self._calls, self._in_flight_max, self._watch)
         if short_handler is not None and hasattr(context, "set_receiver"):
             cast(DirectStream, context).set_receiver(

@@ -145,7 +145,7 @@ class StoreSnapshots:
 
     def _require_applier(self) -> Applier:
         if self._applier is None:
-            raise EngineStopped(ExitCode.FAILED, "a snapshot arrived before the replica started: report this")
+            raise EngineStopped(ExitCode.FAILED, "a snapshot arrived before the replica started: report this as a bug")
         return self._applier
 
     def _format_space_needed(self, size: int, multiplier: int = START_HEADROOM_MULTIPLIER) -> str:

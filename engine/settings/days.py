@@ -282,7 +282,7 @@ class DayChanges(SettingsCoordinator):
                 f"with this calendar {format_day_ordinal(next_day.day)} would end at "
                 f"{format_timestamp(next_day.cut_ns + 1)}"
             )
-            message = f"{problem}, before the last closed day ended: choose a later end"
+            message = f"{problem}, before the last closed day ended: choose a later end of the business day"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
 
     def _require_limit_periods_unchanged(self, before: Calendar, calendar: Calendar) -> None:
@@ -445,7 +445,8 @@ class DayChanges(SettingsCoordinator):
 
 
 _GROUP_OUT_OF_DATE: Final = overloaded(
-    "the group is missing a calendar change or a closed day; repeat the request to finish it"
+    "the group is missing a calendar change or a closed day that other groups have; repeat the request to bring it "
+    "up to date"
 )
 
 

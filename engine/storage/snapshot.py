@@ -111,7 +111,11 @@ def _write_file(
             try:
                 digest = _copy_and_hash(copy_views, file, digest.copy(), is_wanted)
             except lmdb.Error as error:
-                LOG.warning("the snapshot has no read models (%s), so its receiver will rebuild them", error)
+                LOG.warning(
+                    "the snapshot has no read models for statements and searches (%s), so its receiver will rebuild "
+                    "them",
+                    error,
+                )
                 file.truncate(file.seek(store_bytes))
         file.flush()
         data_bytes, views_bytes = file.tell(), file.tell() - store_bytes

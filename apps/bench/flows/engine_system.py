@@ -72,5 +72,9 @@ def _require_accepted(batch: BatchResults) -> int:
     _, timestamps, outcomes, _, _ = zip(*PACKED_RESULT.iter_unpack(batch.packed), strict=True)
     if batch.faults or max(outcomes) > TOOK_EFFECT_MAX:
         refusal = next(result for result in batch.results() if result.refused)
-        raise EngineStopped(ExitCode.REFUSED, f"the cluster refused to preload the wallet: {refusal.outcome.name}")
+        raise EngineStopped(
+            ExitCode.REFUSED,
+            f"the cluster refused to create the benchmark's accounts and history: {refusal.outcome.name}; "
+            "`posting-engine errors` explains that outcome",
+        )
     return int(max(timestamps))

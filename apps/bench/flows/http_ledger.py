@@ -137,7 +137,9 @@ class _HttpLedger:
         if (receipt := await self._request("/transfers", self._encode(leg, balances=True))) is None:
             return None
         if receipt["debit_balance"] is None:
-            raise RequestFailed("the gateway's receipt has no balances: check `posting-engine describe`")
+            raise RequestFailed(
+                "the gateway's response to a payment is missing the requested balances: check `posting-engine describe`"
+            )
         return _parse_amount(receipt["debit_balance"])
 
     async def post_chain(self, legs: Sequence[Leg], originals: Sequence[UUID] = ()) -> bool:

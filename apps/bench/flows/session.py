@@ -72,8 +72,8 @@ class Session:
             code = ExitCode.UNREACHABLE if isinstance(error, Fault) and error.retryable else ExitCode.REFUSED
             raise EngineStopped(
                 code,
-                f"the wallet could not be preloaded: {error}"
-                "; check the cluster with `posting-engine describe`, and run this again",
+                f"the benchmark's accounts and history could not be created: {error}; check the cluster with "
+                "`posting-engine describe`, and run this again",
             ) from error
 
     def stop(self) -> None:

@@ -260,7 +260,9 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     """
     # An id that depends on the position would pay a transfer again if the batch were resent with a row inserted.
     if call.request.header(b"idempotency-key") is not None:
-        raise invalid_field(IDEMPOTENCY_KEY, "cannot identify the transfers of a batch: give each its own id instead")
+        raise invalid_field(
+            IDEMPOTENCY_KEY, "cannot identify the transfers of a batch: give each transfer its own id instead"
+        )
     for index, leg in enumerate(body.transfers):
         if leg.id is None:
             message = "is required, so that the batch is safe to resend"

@@ -218,7 +218,7 @@ class StreamCall:
             self._data += body[1 : len(body) - body[0]] if flags & _PADDED else body
         elif kind in {_HEADERS, _CONTINUATION}:
             if len(self.headers) > _HEADERS_BYTES_MAX:
-                raise CallEnded("the server's response headers are too large")
+                raise CallEnded("the server's response headers are too large: check any proxy in front of it")
             self.headers += body
             self.has_headers = bool(flags & _END_HEADERS)
         elif kind == _WINDOW_UPDATE:

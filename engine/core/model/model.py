@@ -141,8 +141,8 @@ class Model(LedgerRules):
 
     def apply_settings(self, settings: Settings, timestamp_ns: int) -> ModelBatchResult:
         """Replace the replicated settings, and write the journal row that marks the change."""
-        if check_change(self.settings, settings) is not None:
-            raise ValueError("the new settings are not a valid change of the current settings")
+        if (problem := check_change(self.settings, settings)) is not None:
+            raise ValueError(f"the new cluster settings are not a valid change of the current settings: {problem}")
         self._start_batch(timestamp_ns)
         return self._adopt_settings(settings)
 

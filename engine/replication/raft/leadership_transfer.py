@@ -420,7 +420,7 @@ class LeadershipTransfer:
         if self._stuck_s >= APPLY_STALL_S_MAX * self._compute_backoff() and not self.begin(*peers_ahead):
             self._stall_transfer_times_s.append(self._now())
             log.warning(
-                "this leader is stalled on records that %s already applied: transferring leadership",
+                "this leader is stalled while applying log records that %s already applied: transferring leadership",
                 " and ".join(peers_ahead),
             )
 

@@ -383,7 +383,7 @@ class SnapshotReceiver:
         if piece.offset != self._next_offset or (not piece.offset and self._is_out_of_space(piece.size)):
             return
         if piece.offset and (reason := self._store.explain_required_cleanup()):
-            log.warning("discarded a partly received snapshot: %s", reason)
+            log.warning("discarded a partly received snapshot, which the leader must send again: %s", reason)
             self._forget()
             return
         self._files.write(self._store.incoming_path(), piece.offset, payload)

@@ -84,7 +84,7 @@ def decode_body(frame: memoryview, prefix: FramePrefix) -> tuple[AnyMessage, mem
     try:
         return _decoder.decode(header), frame[header_end:]
     except msgspec.DecodeError as error:
-        raise FrameRefused(f"a frame's header is not a message of this protocol: {error}") from error
+        raise FrameRefused(f"a peer sent a frame whose header is not a message of this protocol: {error}") from error
 
 
 def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyMessage, memoryview]:

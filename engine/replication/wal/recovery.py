@@ -128,7 +128,10 @@ class EntryIndex:
         Raises IndexError if it is not retained.
         """
         if not self.base_index < index <= self.last_index:
-            raise IndexError(f"log index {index} is out of range: the log has {self.first_index} to {self.last_index}")
+            raise IndexError(
+                f"log index {index} is out of range: the log has {self.first_index} to {self.last_index}; report this "
+                "as a bug"
+            )
         chunk_index, slot = divmod(index - self._first_slot_index, self._chunk_entries)
         chunk = self._chunks[chunk_index]
         return chunk.positions[slot], chunk.lengths[slot]

@@ -31,7 +31,9 @@ def scrub_segments(folder: Path) -> Iterator[int]:
         except FileNotFoundError:
             continue
         except OSError as error:  # for example, an unreadable sector
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} cannot be read ({error.strerror})") from error
+            raise EngineStopped(
+                ExitCode.DATA_DAMAGED, f"the log file {path} cannot be read ({error.strerror})"
+            ) from error
 
 
 def _find_end_offset(path: Path, next_path: Path) -> int:

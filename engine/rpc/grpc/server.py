@@ -243,8 +243,8 @@ def build_server_options(address: str) -> tuple[tuple[str, int], ...]:
     callers_max = open_files.connections_max()
     if callers_max < CONNECTIONS_WARNING_THRESHOLD:
         LOG.warning(
-            "this process may open %d files, so that at most %d callers can be connected to %s at a time: raise the"
-            " limit by `ulimit -n`, or LimitNOFILE= of systemd",
+            "this process may open %d files, so at most %d callers can be connected to %s at a time: raise the limit "
+            "with `ulimit -n`, or with systemd's LimitNOFILE=",
             open_files.open_files_limit(),
             callers_max,
             address,

@@ -170,7 +170,11 @@ async def read_buckets(
     """
     if len(request.ids) % ID_BYTES:
         raise CallFailed(
-            invalid(Reason.ID_LENGTH_INVALID, "the packed ids must be a multiple of 16 bytes", field="ids")
+            invalid(
+                Reason.ID_LENGTH_INVALID,
+                "the packed ids must be a multiple of 16 bytes, because each account id has 16 bytes",
+                field="ids",
+            )
         )
     if not request.ids:
         size = min(request.page_size or BUCKETS_PAGE_MAX, BUCKETS_PAGE_MAX)
@@ -285,7 +289,9 @@ def _split_ids(ids: bytes) -> list[bytes]:
 async def merge_buckets(replica: Replica, account: bytes, deadline_s: float) -> MergeBucketsResponse:
     """Make one attempt to move the money of a split account's other buckets to this group. Raises `CallFailed`."""
     if len(account) != ID_BYTES:
-        raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, f"account must be {ID_BYTES} bytes", field="account"))
+        raise CallFailed(
+            invalid(Reason.ID_LENGTH_INVALID, f"account must be an id of {ID_BYTES} bytes", field="account")
+        )
     if not replica.is_leader or replica.recalls.rounds is None:
         raise CallFailed(replica.not_leader_fault())
     peers, home, loop = replica.recalls.rounds.peers, replica.identity.group, asyncio.get_running_loop()

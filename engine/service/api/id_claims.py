@@ -38,7 +38,9 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     slots = compute_account_slots(decode_claims(payload), 0, settings.hash_seed, settings.placement_hash)
     if not replica.machine.ledger_state.tables.slot_is_ours[slots].all():
         raise CallFailed(
-            stale_placement("another group checks the uniqueness of these ids; refresh the placement and retry")
+            stale_placement(
+                "another group checks the uniqueness of these ids; retry with the current map of accounts to groups"
+            )
         )
     try:
         async with asyncio.timeout_at(deadline_s):

@@ -75,7 +75,8 @@ PART_CALLERS_MAX: Final = 1024
 ANSWERS_BYTES_MAX: Final = FRAME_BYTES_MAX - (512 << 10)
 """The most bytes of answers in one response. The rest of a frame holds a fault for every part."""
 _ANSWERS_TOO_LARGE: Final = invalid(
-    Reason.BATCH_TOO_LARGE, "the responses to these ids do not fit in one message; send them again in smaller batches"
+    Reason.BATCH_TOO_LARGE,
+    "the responses for these transfers do not fit in one message; send them again in smaller batches",
 )._replace(logged=Logged.UNKNOWN)
 _LEADER_REASONS: Final = frozenset(
     {Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING, Reason.STANDBY, Reason.FATE_UNKNOWN}

@@ -71,7 +71,14 @@ def validate_steps(record: StepRecord, group: int) -> bool:
             reason, field, message = fault_text(transfer_fault)
             raise CallFailed(invalid(reason, message, field=field, item=index))
         reason, problem = _ERROR_TEXTS[error]
-        raise CallFailed(invalid(reason, f"step {index} for group {group} {problem}", field="steps", item=index))
+        raise CallFailed(
+            invalid(
+                reason,
+                f"invalid cross-group request: step {index} for group {group} {problem}",
+                field="steps",
+                item=index,
+            )
+        )
     if len(record.steps) != len(record.rows):
         return False
     rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)

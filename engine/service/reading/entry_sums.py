@@ -182,7 +182,10 @@ class EntrySums:
         )
         cells = (days - query.merged_days + 1) * dates
         if cells > CELLS_MAX:
-            message = "the request covers too many days for one response: choose a later apart_from, or an earlier date"
+            message = (
+                "the request covers too many days for one response: shorten the period from `apart_from` to `date`, "
+                "for which each day is listed separately"
+            )
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="apart_from"))
         async with self._lock_computation(deadline_s):
             _, sums = await self._sum_when_decided(query, weighting, cells, deadline_s)
@@ -303,7 +306,9 @@ def _parse_query(request: SumEntriesRequest, settings: Settings) -> _SumQuery:
         )
         raise _out_of_range("weights", message)
     if request.weights and max(request.weights) > WEIGHT_MAX:
-        raise _out_of_range("weights", f"a weight must be at most {WEIGHT_MAX}; got {max(request.weights)}")
+        raise _out_of_range(
+            "weights", f"each item of `weights` must be at most {WEIGHT_MAX}; got {max(request.weights)}"
+        )
     if len(request.paid_by) not in (0, 16):
         message = f"paid_by must be an id of 16 bytes; got {len(request.paid_by)} bytes"
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="paid_by"))

@@ -114,7 +114,8 @@ class IdAnnouncer:
                 pause_s = await self._run_round()
             except Exception:
                 LOG.exception(
-                    "sending ids to other groups for the reused-id check failed; retrying in %d s", HEARTBEAT_INTERVAL_S
+                    "sending ids to other groups to check for reused transfer ids failed; retrying in %d s",
+                    HEARTBEAT_INTERVAL_S,
                 )
                 await self._forget_checkers()
                 pause_s = HEARTBEAT_INTERVAL_S

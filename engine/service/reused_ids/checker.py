@@ -59,8 +59,8 @@ class IdChecker:
         """Add a group's fingerprints, and report those that may be repeated. Raises `CallFailed`."""
         if (length := len(request.fingerprints)) % FINGERPRINT_BYTES:
             message = (
-                f"the id fingerprints of the reused-id check must have {FINGERPRINT_BYTES} bytes each; got {length} "
-                "bytes"
+                f"the id fingerprints of the background check for reused transfer ids must have {FINGERPRINT_BYTES} "
+                f"bytes each; got {length} bytes"
             )
             raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="fingerprints"))
         return await self._use_store(partial(self._store.add, request))
@@ -76,7 +76,9 @@ class IdChecker:
                 while self._should_copy() and await self._copy_next_part():
                     await asyncio.sleep(COPY_PAUSE_S)
             except CallFailed as error:  # There is no leader, or it runs an earlier release.
-                LOG.debug("could not copy the data of the reused-id check from the leader: %s", error)
+                LOG.debug(
+                    "could not copy the data of the background check for reused transfer ids from the leader: %s", error
+                )
             await self._save()
 
     async def _copy_next_part(self) -> bool:
@@ -88,7 +90,7 @@ class IdChecker:
         try:
             await asyncio.get_running_loop().run_in_executor(self._thread, self._store.save)
         except (OSError, EngineStopped) as error:  # An older manifest only makes the groups repeat announcements.
-            LOG.warning("could not save the data of the reused-id check: %s", error)
+            LOG.warning("could not save the data of the background check for reused transfer ids: %s", error)
 
     async def _use_store(self, job: Callable[[], T]) -> T:
         if self._is_stopped:
@@ -96,6 +98,8 @@ class IdChecker:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, job)
         except OSError as error:
-            message = f"could not access the data of the reused-id check ({error}); check the disk"
+            message = (
+                f"could not access the data of the background check for reused transfer ids ({error}); check the disk"
+            )
             LOG.warning(message)
             raise CallFailed(unavailable(Reason.DISK_NEARLY_FULL, message)) from error

@@ -111,9 +111,7 @@ class FingerprintStore:
                 file.seek(offset * FINGERPRINT_BYTES)
                 fingerprints = file.read(count * FINGERPRINT_BYTES)
             if len(fingerprints) != count * FINGERPRINT_BYTES:
-                raise OSError(
-                    f"{self._path}, a file of the reused-id check, is truncated: it is shorter than its manifest says"
-                )
+                raise OSError(f"{self._path}, which helps to detect reused transfer ids, is truncated: check the disk")
         return ReadFingerprintsResponse(manifest=self._manifest, offset=offset, fingerprints=fingerprints)
 
     def build_copy_request(self) -> ReadFingerprintsRequest:

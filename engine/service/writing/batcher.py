@@ -527,7 +527,7 @@ _CHAIN_OPEN: Final = invalid(
     "the last transfer of the batch has the LINKED flag, so its chain has no end: remove the flag",
     field="flags",
 )
-_MOVING_MESSAGE: Final = "some accounts are moving to another group; refresh the placement and retry"
+_MOVING_MESSAGE: Final = "some accounts are moving to another group; retry with the current map of accounts to groups"
 _PLACEMENT_CHANGING_FAULT: Final = unavailable(Reason.NOT_READY, "some accounts are moving to another group; retry now")
 
 

@@ -50,7 +50,7 @@ ACCOUNTS_WAIT_S_MAX: Final = 0.5
 SETTINGS_FREEZE_S: Final = 10.0
 """How long settings changes are refused after a cutover, because their sender may not know of the new group yet."""
 _ABOUT_TO_MOVE_MESSAGE: Final = "some accounts are about to move to another group; retry"
-_MOVED_MESSAGE: Final = "some accounts have moved to another group; refresh the placement and retry"
+_MOVED_MESSAGE: Final = "some accounts have moved to another group; retry with the current map of accounts to groups"
 _NEW_GROUP_UNKNOWN_FAULT: Final = unavailable(
     Reason.NOT_READY, "this group has not yet learned which accounts the new group owns; retry now"
 )
@@ -288,7 +288,8 @@ class CrossGroupPause:
                 await self._adapt_drain_timeout()
                 raise CallFailed(
                     overloaded(
-                        "cross-group transactions are still open; check that all groups are available, then retry"
+                        "accounts cannot move to a new group while cross-group transactions are still open; check "
+                        "that all groups are available, then retry"
                     )
                 )
             await asyncio.sleep(DRAIN_POLL_INTERVAL_S)

@@ -336,7 +336,9 @@ def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Wo
 
 def _build_undecided_fault(blockers: OpenReferences) -> Fault:
     groups = " and ".join(str(group) for group in sorted(set(blockers[:, 2].tolist())))
-    message = f"whether the account's limit allows this depends on a transfer that group {groups} has not decided yet"
+    message = (
+        f"whether the account's limit allows this request depends on a transfer that group {groups} has not decided yet"
+    )
     return unavailable(Reason.GROUP_UNREACHABLE, f"{message}; retry with the same ids")
 
 

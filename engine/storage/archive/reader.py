@@ -164,7 +164,11 @@ def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped
     """
     if not last_intact_ns:
         return error
-    return EngineStopped(error.code, f"{error}, or `restore --at {format_timestamp(last_intact_ns - 1)}` or earlier")
+    return EngineStopped(
+        error.code,
+        f"{error}, or restore only the intact part with `restore --at {format_timestamp(last_intact_ns - 1)}` or "
+        "earlier",
+    )
 
 
 def _build_damaged_error(location: object, previous_head: JournalHead, reason: str) -> EngineStopped:

@@ -85,7 +85,7 @@ class ColdStorage:
         def write() -> None:
             self._objects.write(name, data)
             if self._objects.read(name, 0, len(data)) != data:
-                raise OSError("the data read back differs from the data just written")
+                raise OSError("the data read back from cold storage differs from the data just written")
 
         self._wait(self._start(write), name, time.monotonic() + 2 * OBJECT_TIMEOUT_S)
 

@@ -33,7 +33,10 @@ class LoadedRuns(NamedTuple):
 def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: int) -> LoadedRuns:
     """Load the record that is applied next, and add its ids to the Bloom filter. Raises `StepsDecodeError`."""
     if record.version != RUN_RULES:
-        raise StepsDecodeError(f"a log record of version {record.version} cannot hold batched cross-group transfers")
+        raise StepsDecodeError(
+            f"a log record of version {record.version} cannot hold batched cross-group transfers, so the record is "
+            "invalid"
+        )
     row_count, request = len(record.rows), decode_runs(record.rows, record.extra)
     batch_rows = row_count + min(request.settled_count, SETTLED_ROWS_MAX)
     buffer = allocate_block_buffer(len(record.preamble), batch_rows, len(record.extra))

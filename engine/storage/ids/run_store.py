@@ -125,14 +125,14 @@ class IdRunStore:
             try:
                 (self._folder / REBUILD_FILE).touch()
             except OSError as error:
-                LOG.warning("could not request a rebuild of the id index: %s", error)
+                LOG.warning("could not request a rebuild of the damaged id index at the next start: %s", error)
         message = f"{damage} in {self._folder}: restart this replica, which rebuilds the id index from the journal"
         return EngineStopped(ExitCode.INDEX_DAMAGED, message)
 
     def require_no_reported_damage(self) -> None:
         """Raise `DerivedDataDamaged` if an earlier process or an operator requested a rebuild."""
         if (self._folder / REBUILD_FILE).exists():
-            raise DerivedDataDamaged(f"the id index in {self._folder} was reported as damaged")
+            raise DerivedDataDamaged(f"the id index in {self._folder} was reported as damaged before the last restart")
 
     def write_transaction(self) -> AbstractContextManager[lmdb.Transaction]:
         """Open an LMDB write transaction for saving runs separately from journal blocks."""

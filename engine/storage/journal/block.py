@@ -369,7 +369,7 @@ def check_block(data: bytes | memoryview, previous_hash: bytes) -> BlockHeader:
     """Verify a block's hash and its link to `previous_hash`, and return its header. Raises `BlockDamaged`."""
     header = decode_header(data)
     if header.hash != compute_block_hash(data):
-        raise BlockDamaged("the block's hash does not match its contents")
+        raise BlockDamaged("the journal block's hash does not match its contents")
     if header.previous_hash != previous_hash:
         raise BlockDamaged("the journal's hash chain is broken: the block does not follow the one before it")
     return header

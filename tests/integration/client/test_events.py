@@ -218,7 +218,7 @@ def test_unresponsive_group_in_a_live_event_stream_is_logged_once(
     monkeypatch.setattr(following, "_stream_responses", answers)
     virtually(follow())
     assert [one.message for one in caplog.records if one.name == following.LOG.name] == [
-        "group 1 does not answer: its events are missing until it does",
+        "group 1 does not answer: its events are delayed until it does",
         "the events of group 1 have resumed",
     ]
 

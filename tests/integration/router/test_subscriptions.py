@@ -266,7 +266,7 @@ async def test_unavailable_group_does_not_block_events_from_other_groups(
             told = client.events(kinds=[events.EventKind.POST])
             first = asyncio.create_task(anext(told))
             await until(
-                lambda: "group 1 does not answer: its events are missing until it does" in caplog.text, "a word"
+                lambda: "group 1 does not answer: its events are delayed until it does" in caplog.text, "a word"
             )
             local, later = cluster.pay(here, other), cluster.pay(there, last)
             await cluster.post(local)

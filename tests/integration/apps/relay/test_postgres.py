@@ -234,7 +234,7 @@ def test_relay_exits_on_a_mismatched_cursor_or_an_invalid_url(posting_engine: En
 def test_empty_schema_name_is_a_usage_error(what: str) -> None:
     done = CliRunner().invoke(posting_engine_command, ["relay", what, "postgresql://127.0.0.1:1/books", "--schema", ""])
     assert done.exit_code == ExitCode.USAGE
-    assert "the name is empty; give a name, such as posting_engine" in done.output
+    assert "this option's value is empty; give a name, such as posting_engine" in done.output
 
 
 def test_one_shot_postgres_relay_fails_if_it_cannot_start_by_the_deadline(

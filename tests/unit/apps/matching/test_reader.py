@@ -449,7 +449,7 @@ def test_unknown_provider_csv_is_parsed_with_a_custom_column_mapping(tmp_path: P
         read_mapping(mapping)
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\namount = "Sum"\n')
     with pytest.raises(
-        MatchingError, match=r"unknown key 'amount': .* may have account, batch, .*net, .* amount is `net`"
+        MatchingError, match=r"unknown key 'amount': .* may have account, batch, .*net, .* amount as `net`"
     ):
         read_mapping(mapping)
 

@@ -161,7 +161,7 @@ def test_promote_fails_on_a_corrupt_archive_and_succeeds_with_a_good_copy(
     path = tmp_path / "archive" / "group-0" / read_manifest(tmp_path / "archive").groups[0].parts[-1].name
     whole = path.read_bytes()
     path.write_bytes(whole[:-1] + bytes([whole[-1] ^ 1]))
-    assert "or `restore --at " in refused(tmp_path / "standby", ExitCode.DATA_DAMAGED)
+    assert "intact part with `restore --at " in refused(tmp_path / "standby", ExitCode.DATA_DAMAGED)
     path.write_bytes(whole)
     assert promoted(tmp_path / "standby") == SECOND
 
