@@ -35,7 +35,9 @@ def test_parse_amount_rejects_non_positive_oversized_or_overprecise_input(text: 
     "text", ["1e10000000", "1e-10000000", "1e999999999999999999", "9" * 10_000, "0." + "1" * 10_000]
 )
 def test_extreme_amount_is_rejected_with_a_short_error(text: str) -> None:
-    with pytest.raises(ValueError, match=r"can hold$|decimal places of its ledger: round it$") as refused:
+    with pytest.raises(
+        ValueError, match=r"can hold: use a smaller amount$|decimal places of its ledger: round it$"
+    ) as refused:
         parse_amount(text, 2)
     assert len(str(refused.value)) < 120
 

@@ -128,7 +128,7 @@ def first_stream(document: dict[str, Any]) -> dict[str, Any]:
         (lambda document: document["generators"][0].update(generator=1), "both hold generator 1"),
         (lambda document: document["generators"][0].update(generator=3), "is damaged"),
         (lambda document: document.update(format=2), "has format 2"),
-        (lambda document: document.update(workload="scale-out"), "has no generators to merge"),
+        (lambda document: document.update(workload="scale-out"), "`bench scale-out`, which cannot be merged"),
         (lambda document: document.clear(), "is not a result of"),
         (lambda document: first_stream(document)["intervals"].pop(), "is damaged"),
         (lambda document: first_stream(document).update(send_lag="AAAA"), "histogram is damaged"),

@@ -182,7 +182,10 @@ def test_ctrl_c_before_the_load_exits_incomplete_with_a_short_message(
     monkeypatch.setattr("apps.common.target.ClusterTarget.connect", stopped)
     done = CliRunner().invoke(posting_engine, ["chaos", "--history", str(tmp_path / "run.jsonl")])
     assert isinstance(done.exception, EngineStopped)
-    assert (done.exception.code, str(done.exception)) == (ExitCode.INCOMPLETE, "stopped: no load had begun")
+    assert (done.exception.code, str(done.exception)) == (
+        ExitCode.INCOMPLETE,
+        "the chaos run was stopped: no load had begun",
+    )
 
 
 def test_chaos_report_computes_the_median_of_two_latencies_as_their_mean(tmp_path: Path) -> None:
