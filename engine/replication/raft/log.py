@@ -637,15 +637,16 @@ class RaftLog:
     def truncate_below(self, log_index: int) -> None:
         """Allow records up to `log_index` to be discarded, unless a follower still needs them.
 
-        Records for slow followers are retained up to `retained_bytes_max`. Records that follow a snapshot are retained
-        until its recipient has caught up. Records that this replica has applied and that no follower needs leave the
-        cache at once, so that new records reuse their memory.
+        Records are retained for each follower that is missing at most `retained_bytes_max`. Records that follow a
+        snapshot are retained until its recipient has caught up. Records that this replica has applied and that no
+        follower needs leave the cache at once, so that new records reuse their memory.
         """
         self._synced_index = max(self._synced_index, log_index)
-        limit, match_index = min(self._synced_index, self._core.applied_index), self._lowest_match_index()
-        self._wal.segmented_log.uncache_through(min(self._core.applied_index, match_index))
-        if self._wal.log_bytes <= self._settings.retained_bytes_max:
-            limit = min(limit, match_index)
+        limit, match_indexes = min(self._synced_index, self._core.applied_index), self._list_match_indexes()
+        self._wal.segmented_log.uncache_through(min(self._core.applied_index, *match_indexes))
+        for match_index in match_indexes:
+            if self._wal.tail_fits(match_index, self._settings.retained_bytes_max):
+                limit = min(limit, match_index)
         pinned_indexes = (self._snapshots_out.pinned_index(), self._catch_up_retention.pinned_index())
         self._wal.discard_through(
             min([limit, *(index for index in pinned_indexes if index is not None)]), self._settings.retained_bytes_min
@@ -919,7 +920,8 @@ class RaftLog:
         while self._scheduler.running and self._core.is_leader and self._leadership_transfer.active:
             await asyncio.sleep(TICK_S / 2)
 
-    def _lowest_match_index(self) -> int:
+    def _list_match_indexes(self) -> list[int]:
+        """Return the index up to which each follower has the log, or this replica's progress if it has no followers."""
         if not self._core.is_leader:
-            return self._core.applied_index
-        return min((follower.match_index for follower in self._sender.followers.values()), default=self._synced_index)
+            return [self._core.applied_index]
+        return [follower.match_index for follower in self._sender.followers.values()] or [self._synced_index]

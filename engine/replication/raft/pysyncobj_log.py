@@ -61,6 +61,11 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         """The total payload size of all retained records."""
         return self._index.payload_bytes
 
+    def tail_fits(self, log_index: int, bytes_max: int) -> bool:
+        """Return whether the retained records after `log_index` have at most `bytes_max` bytes."""
+        excess_bytes = self.log_bytes - bytes_max
+        return excess_bytes <= 0 or log_index > self._index.last_index_within(excess_bytes - 1)
+
     def length_at(self, log_index: int) -> int:
         """Return the size in bytes of a retained record."""
         return self._log.length_at(log_index)

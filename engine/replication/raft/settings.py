@@ -40,7 +40,7 @@ class RaftSettings(NamedTuple):
     retained_bytes_min: int = 64 << 20
     """Minimum bytes of log kept for followers that reconnect, even after the ledger store has synced those records."""
     retained_bytes_max: int = 1 << 30
-    """Above this log size, records are no longer retained for a lagging follower, which then needs a snapshot."""
+    """No records are retained for a follower that is missing more bytes than this. It then needs a snapshot."""
     snapshot_piece_bytes: int = SNAPSHOT_PIECE_BYTES
     """Bytes of a snapshot sent in one message."""
     snapshot_window_bytes: int = 2 << 20

@@ -84,6 +84,25 @@ def test_log_after_a_snapshot_is_retained_while_the_follower_catches_up(leader: 
     assert leader.log.status().first_index == leader.log.status().last_index + 1
 
 
+@pytest.mark.parametrize(("missing_records", "retained_records"), [(1, 1), (3, 3), (4, 0)])
+def test_retention_limit_applies_to_the_records_that_a_follower_is_missing(
+    make_bench, missing_records: int, retained_records: int
+) -> None:
+    """If it applied to the whole log, a follower that is one record behind would need one snapshot after another."""
+    record = bytes(100)
+    bench = make_bench(settings=RaftSettings(retained_bytes_min=0, retained_bytes_max=350, leader_fallback_s=1e3))
+    bench.elect()
+    for _ in range(RECORDS):
+        bench.log.propose(record, lambda _: None)
+    bench.run(0.01)
+    last_index = bench.log.status().last_index
+    bench.acknowledge("b", last_index)
+    bench.acknowledge("c", last_index - missing_records)
+    bench.run(0.01)
+    bench.log.truncate_below(last_index)
+    assert bench.log.status().first_index == last_index + 1 - retained_records
+
+
 def test_leader_without_disk_space_for_a_snapshot_keeps_leading_and_retries(
     leader: Bench, caplog: pytest.LogCaptureFixture
 ) -> None:
