@@ -30,6 +30,7 @@ import json
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from enum import StrEnum
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -85,13 +86,30 @@ class RecordedLeg(NamedTuple):
     effective_at: int = 0
 
 
+class Control(StrEnum):
+    """The property of an account that an update sets. Histories and violation messages use the values."""
+
+    FREEZE = "freeze"
+    DEBIT_BLOCK = "debit block"
+    CREDIT_BLOCK = "credit block"
+    BALANCE_MAX = "maximum balance"
+    BALANCE_LIMIT = "balance limit"
+    TEXTS = "texts"
+    """A name, a description and metadata, for a later redaction to remove."""
+    REDACTION = "redaction"
+    """Closes the account and removes its texts."""
+
+
 class RecordedUpdate(NamedTuple):
-    """A request to freeze or unfreeze an account."""
+    """A request to set or lift one control of an account."""
 
     id: str
     version: int
     """The version that the account must have before the update."""
-    frozen: bool
+    control: str
+    """The value of a `Control`."""
+    lifts: bool = False
+    balance_max: int = 0
 
 
 class LegResult(NamedTuple):
@@ -123,6 +141,8 @@ class ObservedBalance(NamedTuple):
     """
     stale_ms: int | None = None
     """For a stale read, the reported upper bound on its age."""
+    has_texts: bool = False
+    """Whether the account had a name, a description or metadata."""
 
 
 class HistoricalBalance(NamedTuple):

@@ -25,8 +25,8 @@ def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
     refusals = [(payment, account) for payment in facts.payments for account in _iter_underfunded_accounts(payment)]
     sums, reserved_totals, released_totals = (
         compute_posted_bounds(facts),
-        _sum_reservations(facts, "debit"),
-        _sum_ended_reservations(facts),
+        sum_reservations(facts, "debit"),
+        sum_ended_reservations(facts, "debit"),
     )
     for payment, account in refusals:
         sent_ns, responded_ns = payment.first_sent_ns, payment.first_response_ns
@@ -149,7 +149,7 @@ def _check_reserved_credits(facts: HistoryFacts, findings: CheckFindings) -> Non
 
     Ended reservations still count, because the payee's group may learn of their end late.
     """
-    reserved_totals = _sum_reservations(facts, "credit")
+    reserved_totals = sum_reservations(facts, "credit")
     for call in facts.answered_calls(BALANCES):
         answered_ns = call.responded_ns or 0
         for name, balance in zip(call.names, call.result, strict=True):
@@ -168,7 +168,7 @@ def _iter_underfunded_accounts(payment: ObservedPayment) -> Iterator[str]:
             yield leg.debit
 
 
-def _sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]:
+def sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]:
     """Return, per account, a running total of the amounts that may have been reserved on its debit or credit `side`.
 
     Each amount counts from the time its request was sent.
@@ -185,8 +185,8 @@ def _sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]
     return {name: RunningTotal(holds) for name, holds in amounts.items()}
 
 
-def _sum_ended_reservations(facts: HistoryFacts) -> dict[str, RunningTotal]:
-    """Return, per debit account, a running total of the reservations that certainly ended.
+def sum_ended_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]:
+    """Return, per account, a running total of the reservations on its debit or credit `side` that certainly ended.
 
     Each amount counts from the time the client learned of the end.
     """
@@ -203,8 +203,8 @@ def _sum_ended_reservations(facts: HistoryFacts) -> dict[str, RunningTotal]:
     for id, since_ns in end_times_ns.items():
         hold = facts.find_leg(id)
         if hold is not None:
-            amounts[hold.debit].append((since_ns, max(facts.list_totals(hold))))
+            amounts[getattr(hold, side)].append((since_ns, max(facts.list_totals(hold))))
     for payment in facts.payments:
         for leg in filter(is_variable, payment.sent_legs):
-            amounts[leg.debit].append((payment.first_response_ns, leg.amount))
+            amounts[getattr(leg, side)].append((payment.first_response_ns, leg.amount))
     return {name: RunningTotal(holds) for name, holds in amounts.items()}

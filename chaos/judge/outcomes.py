@@ -5,9 +5,10 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
 
-from chaos.history import LegResult, RecordedLeg
+from chaos.history import Control, LegResult, RecordedLeg
+from chaos.judge.control_periods import ControlPeriods
+from chaos.judge.controls import CONTROL_REFUSALS, list_causes
 from chaos.judge.facts import AMOUNT_ALL, ID_REUSED_PREFIX, POSTED, HistoryFacts, ObservedPayment, is_variable
-from chaos.judge.freezes import FROZEN_REFUSALS, Freezes
 from chaos.judge.funds import is_day_limit_refusal
 from chaos.judge.holds import would_end_reservation
 from chaos.judge.promises import CheckFindings, Promise
@@ -15,31 +16,27 @@ from chaos.judge.promises import CheckFindings, Promise
 ABORTED: Final = "CHAIN_ABORTED"
 """The outcome of a cross-group transaction that was aborted because of a deadlock or an unavailable group."""
 EXTERNAL_REFUSALS: Final = {
-    "DEBIT_ACCOUNT_FROZEN": "debit",
-    "CREDIT_ACCOUNT_FROZEN": "credit",
-    "DEBIT_ACCOUNT_CLOSED": "debit",
-    "CREDIT_ACCOUNT_CLOSED": "credit",
-    "DEBITS_BLOCKED": "debit",
-    "CREDITS_BLOCKED": "credit",
+    **{outcome: side for outcome, (_, side) in CONTROL_REFUSALS.items()},
     **{
         f"{side.upper()}_{span}_MAX_EXCEEDED": side
         for side in ("debit", "credit")
         for span in ("PAYMENT", "DAY", "MONTH")
     },
 }
-"""Refusals caused by account changes from outside the run, each mapped to the side of the affected account.
+"""Refusals that account changes from outside the run can cause, each mapped to the side of the affected account.
 
-A run never closes, blocks or limits its accounts after creating them. `chaos.judge.freezes` checks its own freezes.
+`chaos.judge.controls` checks the refusals that the run's own updates cause.
 """
 
 
 def check_outcomes(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check every payment's responses for consistency, and every refusal for a plausible reason."""
-    _report_external_changes(facts, findings)
+    periods = ControlPeriods(facts)
+    _report_external_changes(facts, periods, findings)
     check_responses_agree(facts, findings)
     for payment in facts.payments:
         if payment.first_results is not None and payment.first_results[0].outcome != POSTED:
-            _check_refusal_reason(facts, payment, payment.first_results, findings)
+            _check_refusal_reason(facts, periods, payment, payment.first_results, findings)
 
 
 def check_responses_agree(facts: HistoryFacts, findings: CheckFindings) -> None:
@@ -122,7 +119,11 @@ def _comparable_outcomes(results: list[LegResult]) -> list[str]:
 
 
 def _check_refusal_reason(
-    facts: HistoryFacts, payment: ObservedPayment, results: list[LegResult], findings: CheckFindings
+    facts: HistoryFacts,
+    periods: ControlPeriods,
+    payment: ObservedPayment,
+    results: list[LegResult],
+    findings: CheckFindings,
 ) -> None:
     """Check that a refusal has a plausible reason. The `funds` and `holds` modules check amounts and expiry times."""
     reasons = [
@@ -140,7 +141,7 @@ def _check_refusal_reason(
         if (
             outcome in (POSTED, ABORTED)
             or outcome in EXTERNAL_REFUSALS
-            or _is_refusal_plausible(facts, payment, leg, outcome)
+            or _is_refusal_plausible(facts, periods, payment, leg, outcome)
         ):
             continue
         findings.add(
@@ -150,15 +151,14 @@ def _check_refusal_reason(
         )
 
 
-def _report_external_changes(facts: HistoryFacts, findings: CheckFindings) -> None:
+def _report_external_changes(facts: HistoryFacts, periods: ControlPeriods, findings: CheckFindings) -> None:
     """Report accounts that were changed from outside the run, which makes some refusals impossible to verify."""
-    freezes = Freezes(facts)
     refusal_counts = Counter(
         (getattr(leg, EXTERNAL_REFUSALS[result.outcome]), result.outcome)
         for payment in facts.payments
         for leg, result in zip(payment.legs, payment.first_results or (), strict=False)
         if result.outcome in EXTERNAL_REFUSALS and not is_day_limit_refusal(facts, leg, result)
-        if not (result.outcome in FROZEN_REFUSALS and freezes.may_refuse(payment, leg))
+        if not (result.outcome in CONTROL_REFUSALS and list_causes(periods, payment, leg, result.outcome))
     )
     for (account, outcome), times in refusal_counts.items():
         message = f"accounts were changed outside the run: {account} refused {times} payments as {outcome}"
@@ -168,7 +168,9 @@ def _report_external_changes(facts: HistoryFacts, findings: CheckFindings) -> No
         findings.unverified.append(f"{message}, and the history cannot show whether its earlier limit was respected")
 
 
-def _is_refusal_plausible(facts: HistoryFacts, payment: ObservedPayment, leg: RecordedLeg, outcome: str) -> bool:
+def _is_refusal_plausible(
+    facts: HistoryFacts, periods: ControlPeriods, payment: ObservedPayment, leg: RecordedLeg, outcome: str
+) -> bool:
     if outcome.startswith(ID_REUSED_PREFIX):
         return any(
             other_payment is not payment and other_payment.first_sent_ns < payment.first_response_ns
@@ -179,7 +181,8 @@ def _is_refusal_plausible(facts: HistoryFacts, payment: ObservedPayment, leg: Re
         needs_funds = leg.kind not in ("COMMIT", "RELEASE") and not {"FORCE", "BALANCING_DEBIT"} & {
             *leg.flags.split(",")
         }
-        return needs_funds and facts.history.accounts[leg.debit].is_limited
+        has_added_limit = bool(periods.list_possible(Control.BALANCE_LIMIT, leg.debit, payment))
+        return needs_funds and (facts.history.accounts[leg.debit].is_limited or has_added_limit)
     if outcome == "FOLLOWED_MISSING":
         holds = facts.by_id.get(leg.of, [])
         return bool(leg.of) and not any(

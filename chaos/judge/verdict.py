@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 from chaos.history import BALANCES, EVENTS, HOLDS, OWN, PAST, POST, STALE, STATEMENT, History
 from chaos.judge.amounts import check_amounts
 from chaos.judge.books import check_statements
+from chaos.judge.controls import check_controls
 from chaos.judge.events import check_events, check_positions, check_replayed_flags
 from chaos.judge.facts import HistoryFacts
-from chaos.judge.freezes import check_freezes
 from chaos.judge.funds import check_funds
 from chaos.judge.holds import check_reservations
 from chaos.judge.outcomes import check_journal_order, check_outcomes, check_responses_agree
@@ -29,7 +29,7 @@ PROMISES_BY_CHECK: Final[dict[Check, tuple[Promise, ...]]] = {
     check_events: (Promise.TOLD,),
     check_reads: (Promise.READ, Promise.SUMS),
     check_amounts: (Promise.SUMS,),
-    check_freezes: (Promise.LIMIT, Promise.REFUSAL),
+    check_controls: (Promise.LIMIT, Promise.REFUSAL, Promise.READ),
     check_funds: (Promise.REFUSAL,),
     check_reservations: (Promise.HOLD,),
 }
@@ -106,7 +106,7 @@ def judge(history: History) -> CheckResult:
         message = f"the history was cut off, and is missing {len(facts.unrecorded_ids)} transfers that the ledger has"
         findings.unverified.append(f"{message}: balances, funds and reservations could not be checked")
     else:
-        checks += [check_reads, check_amounts, check_freezes, check_funds, check_reservations]
+        checks += [check_reads, check_amounts, check_controls, check_funds, check_reservations]
     for check in checks:
         check(facts, findings)
     unanswered_payments = [payment for payment in facts.payments if payment.took_effect is None]

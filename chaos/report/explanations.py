@@ -35,6 +35,10 @@ REFUSAL_EXPLANATIONS: Final = {
     "FOLLOWED_MISSING": "The transfer to commit, release, adjust or reverse had not taken effect.",
     "DEBIT_ACCOUNT_FROZEN": "The debit account was frozen. The workload freezes a few accounts briefly.",
     "CREDIT_ACCOUNT_FROZEN": "The credit account was frozen. The workload freezes a few accounts briefly.",
+    "DEBITS_BLOCKED": "The account's debits were blocked. The workload blocks a wallet briefly.",
+    "CREDITS_BLOCKED": "The account's credits were blocked. The workload blocks a wallet briefly.",
+    "CREDIT_LIMIT_EXCEEDED": "The credit would have exceeded a maximum balance, which the workload sets briefly.",
+    "CREDIT_ACCOUNT_CLOSED": "The credit account was closed. The workload closes and redacts a few accounts.",
     "CHAIN_ABORTED": "A cross-group transaction was aborted because of a deadlock or an unavailable group.",
 }
 """The explanation of each refusal that the workload can provoke, apart from reused ids."""

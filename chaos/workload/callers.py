@@ -17,7 +17,7 @@ from chaos.generator.operations import Batch, Expire, Leg, Opening, Transfer, pa
 from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountSet, TransferGenerator
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
 from chaos.judge.facts import moves_money, resolve_legs
-from chaos.workload.freezes import Freezer
+from chaos.workload.controls import FORMER_CUSTOMERS, ControlScenarios
 from chaos.workload.recorder import CallRecorder, Send, format_metadata, is_unsupported
 from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
@@ -47,8 +47,6 @@ PAYROLL: Final = "payroll"
 WALLET_COUNT: Final = 24
 FORCED_WALLET_COUNT: Final = 6
 """The number of wallets that FORCE may overdraw. The limits of the other wallets can thus be checked."""
-FROZEN_ACCOUNTS: Final = (PAYROLL, FEES, "wallet-7")
-"""The accounts that a run freezes now and then. The first two are busy enough to be split."""
 SHOP_COUNT: Final = 6
 WALLET_FUNDS: Final = 1_500
 """A wallet's opening balance in minor units. It is low enough that some payments are refused."""
@@ -85,7 +83,7 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
         name: RunAccount(
             id_of_name(f"chaos-{run}-{name}").hex, name in limited_names, day_max * name.startswith("wallet")
         )
-        for name in [*unlimited_names, *limited_names]
+        for name in [*unlimited_names, *limited_names, *FORMER_CUSTOMERS]
     }
 
 
@@ -147,6 +145,7 @@ class Scenarios:
         """An estimate of each account's balance, from the responses so far."""
         self._recent_payments: deque[tuple[int, Sequence[RecordedLeg], int]] = deque(maxlen=RECENT_PAYMENTS_MAX)
         """Recent payments as (response time, transfers, booking timestamp)."""
+        controls = ControlScenarios(recorder, self, rng)
         self.scenarios: dict[Scenario, float] = {
             self.run_flow: 32,
             self.pay_out: 24,
@@ -156,10 +155,18 @@ class Scenarios:
             self.reuse_an_id: 4,
             self.post_in_bulk: 0.4,
             self.reserve_in_bulk: 0.2,
-            Freezer(recorder, FROZEN_ACCOUNTS, rng).freeze_briefly: 1,
+            controls.restrict_briefly: 2,
+            controls.add_balance_limit: 0.03,
+            controls.erase_customer: 0.04,
         }
         """The relative frequency of each scenario."""
-        self._first_scenarios: list[Scenario] = [self.reserve_in_bulk, self.post_in_bulk]
+        self._first_scenarios: list[Scenario] = [
+            *[controls.restrict_briefly] * 4,
+            controls.erase_customer,
+            controls.add_balance_limit,
+            self.reserve_in_bulk,
+            self.post_in_bulk,
+        ]
         """The rare scenarios with which every run starts, so that even a short run has them."""
 
     async def fund(self) -> None:
@@ -176,13 +183,15 @@ class Scenarios:
 
     # Scenarios.
 
-    async def run_flow(self) -> None:
-        """Run one generated flow, with its own subset of features, on a few of the accounts."""
+    async def run_flow(self, *hot_names: str) -> None:
+        """Run one generated flow, with its own subset of features, on `hot_names` and a few random accounts."""
         rng, estimate, now_ns = self._rng, _ResponseEstimate(self._balances), time.time_ns()
         features = draw_features(rng, FEATURES, chance=0.3)
         wallets = self._wallets[-FORCED_WALLET_COUNT:] if Feature.FORCE in features.enabled else self._wallets
-        *hot, other = (Opening(name, limit="debits") for name in rng.sample(wallets, 3))
-        accounts = AccountSet(tuple(hot), (*map(Opening, rng.sample([FEES, *self._shops], 2)), other), PRICE_MAX)
+        wallets = rng.sample([name for name in wallets if name not in hot_names], 3 - len(hot_names))
+        payees = rng.sample([name for name in (FEES, *self._shops) if name not in hot_names], 2)
+        *hot, other = (Opening(name, limit="debits") for name in (*hot_names, *wallets))
+        accounts = AccountSet(tuple(hot), (*map(Opening, payees), other), PRICE_MAX)
         transfers = TransferGenerator(rng, features, accounts, estimate, lambda: new_id().hex)
         for operation in FlowGenerator(transfers).draw_flow():
             transfers.note_sent(operation)
@@ -271,6 +280,30 @@ class Scenarios:
             if first_leg.kind != "RELEASE":  # a release has no amount to change
                 changed_leg = first_leg._replace(amount=first_leg.amount % AMOUNT_ALL + 1)
                 await self._post("reused ids", [changed_leg, *other_legs])
+
+    # The methods of `AccountTraffic`.
+
+    def pick_amount_above_balance(self, name: str) -> int:
+        """Return a positive amount that is slightly above an account's estimated balance."""
+        return max(0, self._balances[name]) + self._pick_price()
+
+    async def top_up(self, name: str) -> None:
+        """Pay an account's estimated debt, and give the account some funds."""
+        amount = max(0, -self._balances[name]) + WALLET_FUNDS
+        await self._post("controls", [new_post(BANK, name, amount)], DEFAULT_TIMEOUT_S)
+
+    async def pay_in_and_out(self, name: str) -> None:
+        """Post a chain that leaves an account's balance unchanged, and then read the account."""
+        legs = [new_post(BANK, name, PRICE_MAX), new_post(name, BANK, PRICE_MAX)]
+        await self._post("controls", legs, DEFAULT_TIMEOUT_S)
+        await self._recorder.read_balances("controls", [name], self._pick_server(), DEFAULT_TIMEOUT_S)
+
+    async def exercise_account(self, name: str) -> None:
+        """Send payments that test an account's limits in both directions, and run a generated flow on the account."""
+        for amount in (1, self.pick_amount_above_balance(name) + PRICE_MAX):
+            await self._post("controls", [new_post(name, BANK, amount)])
+            await self._post("controls", [new_post(BANK, name, min(amount, 2 * PRICE_MAX))])
+        await self.run_flow(name)
 
     # Posting and retrying.
 

@@ -18,6 +18,7 @@ from chaos.history import (
     STALE,
     STATEMENT,
     UPDATE,
+    Control,
     HistoricalBalance,
     HistoryWriter,
     LegResult,
@@ -30,6 +31,7 @@ from chaos.history import (
     RunAccount,
 )
 from postingengine import (
+    NO_LIMIT,
     AccountFlag,
     AccountState,
     AccountUpdate,
@@ -143,12 +145,12 @@ class CallRecorder:
     async def update_account(
         self, name: str, update: RecordedUpdate, client_number: int, timeout_s: float
     ) -> str | Fault:
-        """Freeze or unfreeze an account, and return the outcome or the `Fault`."""
+        """Set or lift an account's control, and return the outcome or the `Fault`."""
         request = AccountUpdate(
-            self._ids[name], self._ledger, update.version, frozen=update.frozen, id=bytes.fromhex(update.id)
+            self._ids[name], self._ledger, update.version, id=bytes.fromhex(update.id), **_build_changes(name, update)
         )
         number = self._writer.write_request(
-            self.now_ns(), UPDATE, "freezes", client_number, names=[name], update=update
+            self.now_ns(), UPDATE, "controls", client_number, names=[name], update=update
         )
         try:
             result = await self.servers[client_number].update_account(request, timeout_s=timeout_s)
@@ -333,6 +335,21 @@ def format_metadata(metadata: Mapping[str, str]) -> str:
     return ",".join(f"{key}:{value}" for key, value in sorted(metadata.items()))
 
 
+def _build_changes(name: str, update: RecordedUpdate) -> dict[str, Any]:
+    """Return the fields of the `AccountUpdate` that sets or lifts a control."""
+    block_reason = "" if update.lifts else "chaos test"
+    changes: dict[str, dict[str, Any]] = {
+        Control.FREEZE: {"frozen": not update.lifts},
+        Control.DEBIT_BLOCK: {"debit_block": block_reason},
+        Control.CREDIT_BLOCK: {"credit_block": block_reason},
+        Control.BALANCE_MAX: {"balance_max": NO_LIMIT if update.lifts else update.balance_max},
+        Control.BALANCE_LIMIT: {"add_balance_limit": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS},
+        Control.TEXTS: {"name": name, "description": "A former customer", "metadata": {"customer": name}},
+        Control.REDACTION: {"closed": True, "redact": True},
+    }
+    return changes[update.control]
+
+
 async def _read_moved_amounts(server: AsyncClient, results: Sequence[Result], timeout_s: float) -> list[int | None]:
     """Return the amounts that a payment moved, and look them up if its results omit any.
 
@@ -366,4 +383,5 @@ def _to_recorded_event(event: Happened) -> RecordedEvent:
 def _to_observed_balance(state: AccountState) -> ObservedBalance:
     is_split = bool(state.flags & AccountFlag.BUCKET)
     overdraft = None if is_split else state.overdraft_limit
-    return ObservedBalance(*state.balance[:4], state.balance.available, overdraft, state.balance.read_at.stale_ms)
+    balance, has_texts = state.balance, bool(state.name or state.description or state.metadata)
+    return ObservedBalance(*balance[:4], balance.available, overdraft, balance.read_at.stale_ms, has_texts)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.history import ACCOUNT_UPDATED, Control, read_history
 from engine.exit_codes import ExitCode
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import count_run_transfers
@@ -51,6 +52,8 @@ def test_chaos_validation_passes_when_cross_group_batches_are_interrupted(
     counts = count_run_transfers(cluster, tmp_path / "archive")
     print(f"transfers in runs: {dict(counts)}")
     assert min(counts["reserved"], counts["decided"], counts["skipped"], counts["settled"]) > 0
+    updates = [call for call in read_history(tmp_path / "history.jsonl").calls if call.update and call.result]
+    assert {call.update.control for call in updates if call.result[0].outcome == ACCOUNT_UPDATED} == set(Control)
 
 
 def test_chaos_finds_a_credit_whose_debit_was_skipped(cluster: MixedCluster, tmp_path: Path) -> None:

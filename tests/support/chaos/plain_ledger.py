@@ -17,6 +17,7 @@ import grpc
 
 from postingengine import (
     AMOUNT_ALL,
+    NO_LIMIT,
     Account,
     AccountFlag,
     Consistency,
@@ -87,6 +88,15 @@ class Lie(StrEnum):
     REFUND_TOO_LARGE = "reverses more than the original moved"
     FREEZE_IGNORED = "acknowledges a freeze but goes on paying"
     STAYS_FROZEN = "acknowledges an unfreeze but goes on refusing"
+    DEBIT_BLOCK_IGNORED = "acknowledges a block but goes on debiting"
+    CREDIT_BLOCK_IGNORED = "acknowledges a block but goes on crediting"
+    STAYS_BLOCKED = "acknowledges the end of a block but goes on refusing"
+    BLOCK_WITHOUT_EXEMPTIONS = "applies a block to commits and forced transfers"
+    MAXIMUM_IGNORED = "acknowledges a maximum balance but does not enforce it"
+    MAXIMUM_TOO_LOW = "refuses credits that fit under the maximum balance"
+    ADDED_LIMIT_IGNORED = "acknowledges a balance limit but does not enforce it"
+    CLOSING_IGNORED = "acknowledges a closing but goes on paying"
+    REDACTION_IGNORED = "acknowledges a redaction but keeps the name"
 
 
 class Line(NamedTuple):
@@ -122,6 +132,12 @@ class Book:
     on_its_way: int = 0
     version: int = 1
     is_frozen: bool = False
+    is_closed: bool = False
+    debit_block: str = ""
+    credit_block: str = ""
+    balance_max: int = NO_LIMIT
+    reserved_credits: int = 0
+    name: str = ""
 
 
 class PlainLedger:
@@ -151,9 +167,9 @@ class PlainLedger:
         async with self.answering(timeout_s, [update.id]):
             book = self.books[update.account]
             if is_new := book.version == update.expected_version:
-                book.version += 1
-                if not self.lies_now(Lie.FREEZE_IGNORED if update.frozen else Lie.STAYS_FROZEN, 1.0):
-                    book.is_frozen = update.frozen
+                if update.add_balance_limit and book.debits + book.reserved > book.credits:
+                    return Result(IdBytes(update.id), Outcome.LIMIT_BELOW_USE, self.now_ns(), 0, NO_POSITION, 0)
+                self.apply_update(book, update)
             return Result(IdBytes(update.id), Outcome.ACCOUNT_UPDATED, self.now_ns(), 0, NO_POSITION, int(not is_new))
 
     async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
@@ -228,6 +244,21 @@ class PlainLedger:
 
     # -- implementation
 
+    def apply_update(self, book: Book, update: Any) -> None:
+        book.version += 1
+        for attribute, value, lie in (
+            ("is_frozen", update.frozen, Lie.FREEZE_IGNORED if update.frozen else Lie.STAYS_FROZEN),
+            ("is_closed", update.closed, Lie.CLOSING_IGNORED),
+            ("debit_block", update.debit_block, Lie.DEBIT_BLOCK_IGNORED if update.debit_block else Lie.STAYS_BLOCKED),
+            ("credit_block", update.credit_block, Lie.CREDIT_BLOCK_IGNORED),
+            ("balance_max", update.balance_max, Lie.MAXIMUM_IGNORED),
+            ("is_limited", bool(update.add_balance_limit) or None, Lie.ADDED_LIMIT_IGNORED),
+            ("name", "" if update.redact else None, Lie.REDACTION_IGNORED),
+        ):
+            if value is not None and not self.lies_now(lie, 1.0):
+                setattr(book, attribute, value)
+        book.name = update.name or book.name
+
     def retold(self, event: Any) -> Any:
         moved_ns = self.lies_now(Lie.EVENT_MOVED, 0.01)
         return SimpleNamespace(**{**vars(event), "timestamp": event.timestamp + moved_ns})
@@ -268,7 +299,9 @@ class PlainLedger:
             *("posted", "available", "scale", "read_at"),
         )
         told = _Balance(balance, dict(zip(names, balance, strict=False)))
-        return SimpleNamespace(balance=told, flags=AccountFlag.NONE, overdraft_limit=0)
+        return SimpleNamespace(
+            balance=told, flags=AccountFlag.NONE, overdraft_limit=0, name=book.name, description="", metadata={}
+        )
 
     def expire(self) -> None:
         for hold in list(self.open):
@@ -278,6 +311,7 @@ class PlainLedger:
     def end(self, hold: Hold, state: ReservationState) -> None:
         if not self.lies_now(Lie.STAYS_RESERVED):
             self.books[_bytes(hold.transfer.debit)].reserved -= hold.left
+        self.books[hold.transfer.credit].reserved_credits -= hold.left
         hold.left, hold.state = 0, state
         self.open.remove(hold)
 
@@ -340,7 +374,8 @@ class PlainLedger:
             is_remainder = leg.flags & Flag.REMAINDER and not self.lies_now(Lie.REMAINDER_IGNORED, 0.5)
             wanted = unpaid if is_remainder else leg.amount
             resolved.append(replace(leg, amount=trial.resolve_amount(leg, wanted)))
-            unpaid, reason = wanted - resolved[-1].amount, trial.check_frozen(leg) or trial.reason(resolved[-1])
+            unpaid = wanted - resolved[-1].amount
+            reason = trial.check_frozen(leg) or trial.reason(resolved[-1]) or trial.check_controls(resolved[-1])
             if reason is not None:
                 if reason is Outcome.INSUFFICIENT_FUNDS:
                     self.hold_up(legs[0])
@@ -365,6 +400,23 @@ class PlainLedger:
         if self.books[leg.debit].is_frozen:
             return Outcome.DEBIT_ACCOUNT_FROZEN
         return Outcome.CREDIT_ACCOUNT_FROZEN if self.books[leg.credit].is_frozen else None
+
+    def check_controls(self, leg: Transfer) -> Outcome | None:
+        payer, payee, amount = self.books[leg.debit], self.books[leg.credit], leg.amount
+        if leg.kind is Kind.REVERSE:
+            payer, payee = payee, payer
+        elif leg.kind is Kind.ADJUST:
+            amount -= self.holds[leg.followed].committed + self.holds[leg.followed].left
+        if payee.is_closed:
+            return Outcome.CREDIT_ACCOUNT_CLOSED
+        is_exempt = leg.kind in (Kind.COMMIT, Kind.RELEASE) or leg.flags & Flag.FORCE or amount <= 0
+        is_blocked = payer.debit_block or payee.credit_block
+        if is_blocked and (not is_exempt or self.lies_now(Lie.BLOCK_WITHOUT_EXEMPTIONS, 1.0)):
+            return Outcome.DEBITS_BLOCKED if payer.debit_block else Outcome.CREDITS_BLOCKED
+        if is_exempt or payee.balance_max == NO_LIMIT:
+            return None
+        room = payee.balance_max - payee.credits + payee.debits - payee.reserved_credits
+        return Outcome.CREDIT_LIMIT_EXCEEDED if amount > room or self.lies_now(Lie.MAXIMUM_TOO_LOW, 1.0) else None
 
     def check_funds(self, leg: Transfer, payer: bytes, needed: int) -> Outcome | None:
         book = self.books[payer]
@@ -399,6 +451,7 @@ class PlainLedger:
         change = 0 if self.lies_now(Lie.ADJUSTMENT_IGNORED, 1.0) else leg.amount - hold.committed - hold.left
         hold.left += change
         self.books[leg.debit].reserved += change
+        self.books[leg.credit].reserved_credits += change
         if leg.expires_after_s:
             hold.until_ns = timestamp + leg.expires_after_s * NS
 
@@ -420,6 +473,7 @@ class PlainLedger:
             self.holds[_bytes(one.id)] = Hold(one, timestamp + lasts_ns, amount)
             self.open.append(self.holds[_bytes(one.id)])
             self.books[debit].reserved += amount
+            self.books[credit].reserved_credits += amount
             return
         if one.kind is Kind.ADJUST:
             self.adjust(one, timestamp)
@@ -431,6 +485,7 @@ class PlainLedger:
         elif one.kind is not Kind.POST and (hold := self.holds[one.followed]).state is OPEN:
             hold.left, hold.committed = hold.left - amount, hold.committed + amount
             self.books[debit].reserved -= amount
+            self.books[credit].reserved_credits -= amount
             if not (one.flags & Flag.KEEP_REST and hold.left):
                 self.end(hold, COMMITTED if one.kind is Kind.COMMIT else RELEASED)
         if one.kind is Kind.RELEASE:
