@@ -243,15 +243,15 @@ class Player:
         rows = [row for chain in act.chains for row in transfers_of(chain)]
         self._asked = {**{name_of(row.id): row for row in reversed(rows)}, **self._asked}
         answer = await self._call(wire.POST_TRANSFERS, posting_service_pb2.PostTransfersRequest(transfers=rows))
-        told = []
+        descriptions = []
         for row, one in zip(rows, answer.results, strict=True):
-            told.append(
+            descriptions.append(
                 outcome_of(one) + (" replayed" if one.replayed else "") + (" in flight" if one.in_flight else "")
             )
             name = name_of(row.id)
             if one.timestamp and self._moments.setdefault(name, one.timestamp) != one.timestamp and one.replayed:
-                told[-1] += " at another time"
-        return ", ".join(told)
+                descriptions[-1] += " at another time"
+        return ", ".join(descriptions)
 
     async def _open(self, act: Opening) -> str:
         request = posting_service_pb2.CreateAccountsRequest(accounts=[build_account(act)])
@@ -297,8 +297,8 @@ class Player:
         request.from_time = self._moment(act.since) if act.since else 0
         pages = self._pages(act, wire.LIST_TRANSFERS, request, finding_pb2.ListTransfersResponse)
         found = [one async for page in pages for one in page.transfers]
-        told = [f"{name_of(one.transfer.id)} {self._stored(one, is_listed=True)}" for one in found]
-        return "; ".join(told) or "nothing"
+        descriptions = [f"{name_of(one.transfer.id)} {self._stored(one, is_listed=True)}" for one in found]
+        return "; ".join(descriptions) or "nothing"
 
     async def _open_holds(self, act: Open) -> str:
         has_final_steps = any(router.posting and router.posting.background.rows for router in self.cluster.routers)
@@ -306,16 +306,16 @@ class Player:
             await asyncio.sleep(LATE_S)
         pages = self._pages(act, "ListOpen", admin_service_pb2.ListOpenRequest(), admin_service_pb2.ListOpenResponse)
         found = [page async for page in pages]
-        told = [f"{name_of(one.id)} {number(one.remaining)}" for page in found for one in page.reservations]
-        told += [f"chain {name_of(one.id)}" for page in found for one in page.chains]
-        return ", ".join(sorted(set(told))) or "nothing"  # each group involved lists the reservation
+        descriptions = [f"{name_of(one.id)} {number(one.remaining)}" for page in found for one in page.reservations]
+        descriptions += [f"chain {name_of(one.id)}" for page in found for one in page.chains]
+        return ", ".join(sorted(set(descriptions))) or "nothing"  # each group involved lists the reservation
 
     async def _accounts(self, act: Accounts) -> str:
         request = finding_pb2.ListAccountsRequest(metadata=parse_metadata(act.meta))
         pages = self._pages(act, wire.LIST_ACCOUNTS, request, finding_pb2.ListAccountsResponse)
         found = [one async for page in pages for one in page.accounts]
-        told = sorted(f"{name_of(one.state.account.id)} {account_answer(one)}" for one in found)
-        return next(filter(None, map(self._fault, found)), "; ".join(told))
+        descriptions = sorted(f"{name_of(one.state.account.id)} {account_answer(one)}" for one in found)
+        return next(filter(None, map(self._fault, found)), "; ".join(descriptions))
 
     async def _legs(self, act: Legs) -> str:
         request, kind = posting_service_pb2.GetChainRequest(id=id_of(act.id)), posting_service_pb2.GetChainResponse
@@ -328,11 +328,11 @@ class Player:
         answer = await self.cluster.call(wire.GET_TRANSFER_HISTORY, request, kind, self._patience_s, ASKED.get())
         if any(self.cluster.lateness(group) == math.inf for group in answer.missing):
             return f"no answer: {SILENT}"
-        told = [self._stored(answer.transfer)]
-        told += ["waits"] * bool(answer.waits_for) + ["in part"] * bool(answer.missing)
+        parts = [self._stored(answer.transfer)]
+        parts += ["waits"] * bool(answer.waits_for) + ["in part"] * bool(answer.missing)
         events = [one for one in answer.events if one.step in MOVES and took_effect(one.outcome)]
         moved = {(name_of(one.transfer_id), number(one.amount)) for one in events}
-        return "; ".join(told + [f"{name} {amount}" for name, amount in sorted(moved)])
+        return "; ".join(parts + [f"{name} {amount}" for name, amount in sorted(moved)])
 
     async def _sums(self, act: Sums) -> str:
         request = entry_sums_pb2.SumEntriesRequest(date=DATE, ledger=1, code=code_of(act.of), first_date="2023-10-01")
@@ -360,24 +360,26 @@ class Player:
             own = signed(one.opening), number(one.debits), number(one.credits), signed(one.closing), signed(one.later)
             before = sums.get((one.ledger, one.code), [0] * len(own))
             sums[one.ledger, one.code] = [sum(pair) for pair in zip(before, own, strict=True)]
-        told = [f"{ledger}/{code} {' '.join(map(str, own))}" for (ledger, code), own in sorted(sums.items())]
+        parts = [f"{ledger}/{code} {' '.join(map(str, own))}" for (ledger, code), own in sorted(sums.items())]
         held = Counter[int]()
         for age in (age for group in answer.groups for age in group.open_reservations):
             held[age.days] += age.count
         # Refusals are not counted, because a leg with a reused id gets a row only if it crosses groups.
         counts = [one.count for group in answer.groups for one in group.counts if took_effect(one.outcome)]
-        told += [f"{sum(counts)} took effect"] if counts else []
-        return ", ".join(told + [f"held {count} since {days}" for days, count in sorted(held.items())])
+        parts += [f"{sum(counts)} took effect"] if counts else []
+        return ", ".join(parts + [f"held {count} since {days}" for days, count in sorted(held.items())])
 
     def _entry(self, entry: statement_pb2.Entry) -> str:
         sign = "-" if entry.side == statement_pb2.ENTRY_SIDE_DEBIT else "+"
         name = name_of(entry.transfer_id)
-        told = f"{name} {sign}{number(entry.amount)} {name_of(entry.counter_account)} = {signed(entry.running_balance)}"
+        description = (
+            f"{name} {sign}{number(entry.amount)} {name_of(entry.counter_account)} = {signed(entry.running_balance)}"
+        )
         if entry.timestamp != self._moments.get(name):
-            told += " at another time"
+            description += " at another time"
         if entry.reference_inherited:
-            told += f" for {entry.reference_text or name_of(entry.reference)}"
-        return told
+            description += f" for {entry.reference_text or name_of(entry.reference)}"
+        return description
 
     async def _balance(self, act: Balance) -> str:
         request = posting_service_pb2.GetBalanceAtRequest(
@@ -397,31 +399,31 @@ class Player:
     def _stored(self, stored: transfer_pb2.StoredTransfer, *, is_listed: bool = False) -> str:
         """Format a stored transfer. A listed refusal's timestamp is ignored, because the account's group assigns it."""
         identity = name_of(stored.transfer.id)
-        told = [Outcome(stored.outcome).name, f"moved {number(stored.moved)}"]
+        parts = [Outcome(stored.outcome).name, f"moved {number(stored.moved)}"]
         has_own_time = is_listed and not took_effect(stored.outcome)
         if stored.timestamp != self._moments.get(identity) and not has_own_time:
-            told.append("at another time")
+            parts.append("at another time")
         if stored.leg:
-            told.append(f"leg {stored.leg}")
+            parts.append(f"leg {stored.leg}")
         if stored.chain_state:
-            told.append(transfer_pb2.ChainState.Name(stored.chain_state).removeprefix("CHAIN_STATE_").lower())
+            parts.append(transfer_pb2.ChainState.Name(stored.chain_state).removeprefix("CHAIN_STATE_").lower())
         if stored.reservation_state:
             state = transfer_pb2.ReservationState.Name(stored.reservation_state)
-            told.append(state.removeprefix("RESERVATION_STATE_").lower())
+            parts.append(state.removeprefix("RESERVATION_STATE_").lower())
         if stored.HasField("adjusted_amount"):
             amounts = (number(stored.adjusted_amount), number(stored.committed), number(stored.given_back))
-            told.append("adjusted to {}, committed {}, given back {}".format(*amounts))
+            parts.append("adjusted to {}, committed {}, given back {}".format(*amounts))
         if stored.adjusted_deadline:
             after_s = (stored.adjusted_deadline - stored.timestamp) / 10**9
             # A slow group delays the requests between a reservation and its adjustment by a few seconds.
-            told.append(f"expires after {round(after_s, -2) if after_s > 900 else round(2 * after_s) / 2} s")
+            parts.append(f"expires after {round(after_s, -2) if after_s > 900 else round(2 * after_s) / 2} s")
         if number(stored.reversed):
-            told.append(f"reversed {number(stored.reversed)}")
+            parts.append(f"reversed {number(stored.reversed)}")
         if stored.transfer.reference_text:
             stored.transfer.ClearField("reference")  # The engine adds a digest of the text.
         if stored.transfer != self._asked.get(identity):
-            told += ["of another body", *asked_of(stored.transfer)]
-        return ", ".join(told)
+            parts += ["of another body", *asked_of(stored.transfer)]
+        return ", ".join(parts)
 
 
 async def skip_periods(simulated: Cluster, periods: int) -> None:
@@ -514,29 +516,29 @@ def describe_controls(is_blocked: Sequence[object], balance_max: int | None) -> 
 def account_answer(answer: account_pb2.AccountAnswer) -> str:
     """Format the response to an account read."""
     balances, flags = answer.state.balances, sum(answer.state.account.flags) & ~AccountFlag.BUCKET
-    told = account_text(
+    description = account_text(
         (number(balances.debits_posted), number(balances.credits_posted)),
         (number(balances.debits_reserved), number(balances.credits_reserved)),
         signed(balances.available),
         flags,
     )
     for word, left in (("left", balances.debit_allowance), ("room", balances.credit_allowance)):
-        told += f", {word} {number(left.left_today)}" if left.HasField("left_today") else ""
+        description += f", {word} {number(left.left_today)}" if left.HasField("left_today") else ""
     account = answer.state.account
     balance_max = number(account.balance_max) if account.HasField("balance_max") else None
-    told += describe_controls((account.debit_block, account.credit_block), balance_max)
+    description += describe_controls((account.debit_block, account.credit_block), balance_max)
     differs = balances.balance != difference(balances.credits_posted, balances.debits_posted)
-    return told + (f", balance {signed(balances.balance)}" if differs else "")
+    return description + (f", balance {signed(balances.balance)}" if differs else "")
 
 
 def account_text(posted: tuple[int, int], reserved: tuple[int, int], available: int, flags: int) -> str:
     """Format an account's totals as debits/credits, with the available amount only if the account has a limit."""
-    told = [f"posted {posted[0]}/{posted[1]}"]
+    parts = [f"posted {posted[0]}/{posted[1]}"]
     if any(reserved):
-        told.append(f"reserved {reserved[0]}/{reserved[1]}")
+        parts.append(f"reserved {reserved[0]}/{reserved[1]}")
     if flags & LIMITED:
-        told.append(f"available {available}")
-    return ", ".join([*told, *(str(one.name).lower() for one in AccountFlag if flags & one & ~LIMITED)])
+        parts.append(f"available {available}")
+    return ", ".join([*parts, *(str(one.name).lower() for one in AccountFlag if flags & one & ~LIMITED)])
 
 
 def parted(lines: Sequence[Line]) -> Iterator[list[Line]]:
