@@ -11,7 +11,18 @@ from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from postingengine import Account, AccountFlag, AccountUpdate, Client, Flag, Kind, Result, Transfer, new_id
+from postingengine import (
+    Account,
+    AccountFlag,
+    AccountStatus,
+    AccountUpdate,
+    Client,
+    Flag,
+    Kind,
+    Result,
+    Transfer,
+    new_id,
+)
 from postingengine.balances import IDS_PER_CALL_MAX
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 
@@ -40,10 +51,10 @@ class Fixture:
             split(account)
         self.archive_account = self.hot_accounts.pop()
 
-    def open_accounts(self, count: int) -> list[UUID]:
-        """Create empty accounts that cannot be overdrawn."""
+    def open_accounts(self, count: int, prefix: str = "", **fields: Any) -> list[UUID]:
+        """Create empty accounts that cannot be overdrawn, with names that start with `prefix`."""
         ids, flags = [new_id() for _ in range(count)], AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-        accounts = [Account(account, LEDGER, flags=flags, name=account.hex) for account in ids]
+        accounts = [Account(account, LEDGER, flags=flags, name=prefix + account.hex, **fields) for account in ids]
         _require_outcomes(self.client.create_accounts(accounts).results())
         return ids
 
@@ -139,9 +150,31 @@ def _prepare_sources(fixture: Fixture, size: int) -> Request:
     return lambda: _require_outcomes(pay())
 
 
-def _prepare_updates(fixture: Fixture, size: int) -> Request:
-    updates = [AccountUpdate(account, LEDGER, 1, frozen=True) for account in fixture.open_accounts(size)]
+def _prepare_updates(fixture: Fixture, size: int, **changes: Any) -> Request:
+    updates = [AccountUpdate(account, LEDGER, 1, **changes) for account in fixture.open_accounts(size)]
     return lambda: _require_outcomes(fixture.client.update_accounts(updates).results())
+
+
+def _prepare_capped_credits(fixture: Fixture, size: int, *, as_chain: bool) -> Request:
+    payees = fixture.open_accounts(size, balance_max=AMOUNT)
+    transfers = [Transfer(fixture.hot_accounts[0], payee, AMOUNT, LEDGER) for payee in payees]
+    return partial(fixture.post, transfers, as_chain=as_chain)
+
+
+def _prepare_totals(fixture: Fixture, size: int, *, is_past: bool = False, **options: Any) -> Request:
+    """Add up `size` new accounts with two payments each. A past total includes only the first payments."""
+    prefix = f"{new_id().hex[-8:]}:"
+    accounts, pay = fixture.open_accounts(size, prefix), partial(Transfer, fixture.bank, amount=AMOUNT, ledger=LEDGER)
+    paid_ns = max(result.timestamp for result in fixture.client.post_batch(list(map(pay, accounts))).results())
+    fixture.post(list(map(pay, accounts)))
+    expected = [size * AMOUNT * (1 if is_past else 2)]
+
+    def request() -> None:
+        totals = fixture.client.totals(name=f"{prefix}*", at=paid_ns if is_past else None, **options)
+        if (amounts := [total.credits for total in totals.ledgers.values()]) != expected:
+            raise RuntimeError(f"the total credits are {amounts} instead of {expected}")
+
+    return request
 
 
 def _prepare_lookup(read: Callable[[], Sequence[object]], size: int) -> Request:
@@ -192,6 +225,25 @@ def _prepare_account_list(fixture: Fixture, size: int, **search: Any) -> Request
     return _prepare_page(partial(fixture.client.account_pages, ledger=LEDGER, page_accounts=size, **search), size)
 
 
+def _prepare_frozen_list(fixture: Fixture, size: int) -> Request:
+    _prepare_updates(fixture, size, frozen=True)()
+    return _prepare_account_list(fixture, size, statuses=[AccountStatus.FROZEN])
+
+
+def _prepare_account_history(fixture: Fixture, size: int) -> Request:
+    (account,) = fixture.open_accounts(1)
+    updates = [AccountUpdate(account, LEDGER, version, balance_max=version) for version in range(1, size + 1)]
+    _require_outcomes(fixture.client.update_accounts(updates).results())
+    return _prepare_page(partial(fixture.client.account_history_pages, account, page_revisions=size), size)
+
+
+def _prepare_refusal_list(fixture: Fixture, size: int) -> Request:
+    (account,) = fixture.open_accounts(1, debit_block="review")
+    fixture.post([Transfer(account, payee, AMOUNT, LEDGER) for payee in fixture.customers[:size]], succeeds=False)
+    read_pages = partial(fixture.client.transfer_pages, account=account, only_refusals=True, page_transfers=size)
+    return _prepare_page(read_pages, size)
+
+
 class RequestKind(NamedTuple):
     """A function that prepares a request with a given number of items, and the API's limit for that number."""
 
@@ -210,12 +262,15 @@ _WRITES: Final[dict[str, Callable[..., Request]]] = {
     "expiry": _prepare_expiry,
     "retry": _prepare_retry,
     "refusal": _prepare_refusal,
+    "capped": _prepare_capped_credits,
 }
 _raise_reservation: Final = partial(Transfer.adjust, new_amount=2 * AMOUNT)
 
 KINDS: Final = {
     "accounts-create": RequestKind(lambda fixture, size: partial(fixture.open_accounts, size)),
-    "accounts-update": RequestKind(_prepare_updates),
+    "accounts-update": RequestKind(partial(_prepare_updates, frozen=True)),
+    "accounts-controls": RequestKind(partial(_prepare_updates, debit_block="review", balance_max=FUNDS)),
+    "accounts-redact": RequestKind(partial(_prepare_updates, closed=True, redact=True)),
     "lookup-accounts": RequestKind(_prepare_accounts_lookup),
     "lookup-transfers": RequestKind(partial(_prepare_archive_lookup, Client.transfers)),
     "lookup-receipts": RequestKind(partial(_prepare_archive_lookup, Client.transfer_balances), IDS_PER_CALL_MAX),
@@ -227,6 +282,13 @@ KINDS: Final = {
     "page-metadata": RequestKind(partial(_prepare_search, metadata={ARCHIVE_KEY: "yes"})),
     "page-statement": RequestKind(_prepare_statement),
     "page-newest": RequestKind(partial(_prepare_statement, newest_first=True)),
+    "page-frozen": RequestKind(_prepare_frozen_list),
+    "page-history": RequestKind(_prepare_account_history),
+    "page-refusals": RequestKind(_prepare_refusal_list),
+    "totals-code": RequestKind(partial(_prepare_totals, by="code")),
+    "totals-level": RequestKind(partial(_prepare_totals, by="level")),
+    "totals-account": RequestKind(partial(_prepare_totals, by="account")),
+    "totals-past": RequestKind(partial(_prepare_totals, by="code", is_past=True)),
     **{f"batch-{name}": RequestKind(partial(prepare, as_chain=False)) for name, prepare in _WRITES.items()},
     "batch-adjust": RequestKind(partial(_prepare_dependents, Kind.RESERVE, _raise_reservation, as_chain=False)),
     "batch-chains": RequestKind(_prepare_short_chains),

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bench.sizes.kinds import KINDS, Fixture
+from bench.sizes.kinds import KINDS, LEDGER, Fixture
 from postingengine import Client
 
 
@@ -12,5 +12,5 @@ def test_size_benchmark_gets_the_expected_response_for_every_request_type(postin
         fixture = Fixture(client, 11, 60, split=lambda _: None)
         for kind in KINDS.values():
             kind.prepare(fixture, 11)()  # Raises RuntimeError for any other response.
-        accounts = [fixture.bank, fixture.archive_account, *fixture.hot_accounts, *fixture.customers]
+        accounts = [account.id for account in client.find_accounts(ledger=LEDGER)]
         assert sum(balance.posted for balance in client.balances(accounts)) == 0
