@@ -91,7 +91,7 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
             print_progress("a payroll during live posts")
             await asyncio.sleep(BASELINE_S)
             posts_before = take_completed(posts)
-            with_live_s = await _run_job(cluster, "payroll", *payroll, "--name", "another")
+            with_live_s = await _run_job(cluster, "payroll", *payroll, "--name", "another", "--anyway")
             during_payroll = take_completed(posts)
             print_progress(f"closing {options.days} days under full load")
             with _background_bulk_load(cluster):
