@@ -82,7 +82,11 @@ async def test_new_velocity_limit_reports_the_time_from_which_it_counts_spending
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("limits", "zone", "problem"),
-    [(Limits(5), "Mars/Olympus", "is unknown"), (Limits(5), "../UTC", "is unknown"), (None, "UTC", "no limit")],
+    [
+        (Limits(5), "Mars/Olympus", "is unknown"),
+        (Limits(5), "../UTC", "is unknown"),
+        (None, "UTC", "no velocity limit"),
+    ],
 )
 async def test_account_creation_rejects_an_unusable_velocity_limit_time_zone(
     cluster: Running, limits: Limits | None, zone: str, problem: str
