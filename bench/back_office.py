@@ -8,6 +8,7 @@ A wrong total invalidates the run.
 
 import argparse
 import asyncio
+import gc
 import json
 import statistics
 import tempfile
@@ -137,6 +138,7 @@ async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namesp
         "filter": partial(_list_richest, stub),
     }
     await wait_until_idle(cluster)
+    gc.freeze()  # A full collection of the imported modules would count as latency of the payments.
     figures = {"memory_mb_at_start": _read_memory_mb(cluster)}
     async with channel, AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
 

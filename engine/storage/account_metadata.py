@@ -22,11 +22,12 @@ this database. Changes that are applied but not yet saved are in memory. Any thr
 """
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
 from operator import itemgetter
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import lmdb
 import msgspec
@@ -60,6 +61,23 @@ _decoder: Final = msgspec.msgpack.Decoder(AccountMetadata)
 
 MetadataByAccount = dict[bytes, AccountMetadata]
 """Account metadata keyed by account id."""
+
+
+class NameBatch:
+    """Consecutive entries of the index of names. Names are in UTF-8, and are extracted only on demand."""
+
+    def __init__(self, keys: list[bytes]) -> None:
+        self._keys = keys
+        self.ids = b"".join([key[-ID_BYTES:] for key in keys])
+        """The concatenated ids of the entries' accounts."""
+
+    def read_entry(self, index: int) -> tuple[bytes, bytes]:
+        """Return the name and the account id of an entry."""
+        return self._keys[index][len(_BY_NAME) : -ID_BYTES - 1], self._keys[index][-ID_BYTES:]
+
+    def find_prefix_end(self, prefix: bytes) -> int:
+        """Return the index after the last entry whose name starts with `prefix`."""
+        return bisect_left(self._keys, _BY_NAME + prefix + b"\xff")  # UTF-8 never contains this byte.
 
 
 class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
@@ -161,18 +179,21 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 values += (self._decode(value) for _, value in cursor.getmulti(keys))
         return {value.version: value for value in values if first_version <= value.version <= last_version}
 
-    def scan_names(self, prefix: str, *, is_exact: bool) -> Iterator[list[bytes]]:
+    def scan_names(self, prefix: str, *, is_exact: bool) -> Iterator[NameBatch]:
         """Yield, in sorted batches, an entry for each saved name that starts with `prefix`, or that equals it.
 
-        An entry is the name in UTF-8, a zero byte and the account's id. All batches come from one snapshot.
+        All batches come from one snapshot.
         """
         start = _BY_NAME + prefix.encode() + b"\0" * is_exact
         if self._database is None or "\0" in prefix or len(start) > _PREFIX_BYTES_MAX:
             return
         with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
             keys = cursor.iternext(values=False) if cursor.set_range(start) else iter(())
-            while batch := [bytes(key)[1:] for key in islice(keys, NAMES_PER_STEP) if key[: len(start)] == start]:
-                yield batch
+            while batch := cast("list[bytes]", list(islice(keys, NAMES_PER_STEP))):
+                if not batch[-1].startswith(start):
+                    yield NameBatch([key for key in batch if key.startswith(start)])
+                    return
+                yield NameBatch(batch)
 
     def matches_exactly(self, expected_metadata: Mapping[bytes, AccountMetadata]) -> bool:
         """Return whether the saved metadata and the index of current names match `expected_metadata` exactly."""

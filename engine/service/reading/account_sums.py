@@ -44,6 +44,9 @@ T = TypeVar("T")
 
 CONCURRENT_SUMS_MAX: Final = 2
 """The number of requests that a group serves at a time, because each takes a reader thread and memory per account."""
+COPIES_PER_PAUSE: Final = 4
+COPY_PAUSE_S: Final = 0.001
+"""The pause in which a copy leaves the processor to other processes. The event loop has no shorter timer."""
 _CLOCKS_APART: Final = unavailable(
     Reason.MOMENT_UNKNOWN, "the clocks of the groups are too far apart for totals: synchronize the clocks"
 )
@@ -56,8 +59,11 @@ _TOO_MANY_LINES: Final = refused(
 
 async def copy_accounts(replica: Replica, copy: AccountTotalsCopy, parts: Iterable[int], deadline_s: float) -> None:
     """Copy parts of the account table, in one job each, because posts wait while a job runs. Raises `CallFailed`."""
-    for part in parts:
-        await replica.read(CURRENT_STATE, deadline_s, partial(copy.copy_part, replica.machine.ledger_state, part))
+    for count, part in enumerate(parts, 1):
+        job = partial(copy.copy_part, replica.machine.ledger_state, part)
+        await replica.read(CURRENT_STATE, deadline_s, job, is_short=True)
+        if count % COPIES_PER_PAUSE == 0:
+            await asyncio.sleep(COPY_PAUSE_S)
 
 
 async def wait_until_decided(replica: Replica, until_ns: int, deadline_s: float) -> None:

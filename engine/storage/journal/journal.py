@@ -317,6 +317,21 @@ class Journal:
             seek_position(cursor, low)
             return self._saved.read_header(cursor).first_position + self._saved.count_rows_until(cursor, time_ns)
 
+    def count_rows_in_blocks(self, positions: range, blocks_max: int) -> int:
+        """Return how many of `positions` lie in the first `blocks_max` blocks of that range, reading only keys.
+
+        The count omits the last saved block, whose end no key shows. It is 0 if the range starts in cold history.
+        """
+        with self._environment.begin(db=self._database, buffers=True) as transaction:
+            cursor = transaction.cursor()
+            if positions.start < self.hot_start.position or not cursor.set_range(KEY.pack(positions.start + 1, 0)):
+                return 0
+            for _ in range(blocks_max):
+                end: int = KEY.unpack(cursor.key())[0]
+                if end >= positions.stop or not cursor.next():
+                    break
+        return min(end, positions.stop) - positions.start
+
     def last_header(self) -> BlockHeader | None:
         """Return the header of the last saved block, or None if the journal is empty."""
         with self._environment.begin(db=self._database, buffers=True) as transaction:

@@ -47,7 +47,7 @@ class PageChecksums:
             data[offset : offset + PAGE_BYTES]
             for offset in range(PAGE_BYTES - PAGE_HEADER_BYTES, len(data), PAGE_BYTES)
         ]
-        checksums = _checksum_page(data, 0) + b"".join(map(xxhash.xxh3_64_digest, later_pages))
+        checksums = _checksum_first_page(data) + b"".join(map(xxhash.xxh3_64_digest, later_pages))
         transaction.put(key, checksums, db=self._database, append=True)
 
     def delete_before(self, transaction: lmdb.Transaction, key: bytes) -> None:
@@ -80,14 +80,14 @@ class PageChecksums:
         checksums, is_verified = cache_entry
         if len(is_verified) != _count_pages(data) and (len(data) <= COPIED_BYTES_MAX or is_compact(data)):
             return True
+        page_count, is_large = len(is_verified), len(data) > COPIED_BYTES_MAX
         for page in pages:
-            if page < len(is_verified) and not is_verified[page]:
-                if (
-                    _checksum_page(data, page)
-                    != checksums[PAGE_CHECKSUM_BYTES * page : PAGE_CHECKSUM_BYTES * (page + 1)]
-                ):
+            if page < page_count and not is_verified[page]:
+                end, offset = (page + 1) * PAGE_BYTES - PAGE_HEADER_BYTES, page * PAGE_CHECKSUM_BYTES
+                checksum = xxhash.xxh3_64_digest(data[end - PAGE_BYTES : end]) if page else _checksum_first_page(data)
+                if checksum != checksums[offset : offset + PAGE_CHECKSUM_BYTES]:
                     return True
-                is_verified[page] = len(data) > COPIED_BYTES_MAX  # A small block is verified on every read.
+                is_verified[page] = is_large  # A small block is verified on every read.
         return False
 
     def ignore_checksums(self, key: bytes, data: memoryview) -> None:
@@ -114,7 +114,6 @@ def _count_pages(data: memoryview) -> int:
     return page_of_offset(len(data) - 1) + 1
 
 
-def _checksum_page(data: memoryview, page: int) -> bytes:
-    begin = page * PAGE_BYTES - PAGE_HEADER_BYTES
-    seed = COMPACT_VERSION_FLAG if page == 0 and is_compact(data) else 0
-    return xxhash.xxh3_64_digest(data[max(0, begin) : begin + PAGE_BYTES], seed)
+def _checksum_first_page(data: memoryview) -> bytes:
+    seed = COMPACT_VERSION_FLAG if is_compact(data) else 0
+    return xxhash.xxh3_64_digest(data[: PAGE_BYTES - PAGE_HEADER_BYTES], seed)

@@ -8,6 +8,7 @@ For example, Alice is in the first part and Bob is in the second. Alice pays Bob
 totals include the payment. `includes` says so, and the reader subtracts the payment only from Bob.
 """
 
+import mmap
 from typing import Final
 
 import numpy as np
@@ -25,11 +26,15 @@ class AccountTotalsCopy:
 
     def __init__(self, count: int) -> None:
         self.count, self.part_count = count, max(1, -(-count // ACCOUNTS_PER_COPY))
-        self.posted: Words = np.zeros((count, 4), np.uint64)
+        self.posted = allocate_totals(count)
         """The debits and the credits of each account, each as a low and a high word. Shape (count, 4)."""
         self.position = 0
         """The position at which the journal ended when the latest part was copied."""
         self._positions = np.zeros(self.part_count + 1, np.uint64)
+
+    def allocate_part(self, part: int) -> None:
+        """Touch the memory of a part before it is copied, because payments would wait for those page faults."""
+        self.posted[self.slice_part(part)] = 0
 
     def copy_part(self, ledger_state: LedgerState, part: int) -> None:
         """Copy one part of the account table. Call it on the apply thread."""
@@ -46,6 +51,15 @@ class AccountTotalsCopy:
         copied_at = self._positions.take(accounts // ACCOUNTS_PER_COPY, mode="clip")
         is_included: npt.NDArray[np.bool_] = (positions < copied_at) & (accounts < self.count)
         return is_included
+
+
+def allocate_totals(count: int) -> Words:
+    """Return zeroed totals, shape (count, 4), whose pages are cleared one at a time on first use.
+
+    `np.zeros` may clear megabytes at once, and payments would wait that long for the processor.
+    """
+    memory = mmap.mmap(-1, max(1, 32 * count), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    return np.frombuffer(memory, np.uint64, 4 * count).reshape(count, 4)
 
 
 def get_account_rows(ledger_state: LedgerState) -> Words:

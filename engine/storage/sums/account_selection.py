@@ -4,7 +4,7 @@ An account is selected by its home group. The other groups do not know its name,
 buckets of split accounts, and the router drops those that the home group did not select.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -13,7 +13,7 @@ import numpy.typing as npt
 from engine.core.formats.records import ACCOUNT_DTYPE, ID, AccountFlag, Words
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
-from engine.storage.account_metadata import ID_BYTES, AccountMetadataStore
+from engine.storage.account_metadata import AccountMetadataStore, NameBatch
 from engine.storage.sums.account_copy import get_account_rows
 
 NOT_SELECTED: Final = 0
@@ -23,8 +23,6 @@ UNNAMED_LEVEL: Final = 2
 ROWS_PER_STEP: Final = 1 << 12
 """Number of rows of the account table that are examined between two pauses."""
 _SEPARATOR: Final = b":"
-_NAME_END: Final = -ID_BYTES - 1
-"""The offset at which the name ends in an entry of `AccountMetadataStore.scan_names`."""
 
 Mask = npt.NDArray[np.bool_]
 
@@ -78,16 +76,15 @@ def select_accounts(
     if wanted.name or wanted.levels_max:
         prefix = wanted.name.removesuffix("*")
         is_exact, level_start = bool(wanted.name) and prefix == wanted.name, len(prefix.encode())
-        for entries in names.scan_names(prefix, is_exact=is_exact):
-            ids = np.frombuffer(b"".join([entry[-ID_BYTES:] for entry in entries]), np.uint64).reshape(-1, 2)
-            rows = ledger_state.locate_accounts(ids)
+        for batch in names.scan_names(prefix, is_exact=is_exact):
+            rows = ledger_state.find_accounts(np.frombuffer(batch.ids, np.uint64).reshape(-1, 2))
             items = np.flatnonzero((rows >= 0) & (rows < len(table)))
             items = items[is_candidate[rows[items]]]
             level_numbers[rows[items]] = NO_LEVEL
             if wanted.levels_max:
-                selected_entries = [entries[item] for item in items.tolist()]
-                numbers = _number_levels(selected_entries, level_start, selection.levels, wanted.levels_max)
-                level_numbers[rows[items[: len(numbers)]]] = numbers
+                for level_items in _divide_by_level(batch, items, level_start, selection.levels, wanted.levels_max):
+                    level_numbers[rows[level_items]] = UNNAMED_LEVEL + len(selection.levels) - 1
+                    pause()
             pause()
     return selection
 
@@ -106,15 +103,18 @@ def _match_rows(ledger_state: LedgerState, rows: Words, wanted: AccountFilter) -
     return is_match & (accounts["created_at"] <= wanted.created_until_ns), is_bucket
 
 
-def _number_levels(entries: list[bytes], level_start: int, levels: list[Level], levels_max: int) -> list[int]:
-    """Return the level numbers of sorted name entries, and append new levels. The list ends early at `levels_max`."""
-    numbers = list[int]()
-    for entry in entries:
-        branch, account = levels[-1]
-        if account or not branch or not entry.startswith(branch):
+def _divide_by_level(
+    batch: NameBatch, items: npt.NDArray[np.int64], level_start: int, levels: list[Level], levels_max: int
+) -> Iterator[npt.NDArray[np.int64]]:
+    """Yield the `items` of a batch per level, while that level is the last of `levels`. Stop at `levels_max`."""
+    while len(items):
+        name, account = batch.read_entry(items.item(0))
+        branch = name[: name.find(_SEPARATOR, level_start) + 1]
+        level = Level(branch) if branch else Level(name, account)
+        if level != levels[-1]:
             if len(levels) > levels_max:
-                break
-            end = entry.find(_SEPARATOR, level_start, _NAME_END)
-            levels.append(Level(entry[: end + 1]) if end >= 0 else Level(entry[:_NAME_END], entry[-ID_BYTES:]))
-        numbers.append(UNNAMED_LEVEL + len(levels) - 1)
-    return numbers
+                return
+            levels.append(level)
+        count = int(items.searchsorted(batch.find_prefix_end(branch))) if branch else 1
+        yield items[:count]
+        items = items[count:]

@@ -1,8 +1,8 @@
 """Adds up one group's selected accounts at the start and at the end of a period, by ledger, code and level.
 
 The totals of each account come from a copy of the account table (`account_copy`), minus the entries that are too late.
-Those entries are read from the journal, so a current total reads almost none, and a past total reads all transfers
-since that time. If that would cost more than one lookup per account in the read models, the lookups are used instead.
+A view run whose entries are all too late is subtracted as a whole (`run_totals`), and the remaining entries are read
+from the journal. If that would cost more than one lookup per account in the read models, the lookups are used instead.
 
 Every function may run on any thread that may read the store, and calls `pause` between short steps.
 """
@@ -14,26 +14,25 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import FLAGS_WORD, ID, LEDGER_WORD, TIMESTAMP, Words
+from engine.core.formats.records import FLAGS_WORD, ID, LEDGER_WORD, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, add, is_less, subtract
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.account_copy import AccountTotalsCopy, get_account_rows
+from engine.storage.journal.range_reader import read_in_steps
+from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows
 from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask
 from engine.storage.views.query_types import SideTotals, StatementBasis, decode_side_totals, encode_side_totals
+from engine.storage.views.run_list import ViewRunInfo
+from engine.storage.views.run_totals import RunTotals
 from engine.storage.views.small_blocks import describe_rows
 from engine.storage.views.tail import Movements, allocate_movements, collect_movements
 from engine.storage.views.views import Views
 
 LINES_MAX: Final = 1 << 14
 """Maximum number of combinations of ledger, code and level in one group's sums."""
-STEP_ROWS_MIN: Final = 1 << 7
-STEP_ROWS_MAX: Final = 1 << 13
-STEP_BLOCKS: Final = 64
-"""The number of journal blocks that a step aims for. Finding a block holds the GIL, but reading its rows does not."""
 LOOKUP_COST_ROWS: Final = 1000
 RUN_COST_ROWS: Final = 200
 """One account's lookup takes as long as reading `LOOKUP_COST_ROWS` journal rows, plus this many per view run."""
@@ -96,16 +95,18 @@ class AccountSummer:
         self._period, self._pause, self._table = period, pause, get_account_rows(ledger_state)
         self.copy = AccountTotalsCopy(len(selection.level_numbers))
         """The caller must copy the `parts` before it calls `add_up`."""
-        self.parts, self._selected_count = list[int](), len(selection.buckets)
+        self.parts, self._selected_count = list[int](), 0
+        self._is_summed = np.zeros(self.copy.count, np.bool_)
+        self._is_summed[selection.buckets] = True
         for part in range(self.copy.part_count):
             rows = self.copy.slice_part(part)
-            count = np.count_nonzero(selection.level_numbers[rows])
-            first_bucket, end_bucket = selection.buckets.searchsorted((rows.start, rows.stop))
-            if count or first_bucket < end_bucket:
+            self._is_summed[rows] |= selection.level_numbers[rows] != NOT_SELECTED
+            if count := np.count_nonzero(self._is_summed[rows]):
+                self.copy.allocate_part(part)
                 self.parts.append(part)
                 self._selected_count += int(count)
             pause()
-        self._closing, self._opening = self.copy.posted, np.zeros((self.copy.count, 4), np.uint64)
+        self._closing, self._opening = self.copy.posted, allocate_totals(self.copy.count)
         self._targets = [(self._closing, period.until_ns)]
         """Each array of totals, with the time up to which it must include entries."""
         if period.before_ns is not None:
@@ -122,7 +123,7 @@ class AccountSummer:
         if lookup_cost < sum(map(len, ranges)):
             self._look_up_totals(views)
         else:
-            self._undo_later_entries(ranges)
+            self._undo_later_entries(views, ranges)
         buckets = self._selection.buckets
         bucket_sums = []
         for row, key in zip(buckets.tolist(), self._pack_keys(buckets, by_code=by_code).tolist(), strict=True):
@@ -152,13 +153,46 @@ class AccountSummer:
         start = min(tail_position, self._journal.position_after_time(period.booked_until_ns), end)
         return [*(range(run.first_position, min(run.end_position, start)) for run in later_runs), range(start, end)]
 
-    def _undo_later_entries(self, ranges: list[range]) -> None:
+    def _undo_later_entries(self, views: Views, ranges: list[range]) -> None:
         """Turn the copied totals into the closing totals, and compute the opening totals from them too."""
         if self._period.before_ns is not None:
             for part in self.parts:
                 self._opening[self.copy.slice_part(part)] = self._closing[self.copy.slice_part(part)]
                 self._pause()
-        for movements, positions in (batch for rows in ranges for batch in self._read_movements(rows)):
+        for positions in ranges:
+            first = positions.start
+            while first < positions.stop:
+                first = self._undo_next_run(views, range(first, positions.stop))
+
+    def _undo_next_run(self, views: Views, positions: range) -> int:
+        """Undo the later entries of a range up to the end of its first view run, and return the next position."""
+        with views.open_run(positions.start) as (run, sections):
+            end = positions.stop if run is None else min(run.end_position, positions.stop)
+            is_complete = run is not None and (run.first_position, run.end_position) == (positions.start, end)
+            if run and is_complete and sections is not None and (targets := self._find_targets_before(run)):
+                run_totals = RunTotals(run, sections, self._journal, self._is_summed, self._pause)
+                for totals in targets:
+                    run_totals.add_to(totals, negated=True)
+                return end
+        self._undo_rows(range(positions.start, end))
+        return end
+
+    def _find_targets_before(self, run: ViewRunInfo) -> list[Words]:
+        """Return the totals that must omit a whole run, or no totals if its entries must be examined one by one."""
+        first_ns, last_ns = run.first_booked_ns, run.last_booked_ns
+        if self._period.basis is StatementBasis.VALUE:
+            first_ns, last_ns = run.first_value_ns, run.last_value_ns
+        if (
+            run.last_booked_ns > self._period.booked_until_ns  # Only earlier entries are in every part of the copy.
+            or run.first_position < max(self._late_starts, default=0)
+            or any(first_ns <= time_ns < last_ns for _, time_ns in self._targets)
+        ):
+            return []
+        return [totals for totals, time_ns in self._targets if time_ns < first_ns]
+
+    def _undo_rows(self, rows: range) -> None:
+        """Subtract each entry in a range of the journal from the totals that must omit it."""
+        for movements, positions in self._read_movements(rows):
             is_unknown = movements.booked_ns > np.uint64(self._period.booked_until_ns)
             times = movements.value_ns if self._period.basis is StatementBasis.VALUE else movements.booked_ns
             for side, accounts in enumerate((movements.debited, movements.credited)):
@@ -170,7 +204,7 @@ class AccountSummer:
     def _look_up_totals(self, views: Views) -> None:
         """Read the opening and closing totals of each selected account from the read models."""
         period = self._period
-        rows = np.union1d(np.flatnonzero(self._selection.level_numbers), self._selection.buckets)
+        rows = np.flatnonzero(self._is_summed)
         covered_ends = [np.zeros(self.copy.count + 1, np.uint64) for _ in self._targets]
         end = 0
         for row in rows.tolist():
@@ -202,14 +236,14 @@ class AccountSummer:
 
     def _read_movements(self, positions: range) -> Iterator[tuple[Movements, Words]]:
         """Yield batches of the posted transfers in a range of the journal, with their positions."""
-        ledger_state, movements = self._ledger_state, allocate_movements(STEP_ROWS_MAX)
+        ledger_state = self._ledger_state
         eras = () if ledger_state.reshard_view is None else ledger_state.reshard_view.eras
         bounds = [positions.start, *(era.end for era in eras if era.end in positions), positions.stop]
         for first, era_end in pairwise(bounds):
-            group, step_first, step_rows = ledger_state.group_at(first), first, STEP_ROWS_MIN
-            while step_first < era_end:
-                end = min(step_first + step_rows, era_end)
-                stored = self._journal.read(np.arange(step_first, end), with_details=True)
+            group = ledger_state.group_at(first)
+            for offsets, stored in read_in_steps(self._journal, range(first, era_end), with_details=True):
+                self._pause()
+                step_first, movements = first + offsets.item(0), allocate_movements(len(offsets))
                 _, sides, _, times = describe_rows(stored, group)
                 count = collect_movements(stored.rows, times, sides, 0, ledger_state, movements, 0, group)
                 require(
@@ -218,11 +252,8 @@ class AccountSummer:
                     f"the journal names unknown accounts after row {step_first}"
                     ": check this replica with `posting-engine verify FOLDER`",
                 )
+                self._pause()
                 yield movements.first(count), movements.offsets[:count] + np.uint64(step_first)
-                # The rows of one block have consecutive timestamps.
-                block_count = 1 + int(np.count_nonzero(np.diff(stored.rows[:, TIMESTAMP]) > 1))
-                fitting_rows = min(len(stored.rows) * STEP_BLOCKS // block_count, 2 * step_rows, STEP_ROWS_MAX)
-                step_first, step_rows = end, max(fitting_rows, STEP_ROWS_MIN)
                 self._pause()
 
     # The sums per line.

@@ -8,49 +8,24 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.formats.records import AMOUNT, Words
-from engine.core.formats.words import LOW_32_MASK, SHIFT_32
+from engine.core.formats.records import Words
 from engine.storage.journal.journal import Journal
-from engine.storage.views.run import SUMMED_ENTRIES_MIN, RunSection, RunSections
+from engine.storage.views.run import RunSection, RunSections
 from engine.storage.views.run_list import RunList, ViewRunInfo
 from engine.storage.views.run_store import ViewStore
+from engine.storage.views.run_totals import RunTotals
 
 ROWS_PER_ACCOUNT: Final = 32
 """Journal rows per account between two stored sets of totals, which therefore take one byte per row."""
-ROWS_PER_READ: Final = 1 << 15
 
 
 def add_run(totals: Words, run: ViewRunInfo, sections: RunSections, journal: Journal) -> Words:
     """Add a run's entries to `totals`, shape (accounts, 4), modulo 2^128. Return that array, or a longer copy."""
-    accounts, counts = sections[RunSection.ACCOUNTS], np.diff(sections[RunSection.STARTS]).astype(np.int64)
-    if not len(accounts):
-        return totals
-    sums, is_short = np.zeros((len(accounts), 4), np.uint64), counts < SUMMED_ENTRIES_MIN
-    sums[~is_short] = sections[RunSection.SUMS].reshape(-1, 4)[sections[RunSection.SUM_STARTS][1:] - 1]
-    if is_short.any():
-        entries = sections[RunSection.ENTRIES][np.repeat(is_short, counts)]
-        amounts = _read_amounts(journal, (entries >> 1).astype(np.uint64) + np.uint64(run.first_position))
-        starts, is_debit = np.append(0, np.cumsum(counts[is_short])[:-1]), (entries & 1).astype(np.bool_)
-        for column, is_side in ((0, is_debit), (2, ~is_debit)):
-            low, high = amounts[:, 0] * is_side, amounts[:, 1] * is_side
-            upper = np.add.reduceat(low >> SHIFT_32, starts) + (np.add.reduceat(low & LOW_32_MASK, starts) >> SHIFT_32)
-            sums[is_short, column] = np.add.reduceat(low, starts)
-            sums[is_short, column + 1] = np.add.reduceat(high, starts) + (upper >> SHIFT_32)
-    if accounts[-1] >= len(totals):
+    accounts = sections[RunSection.ACCOUNTS]
+    if len(accounts) and accounts[-1] >= len(totals):
         totals = np.pad(totals, ((0, int(accounts[-1]) + 1 - len(totals)), (0, 0)))
-    new_totals = totals[accounts] + sums
-    new_totals[:, 1::2] += new_totals[:, ::2] < sums[:, ::2]
-    totals[accounts] = new_totals
+    RunTotals(run, sections, journal, np.ones(len(totals), np.bool_)).add_to(totals)
     return totals
-
-
-def _read_amounts(journal: Journal, positions: Words) -> Words:
-    distinct, indexes = np.unique(positions, return_inverse=True)
-    amounts = np.empty((len(distinct), 2), np.uint64)
-    for first in range(0, len(distinct), ROWS_PER_READ):
-        part = slice(first, first + ROWS_PER_READ)
-        amounts[part] = journal.rows_at(distinct[part])[:, AMOUNT : AMOUNT + 2]
-    return amounts[indexes]
 
 
 class TotalsCarrier:

@@ -294,6 +294,13 @@ class Views:
         with self._open_snapshot() as (snapshot, _):
             return list(snapshot.runs.select(lambda run: run.last_value_ns > time_ns)), snapshot.tail_position
 
+    @contextlib.contextmanager
+    def open_run(self, position: int) -> Iterator[tuple[ViewRunInfo | None, RunSections | None]]:
+        """Yield the stored run that holds a journal position, if there is one, and its arrays unless it is cold."""
+        with self._open_snapshot() as (snapshot, reader):
+            run = snapshot.runs.find(position)
+            yield run, None if run is None or reader.is_cold(run) else reader.sections(run)
+
     def is_caught_up(self, log_index: int) -> bool:
         """Return whether `catch_up` has nothing to do. This reads only memory, so the views may be closed."""
         snapshot = self._snapshot

@@ -1,6 +1,7 @@
 """Tests that balances computed from carried totals are exact, and that hot times need no cold storage."""
 
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -8,9 +9,11 @@ import pytest
 from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped
 from engine.storage.state_machine import StateMachine
+from engine.storage.sums import account_totals
+from engine.storage.sums.account_selection import AccountFilter, select_accounts
 from engine.storage.verify.verify import verify
 from engine.storage.views.query_types import StatementBasis
-from tests.support.storage.cold_history import MemoryObjects, carry_past, move_history
+from tests.support.storage.cold_history import MemoryObjects, carry_past, move_history, move_view_runs
 from tests.support.storage.histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
 from tests.support.storage.step_histories import opened_group, world
 from tests.support.storage.views import covering, lines_of, posted, views_of
@@ -80,6 +83,27 @@ def test_historical_balances_with_cross_group_entries_are_unchanged_by_archiving
                 for query in ((account, basis, time_ns) for account in history.accounts[0] for basis in StatementBasis):
                     balance, expected = views.balance_at(*query), hot_views.balance_at(*query)
                     assert balance and expected and balance[0] == expected[0]
+
+
+@pytest.mark.quick_cases(1)
+def test_past_totals_of_all_accounts_are_exact_across_hot_and_cold_runs(tmp_path: Path) -> None:
+    with opened(tmp_path, TINY._replace(cold_storage=MemoryObjects().connect())) as machine:
+        post_history(machine)
+        state, store, time_ns = machine.ledger_state, machine.store, GENESIS_NS + 2500
+        paid = posted([line for line in lines_of(machine, ACCOUNTS[0], StatementBasis.BOOKED) if line[0] <= time_ns])
+        with (
+            views_of(machine, tmp_path / "views", 600) as views,
+            patch.object(account_totals, "LOOKUP_COST_ROWS", 10**9),
+        ):
+            carry_past(covering(views, machine), 2500)
+            move_history(machine, 2500)
+            assert 1 < move_view_runs(machine, views) < views.run_count
+            selection = select_accounts(state, store.account_metadata, AccountFilter(None, (), "", time_ns, 0), Mock())
+            period = account_totals.Period(StatementBasis.BOOKED, None, time_ns, state.last_timestamp_ns)
+            summer = account_totals.AccountSummer(store.journal, state, selection, period, Mock())
+            summer.copy.copy_part(state, 0)
+            (line,) = summer.add_up(views, by_code=False)[0].values()
+    assert line.closing == (paid.debits, paid.debits)
 
 
 @pytest.mark.quick_cases(1)
