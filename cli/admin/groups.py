@@ -130,7 +130,8 @@ def groups() -> None:
 def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     """Show each group's number of accounts and slots.
 
-    A slot is a share of the account id space, so the slots show which share of all accounts a group owns.
+    A slot is a share of the account id space, so the slots show which share of all accounts a group owns. A split
+    account counts only in its home group, and system accounts do not count.
     """
     descriptions, unavailable = cluster.description.groups, {group.group for group in cluster.undescribed_groups}
     counts = [None if group.group in unavailable else group.accounts for group in descriptions]

@@ -1,21 +1,25 @@
 """Tests that the totals which the groups add up equal the totals that are read account by account."""
 
 import asyncio
-from itertools import count, product
+from collections import defaultdict
+from itertools import combinations, count, product
+from unittest.mock import Mock
 
 import pytest
 
 from engine.rpc.faults import Reason
 from engine.service.api.peers import PeerServicer
-from engine.service.reading import account_sums
+from engine.service.reading import account_counter, account_sums
 from engine.storage import account_metadata
+from engine.storage.journal import range_reader
 from engine.storage.sums import account_copy, account_selection, account_totals
+from engine.storage.views import run_totals
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 from postingengine.v1.types_pb2 import BASIS_BOOKED, BASIS_VALUE
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Layout
 from tests.equality.play import Player, day_ns, name_of
-from tests.equality.reports import call, read_reason, run, store_runs
+from tests.equality.reports import call, play, read_reason, run, store_runs
 
 ACCOUNTS = """
 account hot label=Fees:Cards
@@ -47,7 +51,9 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(account_copy, "ACCOUNTS_PER_COPY", 2)
     monkeypatch.setattr(account_selection, "ROWS_PER_STEP", 3)
     monkeypatch.setattr(account_metadata, "NAMES_PER_STEP", 2)
-    monkeypatch.setattr(account_totals, "STEP_ROWS_MIN", 5)
+    monkeypatch.setattr(range_reader, "STEP_ROWS_MAX", 5)
+    monkeypatch.setattr(range_reader, "STEP_BLOCKS_MAX", 3)
+    monkeypatch.setattr(run_totals, "ACCOUNTS_PER_STEP", 2)
 
 
 async def pay_round(player: Player, turn: int) -> int:
@@ -75,7 +81,9 @@ def test_past_totals_are_exact_after_splits_and_resharding(method, monkeypatch):
     monkeypatch.setattr(account_totals, "LOOKUP_COST_ROWS", LOOKUP_COSTS[method])
 
     async def test(player: Player) -> None:
-        times = [await pay_round(player, 0)]
+        await pay_round(player, 0)
+        times = [(await read_totals(player)).time + 1000]
+        store_runs(player)
         for turn, change in enumerate(("split hot", "grow 0", "split a\nsplit b\nsplit c\nsplit d"), 1):
             await player.play_on(read_lines(change))
             times.append(await pay_round(player, turn))
@@ -107,6 +115,7 @@ def test_transfers_that_are_booked_during_the_copy_are_left_out(method, basis, m
             for part in parts:
                 await copy_accounts(replica, copy, [part], deadline_s)
                 await pay_round(player, next(turns))
+                store_runs(player)
 
         await player.play_on(read_lines("split hot"))
         await pay_round(player, 0)
@@ -117,6 +126,52 @@ def test_transfers_that_are_booked_during_the_copy_are_left_out(method, basis, m
         assert (totals.ledgers, totals.levels) == (expected.ledgers, expected.levels)
 
     run(TWO_GROUPS, ACCOUNTS, test)
+
+
+@pytest.mark.parametrize("basis", [BASIS_BOOKED, BASIS_VALUE])
+def test_complete_runs_are_subtracted_only_from_the_totals_that_precede_them(basis, monkeypatch):
+    monkeypatch.setattr(account_totals, "LOOKUP_COST_ROWS", LOOKUP_COSTS["journal"])
+    monkeypatch.setattr(account_totals, "RunTotals", whole_runs := Mock(wraps=run_totals.RunTotals))
+
+    async def test(player: Player) -> None:
+        times = list[int]()
+        for day in range(-6, 0):
+            await play(player, f"post a b {2**-day} id=t{day} day={day}")
+            times.append(day_ns(day) if basis == BASIS_VALUE else (await read_totals(player)).time)
+            await read_totals(player)  # This waits for the participant's commit.
+            if day % 2:
+                store_runs(player)
+        for first, last in combinations(range(len(times)), 2):
+            totals = await read_totals(player, basis=basis, ledger=1, from_time=times[first] + 1, time=times[last])
+            (euros,) = totals.ledgers
+            assert int(euros.debits) == int(euros.credits) == (64 >> first) - (64 >> last)
+            assert int(euros.debit_balance) == 128 - (64 >> last)
+        assert whole_runs.called
+
+    run(TWO_GROUPS, ACCOUNTS, test)
+
+
+def test_totals_omit_accounts_that_are_created_after_their_cutoff(monkeypatch):
+    async def test(player: Player) -> None:
+        monkeypatch.setattr(account_sums, "wait_until_decided", lambda *_: play(player, "account late"))
+        assert (await read_totals(player, ledger=1)).ledgers[0].accounts == 7
+
+    run(Layout(1), ACCOUNTS, test)
+
+
+def test_groups_report_each_account_once_after_splits_and_resharding(monkeypatch):
+    monkeypatch.setattr(account_counter, "ROWS_PER_STEP", 2)
+
+    async def test(player: Player) -> None:
+        for change, expected in (("post a b 1 id=t", 9), ("split hot", 9), ("grow 0", 9), ("account i", 10)):
+            await play(player, change)
+            for node in player.cluster.begun:
+                await counters[node].update(node.replica.machine.ledger_state)
+            assert sum(counter.count for counter in counters.values()) == expected, change
+        assert [counter.count > 0 for counter in counters.values()] == [True] * 3
+
+    counters = defaultdict[object, account_counter.AccountCounter](account_counter.AccountCounter)
+    run(TWO_GROUPS._replace(grows=(0,)), ACCOUNTS, test)
 
 
 def test_totals_wait_for_a_participant_that_has_not_learned_the_decision():
@@ -157,6 +212,24 @@ def test_levels_follow_the_prefix_and_stop_at_the_limit():
         for name in ("*", "Customers:Dee", "Customers:De", "Customers:Dee\0*", "x" * 600):
             totals = await read_totals(player, name=name)
             assert sum(total.accounts for total in totals.ledgers) == {"*": 8, "Customers:Dee": 1}.get(name, 0)
+
+    run(TWO_GROUPS, ACCOUNTS, test)
+
+
+def test_a_level_that_spans_several_batches_of_names_counts_once_toward_the_limit():
+    async def test(player: Player) -> None:
+        totals = await compare_with_each_account(player, name="*", levels_max=3)
+        assert {line.name for line in totals.levels} == {"Bank", "Customers:", "Fees:"}
+
+    run(Layout(1), ACCOUNTS, test)
+
+
+def test_totals_cover_only_the_requested_codes_of_visible_ledgers():
+    async def test(player: Player) -> None:
+        assert {line.code for line in (await compare_with_each_account(player, codes=[0, 2])).codes} == {0, 2}
+        for ledger, expected in ((0, [2]), (2, [2]), (1, [])):
+            totals = await read_totals(player, ledger=ledger, visible_ledgers=[2])
+            assert [total.ledger.ledger for total in totals.ledgers] == expected
 
     run(TWO_GROUPS, ACCOUNTS, test)
 

@@ -36,7 +36,7 @@ from engine.rpc.security.certificates import unprotected_port_warnings
 from engine.service.api.callers import caller_identity
 from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.hot_accounts.statistics import ActivityWindow, SplitAdvice
-from engine.service.reading.accounts import wait_for_account_count
+from engine.service.reading.account_counter import AccountCounter
 from engine.service.reading.audit import audit
 from engine.service.reading.day_report import report_day
 from engine.service.reading.entry_sums import EntrySums
@@ -181,12 +181,12 @@ class AdminServicer:
     ) -> None:
         """Set up the service. `client` returns the client for a group, and raises `CallFailed` for an unknown group."""
         self._replica, self._statements, self._waits_for, self._client = replica, statements, waits_for, client
-        self._entry_sums = EntrySums(replica, statements)
+        self._entry_sums, self._account_counter = EntrySums(replica, statements), AccountCounter()
         self._default_timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
 
     async def DescribeCluster(self, _: DescribeClusterRequest, context: Context) -> DescribeClusterResponse:  # noqa: N802
         """Describe the cluster from this replica's local knowledge. This works even before the group has settings."""
-        await wait_for_account_count(self._replica.machine.ledger_state)
+        await self._account_counter.update(self._replica.machine.ledger_state)
         config, settings = self._replica.identity.config, self._replica.machine.ledger_state.settings
         principal = get_caller_identity(context)
         cold_storage = self._replica.machine.store.cold_storage
@@ -369,7 +369,7 @@ class AdminServicer:
                 else self._describe_peer(member, peers.get(member.id))
                 for member in replica.members.replicas
             ],
-            accounts=0 if ledger_state.is_source_copy else ledger_state.local_account_count,
+            accounts=0 if ledger_state.is_source_copy else self._account_counter.count,
             open_reservations=0 if ledger_state.is_source_copy else ledger_state.open_reservation_count,
             subscriptions=[
                 SubscriptionPlace(

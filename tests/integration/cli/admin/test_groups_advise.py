@@ -40,6 +40,6 @@ async def test_groups_advise_reports_only_accounts_that_are_not_split(tmp_path: 
         assert [one["crossing"] for one in told["accounts"]] == [3]
         assert ", 3 were between accounts" in await cluster.command("groups", "advise")
         assert [line.split() for line in (await cluster.command("groups", "list")).splitlines()[1:]] == [
-            ["0", "4", "2048"],
-            ["1", "5", "2048"],
+            ["0", "2", "2048"],
+            ["1", "2", "2048"],
         ]
