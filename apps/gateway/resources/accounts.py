@@ -6,14 +6,13 @@ from msgspec import UNSET, UnsetType
 
 from apps.common.account_changes import list_changes, name_balance_limit
 from apps.gateway import inputs, outputs
-from apps.gateway.conflicts import describe_refused_accounts
+from apps.gateway.conflicts import describe_refused_accounts, describe_refused_command
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import (
     ProblemError,
     invalid_field,
     locate_in_item,
-    problem_of_refusal,
     request_error,
     require_finished,
 )
@@ -49,7 +48,6 @@ from postingengine import (
     Ledger,
     Limits,
     NotAllowed,
-    Outcome,
     Result,
     Side,
     as_id,
@@ -60,11 +58,6 @@ _FLAG_BY_LIMIT: Final[dict[BalanceLimit | None, AccountFlag]] = {
     "debits": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
     "credits": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
 }
-_FIELD_BY_CONFLICT: Final = {
-    Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT: "overdraft_limit",
-    Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT: "id",
-}
-"""The conflicts whose names refer to fields of a transfer, with the field to report for an account."""
 
 
 async def create_account(call: Call, body: inputs.NewAccount) -> outputs.AccountReceipt:
@@ -76,7 +69,7 @@ async def create_account(call: Call, body: inputs.NewAccount) -> outputs.Account
     result = await call.session.client.create_account(account)
     if result.refused:
         (problem,) = await describe_refused_accounts(call.session.client, [(account, result)])
-        raise ProblemError(_use_account_field(problem, result))
+        raise ProblemError(problem)
     return _build_receipt(result, result.id)
 
 
@@ -113,10 +106,7 @@ async def create_accounts(call: Call, body: inputs.NewAccounts) -> outputs.Accou
         if isinstance(result, Result) and result.posted:
             items.append(outputs.AccountBatchItem(id, 201, _build_receipt(result, result.id), None))
             continue
-        if isinstance(result, Fault):
-            problem = call.session.describe_fault(result)
-        else:
-            problem = _use_account_field(next(refusals), result)
+        problem = call.session.describe_fault(result) if isinstance(result, Fault) else next(refusals)
         items.append(outputs.AccountBatchItem(id, problem.status, None, locate_in_item(problem, index, "accounts")))
     return outputs.AccountBatchReceipt(items)
 
@@ -182,7 +172,7 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         await _require_enforced_overdraft(session, update)
     result = await session.client.update_account(update)
     if result.refused:
-        raise ProblemError(_use_account_field(problem_of_refusal(result), result))
+        raise ProblemError(describe_refused_command(result))
     return _build_receipt(result, call.path_id)
 
 
@@ -296,11 +286,6 @@ def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str,
 
 def _parse_limit(text: str | UnsetType | None, ledger: Ledger, field: str, null: int | None) -> int | None:
     return None if text is UNSET else null if text is None else parse_amount(text, ledger, field)
-
-
-def _use_account_field(problem: outputs.Problem, result: Result) -> outputs.Problem:
-    problem.field = _FIELD_BY_CONFLICT.get(result.outcome, problem.field)
-    return problem
 
 
 def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:

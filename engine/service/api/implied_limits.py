@@ -42,6 +42,7 @@ from engine.replication.interface import LEVEL_8
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, refused, with_item_index
 from engine.rpc.responses import BatchResponse
 from engine.rpc.texts import Texts
+from engine.service.api.creation_conflicts import correct_flag_conflicts
 from engine.service.api.post_requests import fault_item_index, post
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
@@ -79,6 +80,7 @@ async def post_with_implied_limits(
     limited_rows = rows.copy()
     limited_rows[implies_limit, LAST_WORD] |= _DEBIT_LIMIT
     response = await post(replica, limited_rows, faults, caller, deadline_s, texts)
+    response = await correct_flag_conflicts(replica, limited_rows, response, deadline_s)
     _warn_of_unenforced_overdrafts(replica, rows[response.results["outcome"] == Outcome.ACCOUNT_UPDATED], caller)
     items = np.flatnonzero(implies_limit & (response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS))
     if not len(items):

@@ -139,6 +139,26 @@ def test_a_conflict_names_the_field_that_differs(books: Books) -> None:
     books.post("/v1/accounts", account)
     for field, value in (("description", "Other"), ("reference", "Other"), ("metadata", {"tier": "gold"})):
         assert books.post("/v1/accounts", account | {field: value}, 409)["field"] == field
+    assert books.post("/v1/accounts", account | {"limit": "debits"}, 409)["field"] == "limit"
+
+
+@pytest.mark.parametrize(
+    ("field", "first", "second"),
+    [
+        ("balance_max", "5", "6"),
+        ("debit_block", "Fraud", "Court order"),
+        ("credit_block", "Fraud", "Court order"),
+        ("debit_limits", {"day_max": "5"}, {"day_max": "6"}),
+        ("overdraft_limit", "5", "6"),
+    ],
+)
+def test_a_conflict_of_a_new_account_names_the_limit_or_control(books: Books, field, first, second) -> None:
+    for number, (stored, sent) in enumerate(((None, first), (first, None), (first, second))):
+        account = {"id": books.id(f"wallet-{number}"), "ledger": "EUR"}
+        books.post("/v1/accounts", account | {field: stored})
+        conflict = books.post("/v1/accounts", account | {field: sent}, 409)
+        assert conflict["field"] == field
+        assert conflict["code"] in ("ID_REUSED_WITH_DIFFERENT_AMOUNT", "ID_REUSED_WITH_DIFFERENT_REFERENCE")
 
 
 def test_http_retry_of_a_modified_chain_returns_409_naming_the_leg_that_differs(books: Books) -> None:
