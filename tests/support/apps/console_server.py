@@ -4,9 +4,10 @@ import asyncio
 import http.client
 import ssl
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 from apps.common.chart import load_chart
 from apps.common.target import ClusterTarget
@@ -16,6 +17,18 @@ from tests.support.ports import LOOPBACK, free_port
 
 ANSWER_S_MAX = 30
 LOOK_S = 0.05
+SHORT_TIMEOUTS = (
+    "apps.cluster_watch.watch.POLL_TIMEOUT_S",
+    "apps.cluster_watch.watch.REQUEST_TIMEOUT_S",
+    "apps.cluster_watch.watch.SCRAPE_TIMEOUT_S",
+    "apps.common.connection.HEALTH_CHECK_TIMEOUT_S",
+    "apps.console.live.POLL_TIMEOUT_S",
+    "apps.console.live.REQUEST_TIMEOUT_S",
+    "apps.console.queries.NAME_LOOKUP_TIMEOUT_S",
+    "router.cluster_status.REPLICA_TIMEOUT_S",
+    "router.reading.fan_out.REPLICA_TIMEOUT_S",
+)
+"""The timeouts of about a second after which the console shows a partial page. A busy machine can exceed them."""
 
 
 class Answer(NamedTuple):
@@ -60,8 +73,20 @@ class Served:
 
 
 @asynccontextmanager
-async def console(folder: Path, *, only_health: bool = False) -> AsyncIterator[Served]:
-    """Serve the console for the cluster in `folder` until the block exits."""
+async def console(folder: Path, *, only_health: bool = False, has_outage: bool = False) -> AsyncIterator[Served]:
+    """Serve the console for the cluster in `folder` until the block exits.
+
+    The console waits for slow servers, unless `has_outage` says that a server is down during the test.
+    """
+    with ExitStack() as patches:
+        for name in () if has_outage else SHORT_TIMEOUTS:
+            patches.enter_context(patch(name, ANSWER_S_MAX / 2))
+        async with _serve_console(folder, only_health) as served:
+            yield served
+
+
+@asynccontextmanager
+async def _serve_console(folder: Path, only_health: bool) -> AsyncIterator[Served]:
     lifetime, is_up, port = ProcessLifetime(), asyncio.Event(), free_port()
     place = ConsoleEndpoint(LOOPBACK, port, {LOOPBACK, "localhost"})
     target = ClusterTarget(None, folder, 1.0, None, None, None, None)

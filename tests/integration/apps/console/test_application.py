@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from urllib.parse import urlencode
 
 import grpc
+import msgspec
 import pytest
 
 from apps.cluster_watch.history import MetricsHistory
@@ -21,6 +22,7 @@ from apps.cluster_watch.snapshot import ClusterSnapshot
 from apps.common.values import id_text, parse_id
 from apps.console import live, queries
 from apps.console.application import make_links_relative
+from engine.config import HOT_WINDOW_S_MAX, HotAccountsConfig
 from engine.core.outcomes import Outcome
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -52,7 +54,8 @@ async def posted(cluster: Running) -> dict[str, str]:
 
 @pytest.mark.long
 async def test_each_console_page_shows_its_expected_content(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    config = two_groups(tmp_path)
+    # The load page shows the last complete window, so the first window must outlast the test.
+    config = msgspec.structs.replace(two_groups(tmp_path), hot_accounts=HotAccountsConfig(window_s=HOT_WINDOW_S_MAX))
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
         ids = await posted(cluster)
@@ -211,7 +214,7 @@ async def test_pages_name_an_unavailable_group_and_show_the_remaining_data(tmp_p
     write_cluster(config, tmp_path)
     async with AsyncExitStack() as other:
         await other.enter_async_context(running_node(config, group=1))
-        async with running_node(config), routing(config) as cluster, console(tmp_path) as browser:
+        async with running_node(config), routing(config) as cluster, console(tmp_path, has_outage=True) as browser:
             ids = await posted(cluster)
             await browser.get("/open")
             await other.aclose()
@@ -280,7 +283,7 @@ async def test_live_updates_pause_while_polling_hangs(monkeypatch: pytest.Monkey
 
 async def test_health_page_loads_and_reports_an_unreachable_cluster(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
-    async with console(tmp_path) as browser:
+    async with console(tmp_path, has_outage=True) as browser:
         health = await browser.get("/")
         assert health.status == 200
         assert health.text.count("Never heard by this console") == 3

@@ -19,7 +19,7 @@ from tests.support.clusters.running_node import write_cluster
 @pytest.mark.long
 async def test_console_rejects_write_methods_and_foreign_host_headers(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
-    async with console(tmp_path) as browser:
+    async with console(tmp_path, has_outage=True) as browser:
         for method in ("POST", "PUT", "DELETE", "PATCH", "OPTIONS", "TRACE"):
             for path in ("/", "/find?q=1", "/static/console.js", "/nothing"):
                 assert (await browser.get(path, method)).status == 405, (method, path)
@@ -31,7 +31,7 @@ async def test_console_rejects_write_methods_and_foreign_host_headers(tmp_path: 
 
 async def test_security_headers_forbid_external_resources_and_framing(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
-    async with console(tmp_path) as browser:
+    async with console(tmp_path, has_outage=True) as browser:
         for path in ("/", "/now", "/static/console.js", "/nothing"):
             headers = (await browser.get(path)).headers
             policy = headers["content-security-policy"].split("; ")
