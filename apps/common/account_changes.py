@@ -1,6 +1,6 @@
 """Describes the entries of an account's history, for the gateway, the console and the command line."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Literal, TypeAlias
 
 from postingengine import NO_LIMIT, Account, AccountFlag, AccountRevision, AccountUpdate, Amount, Limits, whole_units
@@ -19,6 +19,7 @@ _LABELS: Final = {
     "balance_max": "maximum balance",
     "limits_time_zone": "limits count days in",
 }
+_AMOUNT_SETTINGS: Final = ("overdraft_limit", "balance_max")
 _BLOCKED_SIDES: Final = {"debit_block": "debits", "credit_block": "credits"}
 
 
@@ -58,13 +59,17 @@ def list_changes(revision: AccountRevision, scale: int) -> dict[str, SettingValu
     return {name: value for name, value in settings.items() if name in changed}
 
 
-def describe_changes(revision: AccountRevision, scale: int) -> list[str]:
-    """Return one short text per change, such as "debits blocked: Court order 17"."""
-    texts = [text for change in list_changes(revision, scale).items() for text in _describe_change(*change)]
+def describe_changes(revision: AccountRevision, scale: int, format_amount: Callable[[str], str] = str) -> list[str]:
+    """Return one short text per change, such as "debits blocked: Court order 17".
+
+    `format_amount` receives each amount as a decimal string in major units.
+    """
+    changes = list_changes(revision, scale).items()
+    texts = [text for name, value in changes for text in _describe_change(name, value, format_amount)]
     return (texts or ["no setting changed"]) if isinstance(revision.request, AccountUpdate) else ["created", *texts]
 
 
-def _describe_change(name: str, value: SettingValue) -> Iterator[str]:
+def _describe_change(name: str, value: SettingValue, format_amount: Callable[[str], str]) -> Iterator[str]:
     label = _LABELS.get(name) or name.replace("_", " ")
     if isinstance(value, bool):
         yield _STATUS_TEXTS[name, value]
@@ -72,14 +77,16 @@ def _describe_change(name: str, value: SettingValue) -> Iterator[str]:
         yield f"{_BLOCKED_SIDES[name]} blocked: {value}" if value else f"block on {_BLOCKED_SIDES[name]} lifted"
     elif not value:
         yield f"{label} removed"
+    elif value == {"redacted": "(redacted)"}:  # The engine reports this pair in place of redacted metadata.
+        yield f"{label}: (redacted)"
     elif name == "metadata" and isinstance(value, Mapping):
         yield f"metadata: {', '.join(f'{key}={text}' for key, text in sorted(value.items()))}"
     elif isinstance(value, Mapping):
         for period, amount in value.items():
             limit = f"{name.removesuffix('_limits')} limit per {period.removesuffix('_max')}"
-            yield f"{limit} removed" if amount is None else f"{limit}: {amount}"
+            yield f"{limit} removed" if amount is None else f"{limit}: {format_amount(amount)}"
     else:
-        yield f"{label}: {value}"
+        yield f"{label}: {format_amount(value) if name in _AMOUNT_SETTINGS else value}"
 
 
 def _format_limit(minor_units: Amount | None, scale: int) -> str | None:

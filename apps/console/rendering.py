@@ -1,6 +1,7 @@
 """Renders the console's templates. Markup in user text is escaped, and invisible characters are made visible."""
 
 from collections.abc import Mapping
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -120,7 +121,8 @@ class Renderer:
 
     def _describe_changes(self, revision: AccountRevision) -> list[str]:
         details = self.ledgers.get(int(revision.request.ledger))
-        return describe_changes(revision, details.scale if details else 0)
+        code = self._ledger_code(int(revision.request.ledger))
+        return describe_changes(revision, details.scale if details else 0, lambda text: f"{Decimal(text):,f} {code}")
 
     def _ledger_code(self, ledger: int) -> str:
         return self.ledgers[ledger].code if ledger in self.ledgers else f"ledger {ledger}"

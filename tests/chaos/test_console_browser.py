@@ -154,7 +154,7 @@ def test_console_metadata_link_lists_the_transfers_with_that_key_and_value(
 def test_console_links_from_the_blocked_accounts_to_a_history(chromium: Any, cluster: Cluster, address: str) -> None:
     ida, reason = id_of_name("ida"), "Case " + "7" * 250
     with Client(cluster.router, timeout_s=60) as client:
-        client.create_account(Account(ida, 1))
+        client.create_account(Account(ida, 1, balance_max=15_000_000))
         client.update_account(client.account(ida).changed(credit_block=reason))
         assert client.post(BANK, ida, 4321, ledger=1).refused
     with Window(chromium, address, viewport=PHONE) as window:
@@ -166,6 +166,7 @@ def test_console_links_from_the_blocked_accounts_to_a_history(chromium: Any, clu
             assert reason in page.locator("main").inner_text()
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), link
         assert "43.21" in page.locator("#declined").inner_text()
+        assert "Maximum balance: 150,000.00 EUR" in page.locator("#changes").inner_text()
 
 
 def test_console_links_from_the_trial_balance_to_an_account_page(chromium: Any, cluster: Cluster, address: str) -> None:
