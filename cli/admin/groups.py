@@ -317,7 +317,7 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
     if empty_groups:
         message = (
             f"group {empty_groups[0]} of cluster.yml has no accounts yet, so it is still being added: wait until "
-            "`groups list` shows its accounts"
+            "`groups list` shows its slots"
         )
         raise EngineStopped(ExitCode.REFUSED, message)
     if requested_group is not None and requested_group not in descriptions_by_group:
