@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 CONCURRENT_SUMS_MAX: Final = 2
 """The number of requests that a group serves at a time, because each takes a reader thread and memory per account."""
-COPIES_PER_PAUSE: Final = 4
+CONSECUTIVE_COPIES_MAX: Final = 4
 COPY_PAUSE_S: Final = 0.001
 """The pause in which a copy leaves the processor to other processes. The event loop has no shorter timer."""
 _CLOCKS_APART: Final = unavailable(
@@ -62,7 +62,7 @@ async def copy_accounts(replica: Replica, copy: AccountTotalsCopy, parts: Iterab
     for count, part in enumerate(parts, 1):
         job = partial(copy.copy_part, replica.machine.ledger_state, part)
         await replica.read(CURRENT_STATE, deadline_s, job, is_short=True)
-        if count % COPIES_PER_PAUSE == 0:
+        if count % CONSECUTIVE_COPIES_MAX == 0:
             await asyncio.sleep(COPY_PAUSE_S)
 
 
