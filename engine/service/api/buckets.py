@@ -13,8 +13,11 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import (
     CREATION_POSITION,
+    CREDIT,
+    DEBIT,
     FLAGS_WORD,
     ID,
+    LAST_WORD,
     RECORD_BYTES,
     RECORD_DTYPE,
     AccountFlag,
@@ -142,7 +145,7 @@ async def make_buckets(
     submission = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
-    frozen_ids = words[(flags & (AccountFlag.FROZEN | AccountFlag.CLOSED) != 0) & ~is_pause, 2:4]
+    frozen_ids = words[(flags & (AccountFlag.FROZEN | AccountFlag.CLOSED) != 0) & ~is_pause, DEBIT:CREDIT]
     if len(frozen_ids):
         machine = replica.machine
         open_transactions = await replica.applier.run(
@@ -397,7 +400,7 @@ async def defer_cross_group_retries(
     if not (results["flags"] & ResultFlag.REPLAYED).any():
         return answered
     is_replayed = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
-    replayed_items = np.flatnonzero(is_replayed & (extract_kinds(words[:, 15]) != RecordKind.POST))
+    replayed_items = np.flatnonzero(is_replayed & (extract_kinds(words[:, LAST_WORD]) != RecordKind.POST))
     if not len(replayed_items):
         return answered
     positions = results["position"][replayed_items]
@@ -428,7 +431,7 @@ def _parse_bucket_rows(packed: bytes) -> Words:
     for name in _UNUSED_FIELDS:
         is_valid &= rows[name] == 0
     words: Words = np.frombuffer(packed, "<u8").reshape(-1, 16)
-    is_valid &= (words[:, 2] | words[:, 3]) != 0
+    is_valid &= words[:, DEBIT:CREDIT].any(axis=1)
     is_valid &= (words[:, 4] | words[:, 5] | words[:, 8] | words[:, 9] | words[:, 10] | words[:, 11]) == 0
     if not is_valid.all():
         item = int(np.flatnonzero(~is_valid)[0])

@@ -132,7 +132,7 @@ class FreezeWaiter:
         items = np.flatnonzero(words.view(RECORD_DTYPE).reshape(-1)["flags"] & AccountFlag.CLOSED)
         if not len(items):
             return
-        replica, machine, accounts = self._replica, self._replica.machine, words[items, 2:4]
+        replica, machine, accounts = self._replica, self._replica.machine, words[items, DEBIT : DEBIT + 2]
         open_transactions = await replica.applier.run(
             lambda: find_undecided(replica, machine.ledger_state.find_accounts(accounts))
         )
