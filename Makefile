@@ -205,16 +205,11 @@ release: setup-runtime ## build all packages into dist: GO_MODULE=path MAVEN_GRO
 up: setup-runtime ## install, and run a cluster in ./data: GROUPS=number PORT=router's port HTTP=gateway's port
 	$(BIN)/posting-engine up --folder data $(call option,--groups,GROUPS) $(call option,--port,PORT) $(if $(HTTP),--http $(HTTP))
 
-# These targets always start a temporary cluster, even if the environment names a running one.
-BENCH_UNIFORM = env -u POSTING_ENGINE_SERVER $(BIN)/posting-engine bench uniform --duration 5
-
 bench-smoke: setup-runtime ## run a short benchmark and print one line of JSON
-	$(ALONE) $(BENCH_UNIFORM) --output $(BUILD)/bench-smoke.json $(BENCH_OPTIONS) >&2
-	@$(BIN)/python -m json.tool --compact $(BUILD)/bench-smoke.json
+	$(ALONE) $(BIN)/python -m bench.smoke $(BENCH_OPTIONS)
 
-bench-secure: setup-runtime ## run the same load without and with TLS on every port
-	$(ALONE) $(BENCH_UNIFORM) $(BENCH_OPTIONS)
-	$(ALONE) $(BENCH_UNIFORM) --secure $(BENCH_OPTIONS)
+bench-secure: setup-runtime ## measure the cost of TLS on every port
+	$(ALONE) $(BIN)/python -m bench.secure $(BENCH_OPTIONS)
 
 bench-contention: setup-runtime ## measure hot accounts and a payroll, and write an HTML report
 	$(ALONE) $(BIN)/python -m bench.contention \

@@ -1,6 +1,6 @@
 """Creates accounts, posts prepared batches and reads balances.
 
-Use `bench.uniform_load` for bulk load, unless a benchmark chooses the rows itself.
+Use `bench.uniform_load` for bulk load, unless a benchmark chooses the rows itself or must not pause between two series.
 """
 
 import asyncio
@@ -50,9 +50,13 @@ async def create_accounts(
     *,
     ledger: int,
     flags: Sequence["account_pb2.AccountFlag"] = (),
+    debit_limits: account_pb2.Limits | None = None,
 ) -> None:
     """Create accounts in one ledger, with no limits by default. Raise RuntimeError if any account is not created."""
-    accounts = [account_pb2.Account(id=row.tobytes(), ledger=ledger, code=1, flags=flags) for row in ids]
+    accounts = [
+        account_pb2.Account(id=row.tobytes(), ledger=ledger, code=1, flags=flags, debit_limits=debit_limits)
+        for row in ids
+    ]
     for start in range(0, len(accounts), ACCOUNTS_PER_CALL):
         request = posting_service_pb2.CreateAccountsRequest(accounts=accounts[start : start + ACCOUNTS_PER_CALL])
         response = await stub.CreateAccounts(request, timeout=CALL_S_MAX)

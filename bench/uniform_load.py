@@ -32,6 +32,7 @@ from engine.core.placement import compute_account_slots
 from engine.core.settings import list_slot_owners
 from postingengine import AsyncClient
 from postingengine.results import BatchResults
+from postingengine.v1.account_pb2 import Limits
 
 FIXED_RATE_CALLS_MAX: Final = 256
 """Most calls in flight at a fixed rate."""
@@ -54,27 +55,29 @@ class UniformLoad:
         self._cluster, self._seed, self._runs = cluster, seed, 0
         ids = account_ids(FIRST_CUSTOMER + accounts, seed)  # The generator skips the first ids, which it reserves.
         self._accounts = RunAccounts(LEDGER, ids, account_groups(cluster, ids))
-        self.ids = ids[FIRST_CUSTOMER:]
+        self.ids, self.groups = ids[FIRST_CUSTOMER:], self._accounts.groups[FIRST_CUSTOMER:]
         self.expected: IntArray = np.zeros(accounts, np.int64)
         """The predicted balances in minor units. A benchmark adds the changes that it makes by other means."""
 
-    async def create_accounts(self) -> None:
+    async def create_accounts(self, debit_limits: Limits | None = None) -> None:
         """Create the accounts, which may be overdrawn."""
         channel, stub = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
-            await create_accounts(stub, self.ids, ledger=LEDGER)
+            await create_accounts(stub, self.ids, ledger=LEDGER, debit_limits=debit_limits)
 
     async def post(
         self,
         batches: int,
         *,
         rate: float | None = None,
+        cross_share: float | None = None,
         warm_up_batches: int = 0,
         read_cpu_s: Callable[[], float] = time.process_time,
     ) -> LoadRun:
         """Post at least one batch, at `rate` transfers per second. Raise RuntimeError unless every transfer is POSTED.
 
         The measured batches follow the warm-up without a pause. `read_cpu_s` returns the CPU time to report.
+        `cross_share` is the share of the transfers that cross groups.
         """
         calls, responses = warm_up_batches + batches, 0
         readings: list[tuple[float, float]] = []
@@ -90,7 +93,7 @@ class UniformLoad:
             read_clocks_if_due()
             return results
 
-        cluster, plan = self._cluster, self._plan_next_run(rate)
+        cluster, plan = self._cluster, self._plan_next_run(rate, cross_share)
         load = Load(post_batch, plan, self._accounts, Share(1, 0, 1), retry_s=0.0, calls_max=calls)
         async with AsyncClient(cluster.router, credentials=cluster.credentials, timeout_s=CALL_S_MAX) as client:
             await client.ledgers()  # Connecting must not count as latency.
@@ -110,7 +113,7 @@ class UniformLoad:
         async with channel:
             return int((await read_balances(stub, self.ids) != self.expected).sum())
 
-    def _plan_next_run(self, rate: float | None) -> Plan:
+    def _plan_next_run(self, rate: float | None, cross_share: float | None) -> Plan:
         self._runs += 1
         calls = CALLS_IN_FLIGHT if rate is None else FIXED_RATE_CALLS_MAX
         return Plan(
@@ -123,7 +126,7 @@ class UniformLoad:
             warm_up_s=0.0,
             duration_s=DURATION_S_MAX,
             arrivals="even",
-            streams=(Stream("transfers", BATCH_TRANSFERS, rate, calls, 0.0, DURATION_S_MAX),),
+            streams=(Stream("transfers", BATCH_TRANSFERS, rate, calls, 0.0, DURATION_S_MAX, cross_share=cross_share),),
             phases=build_single_phase(DURATION_S_MAX),
         )
 

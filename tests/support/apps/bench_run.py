@@ -14,6 +14,8 @@ from bench.cluster import run_benchmark
 MAINS: Final = {
     "bench.contention": "bench.contention.__main__",
     "bench.peers": "bench.peers.__main__",
+    "bench.secure": "bench.secure",
+    "bench.smoke": "bench.smoke",
 }
 """Maps each benchmark's `python -m` name to the module that defines its `main`."""
 RunBenchmark = Callable[..., "CompletedProcess[str]"]

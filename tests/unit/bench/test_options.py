@@ -34,8 +34,8 @@ def test_benchmark_help_shows_the_command_and_the_default_of_every_option(bench_
         (["bench.contention", "--zipf-exponent", "inf"], "inf is not a number from 0 on"),
         (["bench.contention", "--holds-share", "-1"], "-1 is not a share from 0 to 1"),
         (["bench.contention", "--buckets", "65"], "65 is not a whole number from 1 to 64"),
-        (["bench.contention", "--seed", "-1"], "-1 is not a whole number from 0 on"),
-        (["bench.contention", "--replicas", "none"], "none is not a whole number"),
+        (["bench.smoke", "--seed", "-1"], "-1 is not a whole number from 0 on"),
+        (["bench.smoke", "--replicas", "none"], "none is not a whole number"),
     ],
 )
 def test_invalid_benchmark_options_exit_with_a_usage_error(

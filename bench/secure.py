@@ -1,0 +1,157 @@
+"""`make bench-secure`: measures the cost of TLS on every port, and prints one JSON line.
+
+Two fresh clusters, one with TLS, receive the same load in alternating rounds of about a second, so that other load on
+the machine affects both equally. At the end, the balances of both are compared with the sum of the batches.
+"""
+
+import argparse
+import asyncio
+import json
+import statistics
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
+from apps.bench.machine import MachineConditions
+from apps.common.credentials import select_credentials
+from bench.bulk import LEDGER
+from bench.cluster import print_progress, run_benchmark, running_cluster
+from bench.options import at_least, create_parser
+from bench.single import SingleRun, post_singles, round_robin_pairs
+from bench.uniform_load import UniformLoad
+from engine.config import REPLICAS_MAX
+from postingengine.certificates import Shown
+
+ACCOUNTS: Final = 1000
+SINGLES_IN_FLIGHT: Final = 256
+PLAIN, SECURE = "plain", "secure"
+
+
+class ClusterUnderTest(NamedTuple):
+    """One of the two compared clusters, with or without TLS, and the client settings used to call it."""
+
+    cluster: BenchCluster
+    credentials: Shown | None
+    """Credentials that include the certificate paths, which the client needs to use the binary transport."""
+    load: UniformLoad
+
+
+def main() -> None:
+    """Run the benchmark and print its JSON line."""
+    options, machine = _parse_options(), MachineConditions()
+    with tempfile.TemporaryDirectory(prefix="bench-secure-") as name:
+        for side in (PLAIN, SECURE):
+            (Path(name) / side).mkdir()
+        with (
+            running_cluster(Path(name) / PLAIN, replicas=options.replicas) as plain_cluster,
+            running_cluster(Path(name) / SECURE, replicas=options.replicas, secure=True) as secure,
+        ):
+            report = machine.figures() | asyncio.run(_run(plain_cluster, secure, options))
+    print(json.dumps(report))
+    if report["differences"]:
+        sys.exit("the balances do not match the posted batches, so the results above are invalid")
+
+
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.secure", __doc__)
+    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="replicas per cluster")
+    parser.add_argument(
+        "--turns", type=at_least(1), default=7, help="rounds per cluster for each of the three workloads"
+    )
+    parser.add_argument("--batches", type=at_least(1), default=24, help="batches of 8190 transfers per round")
+    parser.add_argument("--singles", type=at_least(1), default=40_000, help="single posts per round, 256 in flight")
+    parser.add_argument("--idle-posts", type=at_least(1), default=100, help="sequential posts per round, when idle")
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
+    return parser.parse_args()
+
+
+async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
+    credentials = select_credentials(None, secure.folder, None, None, None)
+    sides = {
+        PLAIN: ClusterUnderTest(plain, None, UniformLoad(plain, options.seed, ACCOUNTS)),
+        SECURE: ClusterUnderTest(secure, credentials, UniformLoad(secure, options.seed, ACCOUNTS)),
+    }
+    for side in sides.values():
+        await side.load.create_accounts()
+    cpu_us: dict[str, list[float]] = defaultdict(list)
+
+    async def bulk(name: str) -> float:
+        cluster = sides[name].cluster
+        before_s = cluster.read_server_cpu_s()
+        run = await sides[name].load.post(options.batches)
+        cpu_s = cluster.read_server_cpu_s() - before_s + run.cpu_s
+        cpu_us[f"bulk_cpu_us_{name}"].append(cpu_s / run.posted * 1e6)
+        return run.per_s
+
+    async def singles(name: str, count: int, in_flight: int) -> SingleRun:
+        side, pairs = sides[name], round_robin_pairs(ACCOUNTS, count)
+        run = await post_singles(
+            side.cluster.router, side.load.ids, pairs, LEDGER, in_flight=in_flight, credentials=side.credentials
+        )
+        side.load.expected += run.balance_changes
+        return run
+
+    async def in_flight(name: str) -> float:
+        before_s = _cpu_s(sides[name])
+        run = await singles(name, options.singles, SINGLES_IN_FLIGHT)
+        cpu_us[f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us_{name}"].append(
+            (_cpu_s(sides[name]) - before_s) / run.posted * 1e6
+        )
+        return run.posted / run.seconds
+
+    async def alone(name: str) -> float:
+        return statistics.median((await singles(name, options.idle_posts, 1)).latencies_ms)
+
+    print_progress(f"bulk, in {options.turns + 1} rounds")
+    bulk_rates = await _measure_alternately(bulk, options.turns)
+    print_progress("single posts")
+    rates = await _measure_alternately(in_flight, options.turns)
+    print_progress("sequential posts, after the replicas are idle")
+    for side in sides.values():
+        await wait_until_idle(side.cluster)
+    latencies = await _measure_alternately(alone, options.turns)
+    return {
+        "replicas": options.replicas,
+        **_median_metrics("bulk_transfers_per_s", bulk_rates),
+        "bulk_ratio": _ratio(bulk_rates),
+        **_median_metrics(f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s", rates),
+        f"in_flight_{SINGLES_IN_FLIGHT}_ratio": _ratio(rates),
+        **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
+        "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
+        **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
+        "differences": sum([await side.load.count_wrong_balances(side.cluster) for side in sides.values()]),
+    }
+
+
+async def _measure_alternately(measure: Callable[[str], Awaitable[float]], turns: int) -> dict[str, list[float]]:
+    """Measure the plaintext and TLS clusters in alternating order, and return their results without the warm-up
+    round.
+    """
+    results: dict[str, list[float]] = {PLAIN: [], SECURE: []}
+    for turn in range(turns + 1):
+        for name in (PLAIN, SECURE) if turn % 2 else (SECURE, PLAIN):
+            results[name].append(await measure(name))
+    return {name: values[1:] for name, values in results.items()}
+
+
+def _cpu_s(side: ClusterUnderTest) -> float:
+    """Return the total CPU time of the client, router and replicas. Other load on the machine barely affects it."""
+    return time.process_time() + sum(usage.cpu_s for usage in side.cluster.router_usage()) + side.cluster.node_cpu_s()
+
+
+def _median_metrics(metric: str, rates_by_cluster: dict[str, list[float]]) -> dict[str, int]:
+    return {f"{metric}_{name}": round(statistics.median(rates)) for name, rates in rates_by_cluster.items()}
+
+
+def _ratio(rates: dict[str, list[float]]) -> float:
+    """Return the median over all rounds of the TLS rate divided by the plaintext rate."""
+    return round(statistics.median(map(float.__truediv__, rates[SECURE], rates[PLAIN])), 2)
+
+
+if __name__ == "__main__":
+    run_benchmark(main)

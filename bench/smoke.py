@@ -1,0 +1,168 @@
+"""`make bench-smoke`: measures throughput and latency on this machine, and prints one JSON line.
+
+Three workloads go through the router of a fresh cluster, with every acknowledged write synced:
+1. Packed batches of 8190 transfers between 10,000 accounts.
+2. Single posts, 256 in flight from one asyncio client.
+3. Posts one at a time, after the replicas are idle.
+
+Every balance is then compared with the sum of the batches, and any difference invalidates the run. Finally, a second
+cluster of two groups compares cross-group transfers with local ones (see `bench.cross`).
+
+The options and the keys of the JSON line are released, so they must not change.
+"""
+
+import argparse
+import asyncio
+import json
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Final
+
+from apps.bench.local_cluster import BenchCluster, wait_until_idle
+from apps.bench.machine import MachineConditions, read_cpu_ticks
+from bench.bulk import (
+    ACCOUNTS,
+    BATCH_TRANSFERS,
+    LEDGER,
+)
+from bench.cluster import print_progress, run_benchmark, running_cluster
+from bench.cross import CrossOptions, measure_cross_group
+from bench.options import at_least, create_parser
+from bench.single import SingleRun, post_one_by_one, post_singles, round_robin_pairs
+from bench.uniform_load import LoadRun, UniformLoad
+from engine.config import REPLICAS_MAX
+from postingengine.amounts import uint128
+from postingengine.v1.account_pb2 import Limits
+
+WARM_UP_BATCHES: Final = 12
+SINGLES_IN_FLIGHT: Final = 256
+GENEROUS_LIMITS: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
+"""Velocity limits so high that every payment is checked and counted but none is refused."""
+
+
+def main() -> None:
+    """Run the benchmark and print its JSON line."""
+    options, machine = _parse_options(), MachineConditions()
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
+        running_cluster(Path(name), replicas=options.replicas, secure=options.secure) as cluster,
+    ):
+        report = asyncio.run(_run(cluster, options))
+    if options.cross_batches:
+        report |= _run_cross_group(options)
+    report = machine.figures() | report
+    print(json.dumps(report))
+    if report["differences"] or report.get("cross_group_differences"):
+        sys.exit("the balances do not match the posted batches, so the results above are invalid")
+
+
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.smoke", __doc__)
+    parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="replicas per group")
+    parser.add_argument("--batches", type=at_least(1), default=240, help="bulk batches of 8190 transfers")
+    parser.add_argument("--singles", type=at_least(1), default=150_000, help="single posts, 256 in flight")
+    parser.add_argument("--idle-posts", type=at_least(1), default=1000, help="sequential posts on the idle cluster")
+    parser.add_argument(
+        "--cross-batches", type=at_least(0), default=60, help="bulk batches across two groups; 0 skips them"
+    )
+    parser.add_argument("--limits", action="store_true", help="give every payer in the one-group run velocity limits")
+    parser.add_argument("--secure", action="store_true", help="use TLS on every port")
+    parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")
+    return parser.parse_args()
+
+
+def _run_cross_group(options: argparse.Namespace) -> dict[str, object]:
+    """Run the cross-group benchmark on a separate cluster."""
+    cross_options = CrossOptions(options.cross_batches, options.idle_posts, options.seed)
+    with (
+        tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
+        running_cluster(Path(name), replicas=options.replicas, groups=2, secure=options.secure) as cluster,
+    ):
+        return asyncio.run(measure_cross_group(cluster, cross_options))
+
+
+async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
+    load, count = UniformLoad(cluster, options.seed), WARM_UP_BATCHES + options.batches
+    ids = load.ids
+    await load.create_accounts(GENEROUS_LIMITS if options.limits else None)
+    await load.post(WARM_UP_BATCHES)
+    nodes_before, disk_before = cluster.node_usage(), cluster.data_bytes()
+    router_before = cluster.router_usage()
+    print_progress(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
+    bulk = await load.post(options.batches)
+    nodes_after = cluster.node_usage()
+    router_after = cluster.router_usage()
+    disk = cluster.data_bytes()
+    pairs = round_robin_pairs(ACCOUNTS, options.singles)
+    print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
+    cpu_before_singles_s = _cpu_s(cluster)
+    singles = await post_singles(
+        cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
+    )
+    singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.posted / 1e6)
+    print_progress("waiting until the replicas are idle")
+    idle_after_s = await wait_until_idle(cluster)
+    print_progress(f"{options.idle_posts} posts, one at a time")
+    cpu_before_idle_s, processors_before = _cpu_s(cluster), read_cpu_ticks()
+    idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
+    idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
+    idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.posted / 1e6)
+    idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
+    load.expected += singles.balance_changes + idle.balance_changes
+    cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(nodes_before, nodes_after, strict=True)]
+    router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
+    return {
+        "replicas": options.replicas,
+        **_bulk_metrics(bulk, cpu),
+        "router_cpu_us_per_transfer": round(router_cpu / bulk.posted * 1e6, 3),
+        "client_cpu_us_per_transfer": round(bulk.cpu_s / bulk.posted * 1e6, 3),
+        **_single_metrics(singles, idle),
+        f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_cpu_us,
+        "idle_post_cpu_us": idle_cpu_us,
+        "idle_post_stolen_share": idle_stolen_share,
+        "idle_after_s": round(idle_after_s, 1),
+        "rss_mb_per_replica": round(max(usage.rss_mb for usage in nodes_after)),
+        "bytes_on_disk_per_transfer": round(disk / len(cluster.node_pids) / (count * BATCH_TRANSFERS)),
+        "bytes_on_disk_growth_per_transfer": round((disk - disk_before) / len(cluster.node_pids) / bulk.posted),
+        "transfers": count * BATCH_TRANSFERS + singles.posted + idle.posted,
+        "differences": await load.count_wrong_balances(cluster),
+    }
+
+
+def _cpu_s(cluster: BenchCluster) -> dict[str, float]:
+    """Return the CPU seconds used so far by the client, the routers and the replicas."""
+    return {
+        "client": time.process_time(),
+        "router": sum(usage.cpu_s for usage in cluster.router_usage()),
+        "replicas": cluster.node_cpu_s(),
+    }
+
+
+def _cpu_us_per_post(before: dict[str, float], after: dict[str, float], million_posts: float) -> dict[str, float]:
+    """Return the CPU microseconds per post for the client, the routers and the replicas."""
+    return {side: round((after[side] - before[side]) / million_posts, 1) for side in before}
+
+
+def _bulk_metrics(bulk: LoadRun, cpu_us: list[float]) -> dict[str, object]:
+    return {
+        "bulk_transfers_per_s": round(bulk.per_s),
+        "bulk_call_ms_p50": round(bulk.call_ms_p50, 1),
+        "bulk_call_ms_p99": round(bulk.call_ms_p99, 1),
+        "replica_cpu_us_per_transfer": round(max(cpu_us), 3),
+        "replica_cpu_us_per_transfer_each": [round(replica_us, 3) for replica_us in cpu_us],
+    }
+
+
+def _single_metrics(singles: SingleRun, idle: SingleRun) -> dict[str, object]:
+    return {
+        f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.posted / singles.seconds),
+        "idle_post_ms_p50": round(statistics.median(idle.latencies_ms), 2),
+        "idle_post_ms_p99": round(idle.latencies_ms[int(len(idle.latencies_ms) * 0.99)], 2),
+    }
+
+
+if __name__ == "__main__":
+    run_benchmark(main)
