@@ -36,6 +36,7 @@ from apps.relay.rows import (
 from apps.relay.runner import Sink, SinkUnavailable
 from apps.relay.state import acquire_file_lock
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.files import sync_file
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Ledger
 
 BUFFERED_ROWS_MAX: Final = 500_000
@@ -341,12 +342,12 @@ def _add_looked_up_columns(rows: pa.Table, ledger: Ledger | None, client: Client
 
 def _sync_file(file: BinaryIO) -> None:
     file.flush()
-    os.fsync(file.fileno())
+    sync_file(file.fileno())
 
 
 def _sync_folder(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
