@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -59,11 +60,15 @@ class Images:
             return subprocess.Popen(self.command(*words), env=self._environment, stdout=said, stderr=said)
 
     def make_base(self) -> None:
-        """Install a small Debian with Python into an image."""
+        """Install a small Debian into an image, with the Python for which `make image-wheels` builds."""
         container = self.run("from", "scratch")
         place = self.run("mount", container)
         command = ["mmdebstrap", "--quiet", "--format=directory", *DEBIAN, place]
         subprocess.run(command, check=True, timeout=INSTALL_S_MAX)
+        if not Path(place, f"usr/bin/python3.{sys.version_info.minor}").exists():
+            if sys.base_prefix == "/usr":
+                pytest.skip("the base image is missing this system's Python: run the tests with PYTHON=python3.11")
+            self.run("copy", container, sys.base_prefix, "/usr/local")
         self.run("commit", "--quiet", "--rm", container, BASE)
 
 

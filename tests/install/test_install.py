@@ -19,6 +19,7 @@ pytestmark = pytest.mark.long
 PAID = "service service service POSTED\n"
 ASKED = re.compile(r"search for versions of ([\w.-]+)")
 """What pip says of each name that it asks an index for."""
+SOURCE_PACKAGES = ("posting-engine", "posting-engine-client", "pysyncobj", "nkeys", "nats-py", "standardwebhooks")
 FIXTURE = """
 from postingengine import Account
 
@@ -82,6 +83,8 @@ def test_lowest_allowed_dependency_versions_work(tmp_path: Path) -> None:
     """What else a service has may bind it to old ones."""
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")
     lowest = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--resolution", "lowest-direct"]
+    # A newer Python gets the lowest versions that have wheels for it.
+    lowest += ["--only-binary=:all:", *(f"--no-binary={name}" for name in SOURCE_PACKAGES)]
     target = ["--python", str(environment.bin / "python"), str(ROOT / "client")]
     subprocess.run([*lowest, *target], check=True, timeout=INSTALL_S_MAX)
     with Engine() as engine:
