@@ -88,9 +88,7 @@ def build_go_client(release: Release) -> None:
     _replace(folder / "go.mod", f"module {CHECKOUT_NAME}\n", f"module {release.go_module}\n")
     for path in (*folder.rglob("*.go"), folder / "README.md"):
         path.write_text(_GO_IMPORT_PATTERN.sub(rf"\g<1>{release.go_module}\g<2>", path.read_text()))
-    if release.is_offline:
-        click.echo("warning: the Go module has no go.sum, because its checksums come from the module proxy", err=True)
-    else:
+    if not release.is_offline:  # Fails if a downloaded dependency does not match go.sum.
         _run(["go", "mod", "tidy"], folder)
     _write_zip(release.output / f"{CLIENT}-go-{VERSION}.zip", folder, f"{release.go_module}@v{VERSION}/")
 
@@ -171,7 +169,7 @@ BUILDERS: Final[dict[str, Callable[[Release], None]]] = {
 @click.option("--output", type=click.Path(file_okay=False, path_type=Path), required=True, help="An empty folder.")
 @click.option("--go-module", default=CHECKOUT_NAME, help="Module path of the Go client.")
 @click.option("--maven-group", default=CHECKOUT_NAME, help="Maven group of the Java client.")
-@click.option("--offline", is_flag=True, help="Build the Java client with Debian's libraries, and write no go.sum.")
+@click.option("--offline", is_flag=True, help="Build the Java client with Debian's libraries, and trust go.sum.")
 def main(packages: tuple[str, ...], output: Path, go_module: str, maven_group: str, offline: bool) -> None:
     """Build the named packages of this release, or all of them, and their checksums."""
     if not _GO_MODULE_PATTERN.fullmatch(go_module):

@@ -41,12 +41,12 @@ def test_go_module_imports_itself_by_the_chosen_path_and_has_a_checksum(
     monkeypatch.setattr(release, "copy_source", copy_go_client)
     result = CliRunner().invoke(release.main, ["go", "--offline", "--go-module", GO_MODULE, "--output", str(tmp_path)])
     assert result.exit_code == 0, result.output
-    assert "has no go.sum" in result.output
     (package,) = tmp_path.glob("*.zip")
     checksum = hashlib.sha256(package.read_bytes()).hexdigest()
     assert (tmp_path / "SHA256SUMS").read_text() == f"{checksum}  {package.name}\n"
     with ZipFile(package) as archive:
         assert archive.read(f"{GO_MODULE}@v{VERSION}/go.mod").startswith(f"module {GO_MODULE}\n".encode())
+        assert archive.read(f"{GO_MODULE}@v{VERSION}/go.sum") == (ROOT / "client/go/go.sum").read_bytes()
         sources = "".join(archive.read(name).decode() for name in archive.namelist() if name.endswith(".go"))
     imports = set(re.findall(r'^(?:\t|import )(?:\w+ )?"(\S+)"$', sources, re.MULTILINE))
     assert {GO_MODULE, f"{GO_MODULE}/v1", f"{GO_MODULE}/internal/blake2b"} <= imports

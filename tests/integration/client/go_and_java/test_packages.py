@@ -38,11 +38,18 @@ def test_debian_package_list_includes_the_go_and_java_build_dependencies() -> No
 def test_go_mod_requires_exactly_the_modules_that_the_code_imports() -> None:
     require_packages(GO_PACKAGES)
     module = json.loads(run_tool(["/usr/bin/go", "mod", "edit", "-json"], GO_CLIENT, {"GO111MODULE": "on"}))
-    required = {requirement["Path"] for requirement in module["Require"]}
+    required = {requirement["Path"] for requirement in module["Require"] if not requirement.get("Indirect")}
     sources = "".join(path.read_text() for path in GO_CLIENT.rglob("*.go"))
     imported = set(re.findall(r'^\t(?:\w+ )?"(\w+\.[\w.]+/.*)"$', sources, re.MULTILINE))
     providers = {next((name for name in required if f"{path}/".startswith(f"{name}/")), path) for path in imported}
     assert providers == required
+
+
+def test_go_sum_has_both_checksums_of_every_required_module() -> None:
+    required = re.findall(r"^\t(\S+ v\S+)", (GO_CLIENT / "go.mod").read_text(), re.MULTILINE)
+    summed = re.findall(r"^(.+) h1:\S{43}=$", (GO_CLIENT / "go.sum").read_text(), re.MULTILINE)
+    assert required
+    assert {module + suffix for module in required for suffix in ("", "/go.mod")} <= set(summed)
 
 
 @pytest.mark.long
