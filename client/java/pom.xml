@@ -18,9 +18,9 @@
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <maven.compiler.release>17</maven.compiler.release>
     <contract.directory>${project.basedir}/../../proto</contract.directory>
-    <grpc.version>1.68.1</grpc.version>
+    <grpc.version>1.83.1</grpc.version>
     <grpc.transport>grpc-netty-shaded</grpc.transport>
-    <protobuf.version>3.25.5</protobuf.version>
+    <protobuf.version>3.25.9</protobuf.version>
   </properties>
 
   <dependencies>
