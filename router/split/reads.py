@@ -73,6 +73,8 @@ SNAPSHOT_ATTEMPTS_MAX: Final = 10
 """The maximum number of attempts to read a consistent snapshot from all groups."""
 CLOCK_WAIT_THRESHOLD_S: Final = 0.1
 """If a snapshot read takes longer than this, a group may be waiting for its clock to reach the snapshot time."""
+READ_S_PER_ACCOUNT_MAX: Final = 0.0001
+"""Raises `CLOCK_WAIT_THRESHOLD_S` for each account, because a large read is slow even if no group waits."""
 _END_OF_TIME_NS: Final = 1 << 63
 _LINEARIZABLE_READ: Final = GetAccountsRequest()
 
@@ -153,7 +155,7 @@ class SplitAccountReader:
             snapshot_ns = max(_read_times(_flatten(responses).values()))
             read_as_of = partial(_read_from_groups, ids_by_group, request, call_group)
             responses = await _read_snapshot(
-                snapshot_ns, responses, read_as_of, _flatten, has_split=bool(split_accounts)
+                snapshot_ns, responses, read_as_of, _flatten, has_split=bool(split_accounts), account_count=len(homes)
             )
             await self._sync_outdated_buckets(responses, deadline_s)
         combined_responses = [
@@ -194,7 +196,12 @@ class SplitAccountReader:
         initial_read = first, _page_responses(first, await read_split(expected_split, 0))
         snapshot_ns, has_split = max(_read_times(_flatten(initial_read[1]).values())), bool(expected_split)
         page, responses = await _read_snapshot(
-            snapshot_ns, initial_read, read, lambda result: _flatten(result[1]), has_split=has_split
+            snapshot_ns,
+            initial_read,
+            read,
+            lambda result: _flatten(result[1]),
+            has_split=has_split,
+            account_count=len(first.accounts),
         )
         await self._sync_outdated_buckets(responses, deadline_s)
         for response in filter(is_bucket, page.accounts):
@@ -208,6 +215,8 @@ class SplitAccountReader:
         """
         outdated_by_group = defaultdict[int, list[bytes]](list)
         for account, bucket_responses in responses.items():
+            if len(bucket_responses) == 1:  # Most accounts of a page are not split.
+                continue
             buckets = {group: response.state for group, response in bucket_responses.items() if is_bucket(response)}
             newest_state = max(buckets.values(), key=lambda state: state.version, default=AccountState())
             for group, state in buckets.items():
@@ -586,7 +595,10 @@ def _split_ids(page: ListAccountsResponse) -> list[bytes]:
 def _page_responses(page: ListAccountsResponse, buckets: _ResponsesByAccount) -> _ResponsesByAccount:
     """Return the responses for a page's accounts, taking those of split accounts from `buckets`."""
     homes = {response.state.account.id: {response.read_at.group: response} for response in page.accounts}
-    return homes | {account: buckets[account] for account in _split_ids(page)}
+    for account in buckets.keys() & homes.keys():
+        if any(map(is_bucket, homes[account].values())):
+            homes[account] = buckets[account]
+    return homes
 
 
 def items_needing_snapshot(responses: Sequence[AccountAnswer]) -> list[int]:
@@ -629,6 +641,7 @@ async def _read_snapshot(
     extract_responses: Callable[[T], Mapping[K, _BalanceResponse]],
     *,
     has_split: bool = True,
+    account_count: int = 1,
 ) -> T:
     """Read from several groups as of one time, and retry with a later time if a group cannot serve that snapshot.
 
@@ -639,12 +652,12 @@ async def _read_snapshot(
     A group of an earlier release ignores the snapshot time without an error, and its response is accepted unless an
     account is split. Raises `CallFailed`.
     """
-    fault = _KEEPS_CHANGING
+    fault, slow_after_s = _KEEPS_CHANGING, CLOCK_WAIT_THRESHOLD_S + account_count * READ_S_PER_ACCOUNT_MAX
     for _ in range(SNAPSHOT_ATTEMPTS_MAX):
         snapshot_read, is_same = asyncio.ensure_future(read(snapshot_ns)), _has_equal_values
         current_read: asyncio.Future[T] | None = None
         try:
-            await asyncio.wait({snapshot_read}, timeout=CLOCK_WAIT_THRESHOLD_S)
+            await asyncio.wait({snapshot_read}, timeout=slow_after_s)
             previous = before  # `before` must stay a read that ended before the snapshot read started.
             for _ in range(2):  # The second read is needed only if `before` does not include the share accounts.
                 if previous is None or snapshot_read.done():
