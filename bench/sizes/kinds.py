@@ -222,7 +222,17 @@ def _prepare_statement(fixture: Fixture, size: int, *, newest_first: bool = Fals
 
 
 def _prepare_account_list(fixture: Fixture, size: int, **search: Any) -> Request:
-    return _prepare_page(partial(fixture.client.account_pages, ledger=LEDGER, page_accounts=size, **search), size)
+    def read_pages() -> Iterable[Sized]:
+        """Request only the missing accounts after a short page, because another full page would double the cost."""
+        cursor, count = "", size
+        while True:
+            page = next(fixture.client.account_pages(ledger=LEDGER, page_accounts=count, cursor=cursor, **search))
+            yield page
+            cursor, count = page.next_cursor, count - len(page)
+            if not cursor:
+                return
+
+    return _prepare_page(read_pages, size)
 
 
 def _prepare_frozen_list(fixture: Fixture, size: int) -> Request:
