@@ -1,11 +1,14 @@
 """Adds a group to cluster.yml. The new section follows the last group, and the rest of the file is unchanged."""
 
 import re
+import sys
+import textwrap
 from fractions import Fraction
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import yaml
 
 from apps.common.cluster_file import (
     REPLICA_PORT_KEYS,
@@ -27,6 +30,7 @@ from engine.storage.files import write_durably
 PORTS_PER_REPLICA: Final = len(REPLICA_PORT_KEYS)
 _PORT_PATTERN: Final = re.compile(r":[ \t]*(\d+)")
 _GROUPS_KEY: Final = re.compile(r"^groups:[ \t]*(#.*)?$", re.MULTILINE)
+_ITEM_INDENT: Final = re.compile(r"^ *(?=-)", re.MULTILINE)
 _NEXT_KEY: Final = re.compile(r"^[^\s#-]", re.MULTILINE)
 _TRAILING_COMMENTS: Final = re.compile(r"(\n[ \t]*(#.*)?)*\n?$")
 """Matches the blank lines and comments before the next key, which belong to that key."""
@@ -61,7 +65,11 @@ def write_group(
             f"{path} does not have the layout that `posting-engine init` writes: add the following section under "
             "`groups` manually"
         )
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}:\n{section}")
+        # An error is printed on one line.
+        one_line = yaml.safe_dump(
+            yaml.safe_load(section)[0], default_flow_style=True, sort_keys=False, width=sys.maxsize
+        )
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}: {one_line.strip()}")
     write_durably(path, new_text.encode())
 
 
@@ -74,6 +82,8 @@ def _insert_group_section(text: str, section: str) -> str | None:
     end = len(text) if next_key is None else next_key.start()
     gap = _TRAILING_COMMENTS.search(text, groups_key.end(), end)
     end = end if gap is None else gap.start()
+    if indent := _ITEM_INDENT.search(text, groups_key.end(), end):
+        section = textwrap.indent(textwrap.dedent(section), indent[0])
     return f"{text[:end]}\n{section}{text[end:] or chr(10)}"
 
 

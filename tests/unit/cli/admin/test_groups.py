@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import yaml
 from click.testing import CliRunner
 
 from apps.common import cluster_file
@@ -97,3 +98,25 @@ def test_invalid_resharding_fraction_is_rejected_as_a_flag_and_in_the_config_fil
     path.write_text(path.read_text().replace("1/3", share))
     with pytest.raises(EngineStopped, match="group 1: share must be"):
         load_config(path)
+
+
+@pytest.mark.parametrize("indent", [2, 4])
+def test_group_is_added_to_a_file_that_a_yaml_library_has_rewritten(tmp_path, indent):
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
+    path = tmp_path / FILE_NAME
+    path.write_text(yaml.safe_dump(yaml.safe_load(path.read_text()), indent=indent))
+    add_group(path, splits=0, replicas=3)
+    assert [len(group.replicas) for group in load_config(path).groups] == [1, 3]
+
+
+def test_error_for_an_unsupported_layout_has_a_section_that_can_be_pasted(tmp_path):
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
+    path = tmp_path / FILE_NAME
+    document = yaml.safe_load(path.read_text())
+    path.write_text(yaml.safe_dump(document, default_flow_style=True))
+    with pytest.raises(EngineStopped) as raised:
+        add_group(path, splits=0, replicas=3)
+    (message,) = str(raised.value).splitlines()
+    document["groups"].append(yaml.safe_load(message.partition("manually: ")[2]))
+    path.write_text(yaml.safe_dump(document))
+    assert [len(group.replicas) for group in load_config(path).groups] == [1, 3]
