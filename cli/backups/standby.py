@@ -147,7 +147,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
     if plan_path:
         print_line(f"Copy {plan_path} to each remaining machine, and run `posting-engine promote --plan FILE` there.")
         print_line(f"A machine without a replica needs only the new {folder / FILE_NAME}.")
-    print_start_instructions(folder, secure=result.secure, promoted=True)
+    print_start_instructions(folder, secure=result.secure, promoted=True, is_spread=bool(plan_path))
 
 
 def _check_new_promotion(folder: Path, *, is_alone: bool, is_sure: bool, is_planned: bool) -> None:

@@ -267,7 +267,7 @@ def require_router_version(address: str, target: ClusterTarget, installed: str) 
 
 
 def _build_version_error(problem: str, installed: str) -> EngineStopped:
-    remedy = "install this version where that process is started, then run this again"
+    remedy = "install this version where that process is started, restart any `up` that runs it, then run this again"
     return EngineStopped(ExitCode.INCOMPLETE, f"{problem}, but this command is version {installed}: {remedy}")
 
 

@@ -65,12 +65,14 @@ def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
             )
 
 
-def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = False) -> None:
+def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = False, is_spread: bool = False) -> None:
     """Print how to start a restored, standby or promoted cluster.
 
-    `secure` says whether its source cluster was secure.
+    `secure` says whether its source cluster was secure. `is_spread` means that it runs on several machines.
     """
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
+    if is_spread:
+        start = "`posting-engine node` for each replica and `posting-engine router`, each on its own machine"
     requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainTextMode.REFUSED
     if secure and not requires_tls:
         problem = (

@@ -132,7 +132,10 @@ def order_intact_first(
                     raise
             if folder_states and not furthest:
                 break
-        message = f"no replica of group {group} has an intact data folder: `restore` the archive"
+        message = (
+            f"no replica of group {group} has an intact data folder here: if its folders are elsewhere, run `promote` "
+            "with --new-plan; otherwise `restore` the archive"
+        )
         require(bool(folder_states), ExitCode.DATA_DAMAGED, message)
         best_replica = max(folder_states, key=lambda name: folder_states[name].head.log_index)
         ordered_layout[group], states_by_group[group] = (
