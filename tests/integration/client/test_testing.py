@@ -53,7 +53,7 @@ def test_startup_times_out_if_the_engine_prints_nothing(tmp_path: Path, monkeypa
 
 
 @pytest.mark.long
-def test_engine_folder_is_available_only_after_start() -> None:
+def test_reading_the_folder_of_a_test_engine_raises_until_the_engine_is_started() -> None:
     with pytest.raises(EngineNotStarted, match="use it as a context manager"):
         _ = Engine().folder
     with Engine() as engine:

@@ -198,7 +198,7 @@ async def test_payroll_stays_unfinished_after_a_crash_or_refused_payments(payer:
 
 
 @pytest.mark.long
-async def test_interrupted_payroll_blocks_an_unposted_one_until_overridden(
+async def test_payroll_that_repeats_lines_of_a_partly_paid_payroll_needs_the_anyway_flag(
     payer: Payer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as dying:

@@ -152,7 +152,7 @@ async def test_single_replica_log_applies_a_record_only_after_it_is_durable(repl
     await soon(answer)
 
 
-async def test_record_in_the_next_group_commit_and_its_barrier_wait_for_their_sync(
+async def test_read_barrier_waits_only_for_records_proposed_before_it(
     tmp_path: Path,
 ) -> None:
     disk = GatedDisk()

@@ -356,7 +356,7 @@ async def test_partly_logged_submission_has_an_unknown_outcome_at_its_deadline()
     assert bench.batcher.waiting_rows == 0
 
 
-async def test_new_posts_are_logged_after_a_stuck_log_record_and_the_post_queued_after_it_time_out() -> None:
+async def test_batcher_resumes_logging_after_a_stuck_record_times_out() -> None:
     bench = Bench(log_records_in_flight_max=1)
     first = bench.post(rows(1))
     await bench.settle()
