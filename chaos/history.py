@@ -417,7 +417,10 @@ def read_history(path: Path) -> History:
     lines = _iter_lines(path, skipped_lines)
     header = next(lines, (0, b"", {}))[2]
     if header.get("chaos") != HISTORY_FORMAT_VERSION:
-        raise InvalidHistory(f"{path} is not a chaos history that this release can read: its header is invalid")
+        raise InvalidHistory(
+            f"{path} is not a chaos history that this release can read: its header is invalid; pass a file that a "
+            "chaos run of this release wrote"
+        )
     try:
         accounts = {name: RunAccount(**fields) for name, fields in header["accounts"].items()}
         history = History(
@@ -425,7 +428,10 @@ def read_history(path: Path) -> History:
         )
         history.planned_faults += map(str, header.get("faults", ()))
     except (AttributeError, KeyError, TypeError) as error:
-        raise InvalidHistory(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
+        raise InvalidHistory(
+            f"{path}, line 1: a field is missing or wrong: {error!r}; the chaos history is damaged or from another "
+            "release, so record a new history"
+        ) from error
     calls: dict[int, RecordedCall] = {}
     last_ns = highest_call = 0
     for line_number, text, line in lines:

@@ -104,7 +104,7 @@ class DemoCluster:
                     raise EngineStopped(
                         ExitCode.FAILED,
                         f"the demo stopped, because after {READY_S_MAX} s there are still groups {problem}: "
-                        f"{pending_groups}",
+                        f"{pending_groups}; check that this machine is not overloaded, and run the demo again",
                     )
                 time.sleep(POLL_PAUSE_S)
 

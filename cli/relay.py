@@ -168,7 +168,11 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
             comparison = compare_copy(client, url, schema, server.deadline_s, since_ns)
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
-        raise EngineStopped(code, f"the comparison is incomplete: {fault}") from fault
+        raise EngineStopped(
+            code,
+            f"the comparison is incomplete: {fault}; check the cluster with `posting-engine describe`, and compare "
+            "again",
+        ) from fault
     rows = [
         row
         for difference in comparison.differences[:DIFFERENCES_SHOWN_MAX]

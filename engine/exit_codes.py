@@ -64,7 +64,9 @@ class DerivedDataDamaged(EngineStopped):
     """Data that is derived from the journal is damaged. The next start rebuilds that data from the journal."""
 
     def __init__(self, problem: str) -> None:
-        super().__init__(ExitCode.DATA_DAMAGED, f"{problem}: start this replica, which rebuilds it from its journal")
+        super().__init__(
+            ExitCode.DATA_DAMAGED, f"{problem}: start this replica, which rebuilds the damaged data from its journal"
+        )
         self.what = problem
 
 

@@ -194,7 +194,10 @@ class ClusterDirectory:
             try:
                 await self.refresh()
             except Exception:  # Keep the loop alive, because the next response may be valid.
-                logger.exception("could not refresh the cluster's placement and roles from the nodes")
+                logger.exception(
+                    "could not refresh the cluster's placement and roles from the nodes; if this repeats, report it "
+                    "as a bug"
+                )
             await asyncio.sleep(PLACEMENT_REFRESH_S if self.loaded.is_set() else 0.1)
 
     async def refresh_shared(self) -> None:
@@ -247,7 +250,7 @@ class ClusterDirectory:
         roles = read_roles(description)
         if roles is None and not self._warned_unknown_roles:
             self._warned_unknown_roles = True
-            logger.warning("the cluster has roles that this router does not know: upgrade it")
+            logger.warning("the cluster has roles that this router does not know: upgrade this router")
         return roles is not None and (self.roles is None or roles.version > self.roles.version)
 
     async def _fetch_newer_description(self, client: GroupClient) -> Description | None:

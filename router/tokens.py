@@ -82,14 +82,19 @@ class TokenVerifier:
         try:
             data = self._path.read_bytes()
         except OSError as error:
-            raise ValueError(f"cannot read the token key file {self._path} ({error.strerror})") from error
+            raise ValueError(
+                f"cannot read the token key file {self._path} ({error.strerror}): check its path and permissions"
+            ) from error
         if data == self._file_contents:
             return
         try:
             jwt.PyJWKSet.from_json(data.decode())
             parsed_keys = [key for entry in json.loads(data)["keys"] if (key := _parse_key(entry)) is not None]
         except (jwt.PyJWTError, ValueError, AttributeError) as error:
-            raise ValueError(f"{self._path} is not a valid JWKS ({error})") from error
+            raise ValueError(
+                f"{self._path} is not a valid JWKS ({error}): replace the file with the JSON Web Key Set of your "
+                "token issuer"
+            ) from error
         keys = [candidate for candidate in parsed_keys if candidate.algorithms[0] in ALGORITHMS]
         if not keys:
             raise ValueError(f"{self._path} has no public key: add a key for one of {', '.join(sorted(ALGORITHMS))}")

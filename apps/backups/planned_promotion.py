@@ -123,7 +123,7 @@ def read_plan(path: Path, config: ClusterConfig) -> PromotionPlan:
         plan = msgspec.msgpack.decode(data[_DIGEST_BYTES:], type=PromotionPlan)
     except (OSError, ValueError, msgspec.DecodeError) as error:
         raise EngineStopped(
-            ExitCode.DATA_DAMAGED, f"the plan {path} cannot be read ({error}): copy it again"
+            ExitCode.DATA_DAMAGED, f"the plan {path} cannot be read ({error}): copy the plan to this machine again"
         ) from error
     expected_id = plan.cluster_id if config.standby is None else plan.manifest.cluster_id
     if config.cluster_id != expected_id or _list_replicas(config) != plan.replicas:

@@ -47,6 +47,6 @@ def _hold_folder_lock(folder: Path) -> Iterator[None]:
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
-                message = f"another process has {folder} open: stop it, or use another folder"
+                message = f"another process has {folder} open: stop that process, or use another folder"
                 raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
         yield

@@ -55,7 +55,11 @@ async def call_with_retries(
             if fault is None:
                 return response
         if fault.code not in _RETRYABLE_CODES:
-            raise EngineStopped(ExitCode.REFUSED, f"the import cannot continue: {format_fault(fault)}")
+            raise EngineStopped(
+                ExitCode.REFUSED,
+                f"the import cannot continue: {format_fault(fault)}; fix that cause and start the import again, which "
+                "resumes where it stopped",
+            )
         if loop.time() > deadline_s:
             message = (
                 f"no answer from the cluster within {RETRY_TIMEOUT_S:g} s: start the import again, and it resumes "

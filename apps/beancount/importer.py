@@ -187,7 +187,10 @@ class BeancountImport:
             )
             for account, result in zip(batch, response.results, strict=True):
                 if result.outcome != Outcome.OUTCOME_ACCOUNT_CREATED:
-                    message = f"account {account.key.name} was not created: {Outcome.Name(result.outcome)}"
+                    message = (
+                        f"account {account.key.name} was not created: {Outcome.Name(result.outcome)}; `posting-engine "
+                        "errors` explains that outcome"
+                    )
                     raise EngineStopped(ExitCode.REFUSED, message)
                 created_count += not result.replayed
         return created_count

@@ -203,7 +203,11 @@ class ChainPoster:
 
     def _note_fault(self, fault: Status, transfers: int) -> None:
         if fault.code in PERMANENT_ERROR_CODES:
-            raise EngineStopped(ExitCode.REFUSED, f"the engine rejected a transfer: {format_fault(fault)}")
+            raise EngineStopped(
+                ExitCode.REFUSED,
+                f"the engine rejected a transfer: {format_fault(fault)}; fix that cause and start the import again, "
+                "which resumes where it stopped",
+            )
         if not is_known_not_logged(fault):
             self.tally.unknown += transfers
 

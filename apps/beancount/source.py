@@ -175,6 +175,8 @@ def _run_export(path: Path) -> list[ExportRecord]:
         raise EngineStopped(ExitCode.USAGE, f"Beancount is not installed: {install_command('beancount')} installs it")
     if process.returncode != 0:
         last_error = (process.stderr.decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
-        raise EngineStopped(ExitCode.FAILED, f"Beancount could not read {path}: {last_error}")
+        raise EngineStopped(
+            ExitCode.FAILED, f"Beancount could not read {path}: {last_error}; check the file with `bean-check`"
+        )
     decoder = msgspec.json.Decoder(ExportRecord)
     return [decoder.decode(line) for line in process.stdout.splitlines()]

@@ -74,7 +74,10 @@ class Histogram:
         source, index = Histogram(digits), 0
         for number in _decode_numbers(counts):
             if index >> source._range_bits > LATENCY_US_MAX.bit_length():
-                raise ValueError("a latency histogram is damaged: it has a latency above the highest possible one")
+                raise ValueError(
+                    "a latency histogram is damaged: it has a latency above the highest possible one; copy the "
+                    "result file again, or repeat the benchmark"
+                )
             if number > 0:
                 self.record_value(source._find_highest_value(index), number)
             index += -number if number < 0 else 1
@@ -91,9 +94,14 @@ def _unpack(encoding: str | bytes) -> tuple[int, bytes]:
         content = decompressor.decompress(envelope[_ENVELOPE.size :], _DECODED_BYTES_MAX)
         cookie, _, _, digits, lowest_value, _, _ = _HEADER.unpack_from(content)
     except (ValueError, zlib.error, struct.error) as error:
-        raise ValueError(f"a latency histogram is damaged ({error})") from error
+        raise ValueError(
+            f"a latency histogram is damaged ({error}); copy the result file again, or repeat the benchmark"
+        ) from error
     if not decompressor.eof or cookie != _HEADER_COOKIE or lowest_value != 1 or not 1 <= digits <= _DIGITS_MAX:
-        raise ValueError("a latency histogram is damaged: it is incomplete or has an unknown header")
+        raise ValueError(
+            "a latency histogram is damaged: it is incomplete or has an unknown header; copy the result file again, "
+            "or repeat the benchmark"
+        )
     return digits, content[_HEADER.size :]
 
 
@@ -114,7 +122,10 @@ def _decode_numbers(encoded: bytes) -> Iterator[int]:
             yield (unsigned >> 1) ^ -(unsigned & 1)
             unsigned = shift = 0
         elif shift > 56:
-            raise ValueError("a latency histogram is damaged: it has a count of more than 64 bits")
+            raise ValueError(
+                "a latency histogram is damaged: it has a count of more than 64 bits; copy the result file again, or "
+                "repeat the benchmark"
+            )
 
 
 def build_histogram(latencies_s: Iterable[float] = (), digits: int = DIGITS) -> Histogram:

@@ -102,4 +102,7 @@ async def wait_until_idle(cluster: BenchCluster) -> float:
         cpu_share = (cpu_s - cpu_s_before) / (loop.time() - window_began_s) / len(cluster.node_pids)
         if cpu_share < IDLE_CPU_SHARE_MAX and written_bytes - written_bytes_before < IDLE_WRITTEN_BYTES_MAX:
             return loop.time() - began_s
-    raise RuntimeError(f"the replicas are still busy after {REST_S_MAX:.0f} s, so an idle cluster cannot be measured")
+    raise RuntimeError(
+        f"the replicas are still busy after {REST_S_MAX:.0f} s, so an idle cluster cannot be measured: stop other "
+        "work on this machine, and repeat the benchmark"
+    )

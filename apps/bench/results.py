@@ -126,7 +126,7 @@ def read_result(path: Path) -> RunResult:
             )
         result = msgspec.json.decode(text, type=RunResult)
     except OSError as error:
-        raise ValueError(f"{path} cannot be read: {error.strerror}") from error
+        raise ValueError(f"{path} cannot be read: {error.strerror}; check its path and permissions") from error
     except msgspec.DecodeError as error:
         raise ValueError(f"{path} is not a result of a benchmark, as --output writes it: {error}") from error
     if not _matches_plan(result):

@@ -145,7 +145,7 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: ClusterSha
         sync_parent(folder)
     except FileExistsError as error:
         raise EngineStopped(
-            ExitCode.CONFIG_INVALID, f"{path} exists: start it with 'up', or name another folder"
+            ExitCode.CONFIG_INVALID, f"{path} exists: start that cluster with 'up', or name another folder"
         ) from error
     except OSError as error:
         raise EngineStopped(

@@ -348,7 +348,7 @@ class Server:
             return EngineStopped(ExitCode.UNREACHABLE, message)
         problem = f"refused: {format_fault(fault)}"
         if fault.code == grpc.StatusCode.UNIMPLEMENTED.value[0]:
-            problem = "does not support this request: upgrade it or, if it is a node, connect to a router"
+            problem = "does not support this request: upgrade that server or, if it is a node, connect to a router"
         return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
 
 

@@ -172,7 +172,9 @@ def translate_stream_faults(server: Server) -> Iterator[None]:
         yield
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
-        raise EngineStopped(code, f"cannot read events from {server.address}: {fault}") from fault
+        raise EngineStopped(
+            code, f"cannot read events from {server.address}: {fault}; check the cluster with `posting-engine describe`"
+        ) from fault
 
 
 def events_until_now(

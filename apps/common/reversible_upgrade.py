@@ -113,7 +113,7 @@ def delete_pin(server: Server, name: str) -> None:
 def _describe_all_groups(server: Server) -> DescribeClusterResponse:
     description = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     is_standby = any(replica.HasField("standby") for group in description.groups for replica in group.replicas)
-    message = "a standby only copies its primary's formats: upgrade it without --reversible and --finalize"
+    message = "a standby only copies its primary's formats: upgrade the standby without --reversible and --finalize"
     require(not is_standby, ExitCode.REFUSED, message)
     groups = [group for group in description.groups if group.slots]
     message = f"{server.address} cannot describe every group: use a router, and check `posting-engine describe`"

@@ -138,7 +138,10 @@ class LiveFeed:
         except EngineStopped as error:
             self.poll_error = str(error)
         except Exception:
-            LOG.exception("polling the cluster failed")
+            LOG.exception(
+                "polling the cluster failed unexpectedly, so the console may show an outdated status; if this "
+                "repeats, report it as a bug"
+            )
             self.poll_error = "polling the cluster failed: see the console's log for the cause"
 
     async def _read_mentioned_accounts(self, snapshot: ClusterSnapshot) -> dict[bytes, Account]:

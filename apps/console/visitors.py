@@ -123,9 +123,16 @@ class VisitorAuthenticator:
                 roles = parse_roles({setting.name: setting.value for setting in response.settings})
                 self._roles = roles if self._roles is None or roles != self._roles else self._roles
             except EngineStopped as error:
-                LOG.warning("the roles of the console's users cannot be read from the cluster: %s", error)
+                LOG.warning(
+                    "the roles of the console's users cannot be read from the cluster: %s; check the nodes with "
+                    "`posting-engine describe`",
+                    error,
+                )
             except Exception:  # Keep reloading, or revoked roles would stay valid.
-                LOG.exception("the roles of the console's users cannot be read from the cluster")
+                LOG.exception(
+                    "the roles of the console's users cannot be read from the cluster; check the nodes with "
+                    "`posting-engine describe`"
+                )
             await asyncio.sleep(ROLE_RELOAD_INTERVAL_S)
 
 

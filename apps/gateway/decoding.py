@@ -73,7 +73,11 @@ def decode_query(query_string: bytes, query_type: type[InputType]) -> InputType:
     try:
         pairs = parse_qsl(query_string.decode(), True, errors="strict", max_num_fields=QUERY_PARAMETERS_MAX)
     except ValueError as error:
-        raise request_error(400, "QUERY_INVALID", f"the query string cannot be read: {error}") from None
+        raise request_error(
+            400,
+            "QUERY_INVALID",
+            f"the query string cannot be read: {error}; send name=value pairs in percent-encoded UTF-8",
+        ) from None
     parameters: dict[str, Any] = {}
     for name, value in pairs:
         if not value and name in query_type.__struct_encode_fields__:

@@ -120,7 +120,9 @@ def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]
             elif result.stored.chain_state == ChainState.CHAIN_STATE_OPEN:
                 if time.monotonic() > deadline_s:
                     message = f"the interest of {day} is still in flight between groups, and nothing was booked"
-                    raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine open`, and run it again")
+                    raise EngineStopped(
+                        ExitCode.UNREACHABLE, f"{message}: see `posting-engine open`, and run this job again"
+                    )
                 time.sleep(UNDECIDED_PAUSE_S)
                 pending_lookups.append((day, id))
             elif unavailable_reason := explain_unknown_reversed_amount(result.stored):

@@ -160,5 +160,6 @@ async def _create_note(client: AsyncClient, job: Job, purpose: str, text: str) -
     if result.posted or result.conflict:
         return result
     raise MatchingError(
-        f"the engine refused to create the account {IdBytes(id)} that stores the job's state: {result.outcome.name}"
+        f"the engine refused to create the account {IdBytes(id)} that stores the job's state: {result.outcome.name}; "
+        "`posting-engine errors` explains that outcome"
     )

@@ -51,7 +51,7 @@ def read_input_file(path: Path, bytes_max: int = FILE_BYTES_MAX, timeout_s: floa
         finally:
             os.close(file)
     except OSError as error:
-        raise InputFileError(f"the file cannot be read: {error.strerror}") from error
+        raise InputFileError(f"the file cannot be read: {error.strerror}; check its path and permissions") from error
 
 
 def _read_chunks(file: int, bytes_max: int, timeout_s: float) -> Iterator[bytes]:

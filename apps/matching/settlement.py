@@ -156,7 +156,9 @@ def read_mapping(path: Path) -> ColumnMapping:
         require_short_lines(data, bytes_max=MAPPING_LINE_BYTES_MAX)
         document = tomllib.loads(b"".join(data).decode("utf-8-sig"))
     except (InputFileError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-        raise MatchingError(f"the mapping {path} cannot be read: {error}") from error
+        raise MatchingError(
+            f"the mapping {path} cannot be read: {error}; pass a readable TOML file as --mapping"
+        ) from error
     except RecursionError as error:
         raise MatchingError(
             f"the mapping {path} cannot be read: its lists are nested too deep; use flat lists"

@@ -93,7 +93,9 @@ class KafkaSink(BrokerSink[int]):
         try:
             self._producer = Producer(self._settings, logger=LOGGER)
         except (KafkaException, ValueError) as error:
-            raise EngineStopped(ExitCode.USAGE, f"invalid Kafka settings: {format_kafka_error(error)}") from error
+            raise EngineStopped(
+                ExitCode.USAGE, f"invalid Kafka settings: {format_kafka_error(error)}; correct the --properties file"
+            ) from error
         self._wait_for_topic(self._producer)
         return None
 
@@ -107,7 +109,10 @@ class KafkaSink(BrokerSink[int]):
                 self._produce(producer, self._choose_message_key(event), value)
             self._wait_for_acks(producer)
         except KafkaException as error:
-            raise SinkUnavailable(f"cannot publish to Kafka at {self._servers}: {format_kafka_error(error)}") from error
+            raise SinkUnavailable(
+                f"cannot publish to Kafka at {self._servers}: {format_kafka_error(error)}; check the brokers and the "
+                "relay's access to the topic"
+            ) from error
         finally:
             consumer, self._consumer = self._consumer, None
             if consumer is not None:
@@ -137,7 +142,8 @@ class KafkaSink(BrokerSink[int]):
             producer.poll(POLL_TIMEOUT_S)  # Polling also runs the error callback.
             if monotonic() >= deadline_s:
                 raise SinkUnavailable(
-                    f"cannot publish to Kafka at {self._servers}: {self._last_broker_error or reason}"
+                    f"cannot publish to Kafka at {self._servers}: {self._last_broker_error or reason}; check the "
+                    "brokers and the relay's access to the topic"
                 )
 
     def _fetch_message_ranges(self) -> dict[int, range]:
@@ -194,7 +200,8 @@ class KafkaSink(BrokerSink[int]):
             yield self._consumer
         except KafkaException as error:
             raise SinkUnavailable(
-                f"cannot read the latest messages from Kafka at {self._servers}: {format_kafka_error(error)}"
+                f"cannot read the latest messages from Kafka at {self._servers}: {format_kafka_error(error)}; check "
+                "the brokers and the relay's access to the topic"
             ) from error
 
     def _produce(self, producer: Producer, key: bytes | None, value: bytes) -> None:
@@ -226,7 +233,8 @@ class KafkaSink(BrokerSink[int]):
                 self._delivery_error.str() if self._delivery_error else f"{pending_count} events were not acknowledged"
             )
             raise SinkUnavailable(
-                f"cannot publish all events to Kafka topic {self._topic}: {self._last_broker_error or reason}"
+                f"cannot publish all events to Kafka topic {self._topic}: {self._last_broker_error or reason}; check "
+                "the brokers and the relay's access to the topic"
             )
 
     def _choose_message_key(self, event: Event) -> bytes | None:
@@ -264,7 +272,9 @@ def read_properties(path: Path) -> dict[str, str]:
     try:
         lines = [line.strip() for line in path.read_text().splitlines()]
     except (OSError, UnicodeDecodeError) as error:
-        raise EngineStopped(ExitCode.USAGE, f"{path} cannot be read: {error}") from error
+        raise EngineStopped(
+            ExitCode.USAGE, f"{path} cannot be read: {error}; pass a readable text file as --properties"
+        ) from error
     properties = {}
     for line_number, line in enumerate(lines, 1):
         if not line or line.startswith("#"):

@@ -73,7 +73,8 @@ class NatsSink(BrokerSink[str]):
         except (NatsError, OSError, ValueError) as error:
             raise SinkUnavailable(
                 f"cannot connect to NATS at {self._redacted_servers}: "
-                f"{format_nats_error(self._last_server_error or error)}"
+                f"{format_nats_error(self._last_server_error or error)}; check the address, the credentials and that "
+                "NATS is running"
             ) from error
         return None
 
@@ -87,7 +88,8 @@ class NatsSink(BrokerSink[str]):
             raise SinkUnavailable(self._no_stream_message) from error
         except (NatsError, OSError) as error:
             raise SinkUnavailable(
-                f"cannot publish to NATS at {self._redacted_servers}: {format_nats_error(error)}"
+                f"cannot publish to NATS at {self._redacted_servers}: {format_nats_error(error)}; check JetStream and "
+                "the relay's access to the subject"
             ) from error
 
     def close(self) -> None:
@@ -148,7 +150,10 @@ class NatsSink(BrokerSink[str]):
         try:
             return cast(asyncio.Runner, self._runner).run(scan)
         except (NatsError, OSError) as error:
-            message = f"cannot read the latest messages from NATS at {self._redacted_servers}"
+            message = (
+                f"cannot read the latest messages from NATS at {self._redacted_servers}; check JetStream and the "
+                "relay's access to the stream"
+            )
             raise SinkUnavailable(f"{message}: {format_nats_error(self._last_server_error or error)}") from error
 
     async def _fetch_stream_ranges(self) -> dict[str, range]:
@@ -190,7 +195,9 @@ def read_credentials(path: Path) -> RawCredentials:
     try:
         text = path.read_text(errors="replace")
     except OSError as error:
-        raise SinkUnavailable(f"{path} cannot be read: {error.strerror}") from error
+        raise SinkUnavailable(
+            f"{path} cannot be read: {error.strerror}; check the path and permissions of this credentials file"
+        ) from error
     if not (USER_JWT.search(text) and USER_SEED.search(text)):
         raise SinkUnavailable(f"{path} does not have a NATS user's JWT and seed: create it with `nsc generate creds`")
     return RawCredentials(text)

@@ -204,7 +204,10 @@ class ParquetSink(Sink):
             for leftover in (self._folder / STAGING_FOLDER).iterdir():
                 leftover.unlink()
         except OSError as error:
-            raise SinkUnavailable(f"{error.filename or self._folder} cannot be written: {error.strerror}") from error
+            raise SinkUnavailable(
+                f"{error.filename or self._folder} cannot be written: {error.strerror}; check the folder's "
+                "permissions and free space"
+            ) from error
         except msgspec.MsgspecError as error:
             raise SinkUnavailable(
                 f"{state_path} is not a valid relay state file ({error}): restore it, or use a new folder"
@@ -252,7 +255,10 @@ class ParquetSink(Sink):
             state_path.replace(self._folder / STATE_FILE_NAME)
             self._publish_staged_files()
         except OSError as error:
-            raise SinkUnavailable(f"cannot write files to {self._folder}: {error.strerror or error}") from error
+            raise SinkUnavailable(
+                f"cannot write files to {self._folder}: {error.strerror or error}; check the folder's permissions and "
+                "free space"
+            ) from error
         self._reset_buffers()
 
     def _pack_rows(self) -> None:

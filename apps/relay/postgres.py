@@ -528,11 +528,16 @@ class PostgresSink(Sink):
 
     def _translate_error(self, error: psycopg.Error) -> SinkUnavailable:
         if is_connection_lost(error):
-            return SinkUnavailable(f"PostgreSQL is unavailable: {first_line(error)}")
+            return SinkUnavailable(
+                f"PostgreSQL is unavailable: {first_line(error)}; check the database server and the network"
+            )
         if isinstance(error, psycopg.errors.UntranslatableCharacter):
             message = f"the relay is blocked by text that the database's encoding cannot store: {first_line(error)}"
             return SinkUnavailable(f"{message}: use a database created WITH ENCODING 'UTF8'")
-        return SinkUnavailable(f"PostgreSQL rejected a statement in schema {self._schema}: {first_line(error)}")
+        return SinkUnavailable(
+            f"PostgreSQL rejected a statement in schema {self._schema}: {first_line(error)}; check the relay's "
+            "privileges and the database's log"
+        )
 
 
 def parse_connection_url(url: str) -> dict[str, Any]:

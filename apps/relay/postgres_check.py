@@ -349,9 +349,15 @@ def compare_copy(client: Client, url: str, schema: str, timeout_s: float, since_
         raise EngineStopped(ExitCode.UNREACHABLE, f"{NOTHING_COMPARED_MESSAGE}: {unavailable}") from unavailable
     except psycopg.Error as error:
         if is_connection_lost(error):
-            message = f"the comparison is incomplete: the connection to PostgreSQL was lost: {first_line(error)}"
+            message = (
+                f"the comparison is incomplete: the connection to PostgreSQL was lost: {first_line(error)}; compare "
+                "again after the database is back"
+            )
             raise EngineStopped(ExitCode.UNREACHABLE, message) from error
-        message = f"schema {schema} does not have the tables that this version of the relay writes: {first_line(error)}"
+        message = (
+            f"schema {schema} does not have the tables that this version of the relay writes: {first_line(error)}; "
+            "check --schema, and run this version of the relay first"
+        )
         raise EngineStopped(ExitCode.REFUSED, message) from error
 
 

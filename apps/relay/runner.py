@@ -301,7 +301,10 @@ def fetch_end_positions(client: Client, timeout_s: float, error_prefix: str) -> 
             return {group: place.position for group, place in places.items()}
         if monotonic() >= deadline_s:
             unavailable_groups = " and ".join(f"group {group}" for group, place in places.items() if place.was_away)
-            message = f"{error_prefix}: no response from {unavailable_groups}, so the end of the journal is unknown"
+            message = (
+                f"{error_prefix}: no response from {unavailable_groups}, so the end of the journal is unknown; check "
+                "the cluster with `posting-engine describe`"
+            )
             raise EngineStopped(ExitCode.UNREACHABLE, message)
         sleep(BACKOFF_S_MIN)
 

@@ -61,7 +61,8 @@ class RelayStateFile:
         database = self._database
         if database is None:
             raise SinkUnavailable(
-                f"the relay's cursor cannot be saved, because the state file {self._path} is not open"
+                f"the relay's cursor cannot be saved, because the state file {self._path} is not open: report this as "
+                "a bug; events since the last saved cursor may be delivered again"
             )
         with _translate_sqlite_errors(self._path):
             # Sync a dead letter to disk, because the engine will not redeliver the event if it stores the cursor.
@@ -91,7 +92,9 @@ def acquire_file_lock(lock: Path, resource: Path) -> TextIO:
     try:
         file = lock.open("a")
     except OSError as error:
-        raise SinkUnavailable(f"{lock} cannot be written: {error.strerror}") from error
+        raise SinkUnavailable(
+            f"{lock} cannot be written: {error.strerror}; check the folder's permissions and free space"
+        ) from error
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -136,7 +139,11 @@ def open_dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
         with closing(connect(path)) as database:
             yield database
     except sqlite3.Error as error:
-        raise EngineStopped(ExitCode.FAILED, f"the relay's state file {path} cannot be used: {error}") from error
+        raise EngineStopped(
+            ExitCode.FAILED,
+            f"the relay's state file {path} cannot be used: {error}; check that --state names a relay's state file on "
+            "a writable disk with free space",
+        ) from error
 
 
 def read_dead_letters(database: sqlite3.Connection) -> Iterator[DeadLetter]:
@@ -158,4 +165,7 @@ def _translate_sqlite_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise SinkUnavailable(f"the relay's state file {path} cannot be used: {error}") from error
+        raise SinkUnavailable(
+            f"the relay's state file {path} cannot be used: {error}; check that --state names a relay's state file on "
+            "a writable disk with free space"
+        ) from error

@@ -93,7 +93,9 @@ class WebhookEndpoint:
                 if self._request_uri == "/"
                 else format_http_error(error).replace(self._request_uri, HIDDEN)
             )
-            raise SinkUnavailable(f"{self.name} is not responding: {reason}") from error
+            raise SinkUnavailable(
+                f"{self.name} is not responding: {reason}; check the webhook's URL and its receiver"
+            ) from error
         status, is_drained = response.status, False
         retry_after_s = parse_retry_after(response.headers.get("retry-after", ""), now)
         with suppress(urllib3.exceptions.HTTPError):  # The status counts even if reading the body fails.
@@ -209,7 +211,10 @@ def load_or_create_secret(path: Path) -> tuple[str, bool]:
     except FileExistsError:  # Another relay created the file at the same time.
         return load_or_create_secret(path)
     except (OSError, UnicodeDecodeError) as error:
-        raise EngineStopped(ExitCode.USAGE, f"cannot read or create the secret in {path}: {error}") from error
+        raise EngineStopped(
+            ExitCode.USAGE,
+            f"cannot read or create the secret in {path}: {error}; check the file's path and permissions",
+        ) from error
     return secret, True
 
 

@@ -66,7 +66,7 @@ def compile_fault_library(folder: Path) -> Path:
     """Compile the preload library into `folder` and return its path. Raises RuntimeError if that fails."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
-        raise RuntimeError("no C compiler (cc) is installed")
+        raise RuntimeError("no C compiler (cc) is installed, and this fault needs one: install gcc or clang")
     library = folder / "bad_machine.so"
     command = [compiler, "-shared", "-fPIC", "-O2", "-o", str(library), str(SOURCE), "-ldl"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S_MAX, check=False)

@@ -255,7 +255,11 @@ def _count_unsplit_crossings(
     try:
         states = client.accounts(account_ids) if account_ids else []
     except Unavailable as fault:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"cannot determine which accounts are split: {fault}") from fault
+        raise EngineStopped(
+            ExitCode.UNREACHABLE,
+            f"cannot determine which accounts are split: {fault}; check the cluster with `posting-engine describe`, "
+            "and run this again",
+        ) from fault
     split_ids = {bytes(state.id) for state in states if state is not None and AccountFlag.BUCKET in state.flags}
     summary = count_crossings([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
     return summary._replace(transfers=len(pairs))
@@ -308,7 +312,7 @@ def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requeste
         message = "a cluster with several groups needs a router: add a router to cluster.yml, and connect callers to it"
         raise EngineStopped(ExitCode.REFUSED, message)
     if config.standby is not None:
-        raise EngineStopped(ExitCode.REFUSED, "a group cannot be added to a standby: promote it first")
+        raise EngineStopped(ExitCode.REFUSED, "a group cannot be added to a standby: promote the standby first")
     empty_groups = [
         group.group
         for group in config.groups

@@ -154,7 +154,9 @@ def transfer_leadership(server: Server, replica: str, group: int, *, is_starting
             problem = (
                 f"replica {replica} of group {group} did not take over, because the leader, replica {response.leader}"
             )
-            raise EngineStopped(ExitCode.REFUSED, f"{problem}, cannot reach it: start it, or see `describe`")
+            raise EngineStopped(
+                ExitCode.REFUSED, f"{problem}, cannot reach it: start replica {replica}, or see `describe`"
+            )
         if not waiter.wait_for_next_poll(response.waits_for):
             leader_status = (
                 f"replica {response.leader} is still the leader" if response.leader else "no leader is known"
@@ -220,7 +222,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     try:
         (folder / LOG_FOLDER).mkdir(parents=True)
     except FileExistsError as error:
-        message = f"another process is preparing {folder}: let it finish"
+        message = f"another process is preparing {folder}: wait for that process to finish"
         raise EngineStopped(ExitCode.REFUSED, message) from error
     prepare_replacement(ReplicaPlacement(config.cluster_id, group, replica, replicas), folder / LOG_FOLDER)
     click.echo(f"{folder} stands in for the lost folder of replica {replica}: start the node now.")

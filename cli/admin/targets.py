@@ -68,7 +68,10 @@ def targets(file: Path | None, gateways: Sequence[tuple[str, str]], folder: Path
     config = load_config(path)
     scrape_targets = list(build_scrape_targets(config, gateways))
     if not scrape_targets:
-        message = f"no process in {path} has a metrics address: give each one, such as metrics: 9100, and restart it"
+        message = (
+            f"no process in {path} has a metrics address: give each process an address, such as metrics: 9100, and "
+            "restart the processes"
+        )
         raise EngineStopped(ExitCode.CONFIG_INVALID, message)
     if file is None:
         print_json(scrape_targets)

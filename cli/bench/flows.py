@@ -157,7 +157,9 @@ def _validate(load: FlowOptions) -> None:
             "omit --secure, or measure a running cluster with --server, --gateway and --token"
         )
     if load.rate is not None and load.rate * load.duration_s < 1:
-        raise click.UsageError(f"--rate {load.rate:g} sends no flow in {load.duration_s:g} s: raise it or --duration")
+        raise click.UsageError(
+            f"--rate {load.rate:g} sends no flow in {load.duration_s:g} s: raise --rate or --duration"
+        )
 
 
 @contextmanager

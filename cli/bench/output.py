@@ -33,7 +33,9 @@ class Outputs(NamedTuple):
                 if path is not None:
                     path.write_text(render(report), encoding="utf-8")
             except OSError as error:
-                failures.append(f"{path} could not be written: {error.strerror}")
+                failures.append(
+                    f"{path} could not be written: {error.strerror}; check the folder's permissions and free space"
+                )
         if self.as_json:
             print_json(report.document)
         else:

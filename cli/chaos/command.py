@@ -182,7 +182,9 @@ def chaos(
     if path.exists():
         raise _build_exists_error(path)
     if not path.parent.is_dir():
-        raise EngineStopped(ExitCode.USAGE, f"there is no folder {path.parent} for the history: make it first")
+        raise EngineStopped(
+            ExitCode.USAGE, f"there is no folder {path.parent} for the history: create the folder first"
+        )
     seed = random.getrandbits(SEED_BITS) if seed is None else seed
     if groups and not own:
         raise EngineStopped(ExitCode.USAGE, f"--groups {groups} sets the size of a new cluster: add --start FOLDER")
@@ -407,7 +409,7 @@ def _check_and_report(path: Path, as_json: bool) -> None:
         written_page = page_path
         _report_path(path, ".json").write_text(json.dumps(json_report, indent=2))
     except OSError as error:
-        click.echo(f"the report could not be written: {error}", err=True)
+        click.echo(f"the report could not be written: {error}; check the folder's permissions and free space", err=True)
     if as_json:
         print_json(json_report)
     else:

@@ -28,6 +28,7 @@ from cli.ledger.accounts import describe_remaining_limit
 from cli.options import ID, build_transfer_refusal
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
@@ -134,10 +135,9 @@ def post_with_retries(
     if not may_be_logged:
         code = ExitCode.UNREACHABLE if reported_fault.code in TRANSIENT_CODES else ExitCode.REFUSED
         raise EngineStopped(code, f"nothing was posted: {format_fault(reported_fault)}")
+    cause = format_fault(reported_fault).replace(f"; {MONEY_MAY_HAVE_MOVED}", "")  # Give that advice only once.
     advice = f"the money may have moved: post it again with --id {id_text(retry_id)}, and it moves once"
-    raise EngineStopped(
-        ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {format_fault(reported_fault)}; {advice}"
-    )
+    raise EngineStopped(ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {cause}; {advice}")
 
 
 def _warn_about_missing_details(request: PostTransfersRequest, results: Sequence[TransferResult]) -> None:
@@ -148,7 +148,7 @@ def _warn_about_missing_details(request: PostTransfersRequest, results: Sequence
         if result.balances.HasField("fault")
     ]
     if request.with_balances and not results[0].HasField("balances"):
-        warnings.append("the server runs an older version that reports no balances: upgrade it")
+        warnings.append("the server runs an older version that reports no balances: upgrade the server")
     if request.transfers[0].metadata and not any(result.HasField("moved") for result in results):
         warnings.append(
             "the server may run an older version that ignores metadata: check the stored transfer with "

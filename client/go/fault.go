@@ -82,7 +82,7 @@ func malformed(problem string) *fault {
 
 // optionIgnored builds the fault for a read whose option an older server has ignored, so that its result would mislead.
 func optionIgnored(option string) *fault {
-	message := "the server runs an older version that ignores " + option + ": upgrade it, or connect to an upgraded router"
+	message := "the server runs an older version that ignores " + option + ": upgrade the server, or connect to an upgraded router"
 	return &fault{code: codes.Unimplemented, message: message, reason: "OPTION_IGNORED", item: -1}
 }
 

@@ -233,7 +233,9 @@ def wrong_type(words: str, field: str = "") -> WrongType:
 
 def option_ignored(option: str) -> Fault:
     """Build the fault for a read whose `option` an older server has ignored, so that its result would mislead."""
-    message = f"the server runs an older version that ignores {option}: upgrade it, or connect to an upgraded router"
+    message = (
+        f"the server runs an older version that ignores {option}: upgrade the server, or connect to an upgraded router"
+    )
     return Fault(ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, message, "OPTION_IGNORED", "no"), outcome_unknown=False)
 
 
@@ -275,7 +277,7 @@ def decode_status(status: Status) -> ErrorStatus:
     )
 
 
-_OLD_SERVER_MESSAGE: Final = "the server runs an older version that does not support this call: upgrade it"
+_OLD_SERVER_MESSAGE: Final = "the server runs an older version that does not support this call: upgrade the server"
 _HTTP_413: Final = "Received http2 header with status: 413"
 TOO_LARGE: Final = ErrorStatus(
     grpc.StatusCode.FAILED_PRECONDITION,

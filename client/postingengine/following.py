@@ -68,7 +68,7 @@ TRANSFER_EVENT_KINDS: Final = frozenset(
 )
 _STREAM_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
 _STREAM_ENDED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
-_OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade it"
+_OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade the server"
 
 Begin: TypeAlias = str | Time | None
 """Where an event stream starts: a cursor, a time (0 for the very first event), or None for new events only."""

@@ -169,7 +169,8 @@ def require_answers(packed: bytes, faults: int) -> None:
         missing_count = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
     if missing_count > faults:
         raise ValueError(
-            f"the server's response is invalid: {missing_count - faults} items have neither an outcome nor a fault"
+            f"the server's response is invalid: {missing_count - faults} items have neither an outcome nor a fault; "
+            "they may have taken effect, so retry with the same ids, and report this as a bug"
         )
 
 

@@ -196,7 +196,10 @@ def decode_change(data: bytes) -> SettingsChange:
     try:
         change: SettingsChange = msgspec.msgpack.decode(data, type=SettingsChange)
     except msgspec.MsgspecError as error:
-        message = f"a log record changes the settings in a way that this engine does not know ({error}): upgrade it"
+        message = (
+            f"a log record changes the settings in a way that this engine does not know ({error}): upgrade this "
+            "server to the release of its group's leader"
+        )
         raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
     return change
 

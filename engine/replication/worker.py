@@ -236,5 +236,7 @@ def _run_catching_failure(job: DiskJob) -> EngineStopped | None:
     except EngineStopped as fatal_error:
         return fatal_error
     except Exception as error:  # a bug must stop the whole process, not just this thread
-        return EngineStopped(ExitCode.FAILED, f"the log's thread failed: {error!r}; report this and start again")
+        return EngineStopped(
+            ExitCode.FAILED, f"the log's thread failed: {error!r}; report this as a bug, and restart this replica"
+        )
     return None

@@ -266,6 +266,10 @@ def stale_placement(message: str) -> Fault:
     return Fault(ABORTED, Reason.PLACEMENT_STALE, message, retry_after_ms=0)
 
 
+MONEY_MAY_HAVE_MOVED: Final = "the money may have moved: retry with the same ids"
+"""The advice that ends the fault of a post whose outcome is unknown."""
+
+
 def outcome_unknown(message: str) -> Fault:
     """Return the fault for a request that may have been logged. A retry with the same ids returns its outcome."""
     return unavailable(Reason.FATE_UNKNOWN, message, logged=Logged.UNKNOWN)
@@ -281,7 +285,10 @@ def after_unknown(fault: Fault) -> Fault:
         return fault
     # A caller that saw this reason would send the request to another group as if it were new.
     if fault.reason == Reason.PLACEMENT_STALE:
-        return outcome_unknown("some accounts are moving to another group; retry with the same ids")
+        return outcome_unknown(
+            "some accounts are moving to another group, and an earlier attempt may have taken effect; retry with the "
+            "same ids"
+        )
     return fault._replace(logged=Logged.UNKNOWN)
 
 
@@ -306,7 +313,9 @@ CALLER_CANCELLED: Final = Fault(
     status_code_number(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response"
 )
 """The fault of a request that its caller cancelled. It is used only inside this server, and is never sent."""
-INTERNAL_ERROR: Final = outcome_unknown("the server has a bug; retry with the same ids")
+INTERNAL_ERROR: Final = outcome_unknown(
+    "the server has a bug: see its log; a write may have taken effect, so retry with the same ids"
+)
 
 
 def fault_to_status(fault: Fault) -> Status:
@@ -351,7 +360,7 @@ def fault_from_rpc_error(error: grpc.aio.AioRpcError) -> Fault | None:
         if key == DETAILS_KEY and isinstance(value, bytes):
             return fault_from_status(Status.FromString(value))
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        message = "the node runs an older version that does not support this call: upgrade it"
+        message = "the node runs an older version that does not support this call: upgrade the node"
         return Fault(status_code_number(error.code()), Reason.CALL_UNKNOWN, message)
     return None
 

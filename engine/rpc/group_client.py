@@ -808,7 +808,10 @@ class GroupClient:
             return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)
         self.responsiveness.record_timeout(started_s)
         if may_be_logged:
-            message = f"group {self.group} did not answer within the deadline; retry with the same ids"
+            message = (
+                f"group {self.group} did not answer within the deadline; a write may have taken effect, so retry with "
+                "the same ids"
+            )
             return faults.outcome_unknown(message)._replace(group=self.group)
         message = f"group {self.group} has no leader that can be reached; try again shortly"
         return faults.unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=self.group)

@@ -9,14 +9,22 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import Final, Protocol, TypeAlias
 
-from engine.rpc.faults import DEADLINE_MARGIN_S_MAX, INTERNAL_ERROR, CallFailed, Fault, Logged, deadline_passed
+from engine.rpc.faults import (
+    DEADLINE_MARGIN_S_MAX,
+    INTERNAL_ERROR,
+    MONEY_MAY_HAVE_MOVED,
+    CallFailed,
+    Fault,
+    Logged,
+    deadline_passed,
+)
 from engine.rpc.grpc.server import Context
 
 LOG: Final = logging.getLogger(__name__)
 
 TIMEOUT_GRACE_S: Final = 0.1
 """A batch that is still unanswered this long after its timeout is cancelled, as gRPC cancels an expired call."""
-TIMED_OUT: Final = deadline_passed("the batch timed out; retry with the same ids", logged=Logged.UNKNOWN)
+TIMED_OUT: Final = deadline_passed(f"the batch timed out; {MONEY_MAY_HAVE_MOVED}", logged=Logged.UNKNOWN)
 
 Reply: TypeAlias = Callable[[bytes | Fault], None]
 """A callback that sends a call's serialized response, or its fault."""
@@ -71,5 +79,5 @@ def _read_response(task: "asyncio.Task[bytes]") -> bytes | Fault:
     except (asyncio.CancelledError, TimeoutError):
         return TIMED_OUT
     except Exception:
-        LOG.exception("a call failed with an unexpected error")
+        LOG.exception("a call failed with an unexpected error: report this as a bug")
         return INTERNAL_ERROR

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import StepResponses, StepResponsesDecodeError, decode_step_responses
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
-from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Reason, outcome_unknown
 from engine.rpc.group_client import GroupClient
 from engine.rpc.message_parts import prepend_field
 from engine.rpc.tcp_transport.frames import STEP, Metadata
@@ -72,10 +72,16 @@ async def send_steps(
         step_responses = decode_step_responses(response.answers)
     except StepResponsesDecodeError as error:
         raise CallFailed(
-            outcome_unknown(f"group {group} sent a response that cannot be read: {error}; retry with the same ids")
+            outcome_unknown(
+                f"group {group} sent a response that cannot be read: {error}; check that all servers run the same "
+                f"release; {MONEY_MAY_HAVE_MOVED}"
+            )
         ) from error
     if len(step_responses.entries) != step_count:
-        message = f"group {group} returned {len(step_responses.entries)} responses for {step_count} cross-group steps"
+        message = (
+            f"group {group} returned {len(step_responses.entries)} responses for {step_count} two-phase commit "
+            f"commands, which is a bug; {MONEY_MAY_HAVE_MOVED}"
+        )
         raise CallFailed(outcome_unknown(message))
     return StepReplies(step_responses, response.log_index)
 

@@ -368,7 +368,10 @@ class _Stream:
         except TimeoutError:
             return TIMED_OUT
         except Exception:
-            LOG.exception("a batch on a posting stream failed with an unexpected error")
+            LOG.exception(
+                "a batch on a posting stream failed with an unexpected error, so its caller must retry with the same "
+                "ids: report this as a bug"
+            )
             return INTERNAL_ERROR
         finally:
             if timeout_timer is not None:

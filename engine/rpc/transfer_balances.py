@@ -142,7 +142,10 @@ class _BalanceReader:
             except CallFailed as error:
                 self._faults[account] = error.fault
             except Exception:  # The caller must still get its outcomes.
-                LOG.exception("the balances after a transfer could not be read")
+                LOG.exception(
+                    "the balances after a transfer could not be read, which does not affect the transfer's outcome: "
+                    "report this as a bug"
+                )
                 self._faults[account] = _BUG
 
     async def _read_point(self, account: bytes, bookings: Sequence[_Booking]) -> None:

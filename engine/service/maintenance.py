@@ -136,7 +136,11 @@ class Maintenance:
             spare_bytes = replica.identity.config.limits.disk_free_bytes_min
             space = await self._loop.run_in_executor(None, replica.machine.space, spare_bytes)
         except OSError as error:
-            LOG.warning("the free space on this replica's disk cannot be measured: %s", error)
+            LOG.warning(
+                "the free space on this replica's disk cannot be measured: %s; check that the data folder is still "
+                "mounted",
+                error,
+            )
             return
         replica.disk_bytes_free = space.disk_bytes_free
         budget.record_measurement(

@@ -12,7 +12,16 @@ from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.replication.interface import LEVEL_7, ReplicatedLog, Role
 from engine.rpc.deadlines import DeadlineWatch
-from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, outcome_unknown, overloaded, unavailable
+from engine.rpc.faults import (
+    MONEY_MAY_HAVE_MOVED,
+    CallFailed,
+    Fault,
+    Reason,
+    deadline_passed,
+    outcome_unknown,
+    overloaded,
+    unavailable,
+)
 from engine.rpc.texts import Texts
 from engine.service.cold.fetching import FetchingApplier
 from engine.service.cold.thawing import ThawingBatcher
@@ -39,7 +48,7 @@ Steps = TypeVar("Steps", StepSubmission, RunSubmission)
 
 _DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the request finished; retry with a longer deadline"
 _STEPS_EXPIRED: Final = outcome_unknown(
-    "the cross-group steps got no response before the deadline; send the same steps again"
+    f"the group did not finish its part of a cross-group transaction before the deadline; {MONEY_MAY_HAVE_MOVED}"
 )
 _NO_SETTINGS_MESSAGE: Final = "this group is starting for the first time, and has no settings yet; retry shortly"
 _COPYING_MESSAGE: Final = (

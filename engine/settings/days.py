@@ -301,7 +301,7 @@ class DayChanges(SettingsCoordinator):
                 f"with this calendar the current business day would be {format_day_ordinal(new_day)}, "
                 f"but velocity limits are counting {format_day_ordinal(old_day)}"
             )
-            message = f"{problem}: change it at a time when both calendars have the same business day"
+            message = f"{problem}: change the calendar at a time when both calendars have the same business day"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="calendar"))
 
     def _require_closable(self, days: CalendarState, day: int) -> ClosedDay:

@@ -235,7 +235,11 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
             return _decoder.decode(value)
         except msgspec.MsgspecError as error:
             message = f"{self._folder} has account metadata that this release cannot decode ({error})"
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: upgrade it") from error
+            raise EngineStopped(
+                ExitCode.DATA_DAMAGED,
+                f"{message}: if a newer release wrote this folder, upgrade this server; otherwise the data is "
+                "damaged, so restore or replace this replica",
+            ) from error
 
 
 def apply_metadata_change(values: MetadataByAccount, block: Block) -> None:

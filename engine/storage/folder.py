@@ -149,7 +149,7 @@ def _lock_folder(path: Path) -> IO[bytes]:
     except BlockingIOError as error:
         file.close()
         raise EngineStopped(
-            ExitCode.FOLDER_IN_USE, f"another process has {path} open: stop it, or use another folder"
+            ExitCode.FOLDER_IN_USE, f"another process has {path} open: stop that process, or use another folder"
         ) from error
     return file
 

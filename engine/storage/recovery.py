@@ -104,7 +104,9 @@ def open_state(
             state, summary = _open(folder, group, limits, source)
     except ColdStorageFailed as error:
         raise EngineStopped(
-            ExitCode.UNREACHABLE, f"rebuilding this replica's state needs the whole journal, but {error}"
+            ExitCode.UNREACHABLE,
+            "rebuilding this replica's state needs the whole journal, but its older part cannot be fetched from "
+            f"cold storage: {error}",
         ) from error
     except Exception as error:  # A damaged page can cause any kind of exception.
         if not isinstance(error, EngineStopped) or error.code == ExitCode.FAILED:

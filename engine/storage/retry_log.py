@@ -54,7 +54,10 @@ class RetryLog:
         except OSError as error:
             if not self._has_failed:
                 LOG.warning(
-                    "%s cannot be written (%s), so transfer histories will be missing retries", self._file, error
+                    "%s cannot be written (%s), so transfer histories will be missing retries: check the folder's "
+                    "permissions and free space",
+                    self._file,
+                    error,
                 )
             self._has_failed = True
 

@@ -14,7 +14,7 @@ import numpy as np
 from engine.core.formats.records import ID, Words
 from engine.core.outcomes import ResultFlag
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
-from engine.rpc.faults import Fault, outcome_unknown, stale_placement
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, Fault, outcome_unknown, stale_placement
 from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes, expand_to_chains
 
@@ -42,7 +42,7 @@ UNRESPONSIVE_RETRY_MS: Final = 250
 It is long because thousands of callers may retry.
 """
 STILL_IN_PROGRESS: Final = outcome_unknown(
-    "this transfer is taking longer than the rest of its batch; retry with the same ids"
+    f"this transfer is taking longer than the rest of its batch; {MONEY_MAY_HAVE_MOVED}"
 )._replace(retry_after_ms=0)
 """The error for a transfer that is merely slower than its batch. An immediate retry waits for the same work."""
 RESULT_RETENTION_S: Final = 5.0
@@ -259,7 +259,7 @@ class BackgroundWork:
             if len(unresponsive_groups) == 1
             else f"groups {', '.join(map(str, unresponsive_groups))} do"
         )
-        fault = outcome_unknown(f"{names} not answer; retry with the same ids")
+        fault = outcome_unknown(f"{names} not answer; {MONEY_MAY_HAVE_MOVED}")
         return fault._replace(retry_after_ms=UNRESPONSIVE_RETRY_MS, group=unresponsive_groups[0])
 
 
@@ -288,7 +288,7 @@ def _copy_background_result(result: BatchResults, row: int, background_row: Back
     if background_row.row in results.recorded:
         result.recorded.add(row)
     if (task := background_row.part.task).done() and (task.cancelled() or task.exception() is not None):
-        result.fail(rows, outcome_unknown("the router failed while posting this transfer; retry with the same ids"))
+        result.fail(rows, outcome_unknown(f"the router failed while posting this transfer; {MONEY_MAY_HAVE_MOVED}"))
     elif background_row.row in results.faults:
         result.recorded.add(row)  # Another router may have posted the row since this fault.
         result.fail(rows, results.faults[background_row.row])

@@ -224,7 +224,10 @@ class CallGatherer:
         except CallFailed as error:
             fault = error.fault._replace(item=None)
         except Exception:
-            logger.exception("a batch of merged requests failed with an unexpected error")
+            logger.exception(
+                "a batch of merged requests failed with an unexpected error, so their callers must retry with the "
+                "same ids: report this as a bug"
+            )
         finally:
             if self._latest_batches.get(key) is calls:
                 del self._latest_batches[key]

@@ -13,7 +13,7 @@ from engine.core.batch_io import RESULT_DTYPE
 from engine.core.formats.records import Words
 from engine.rpc import faults
 from engine.rpc.batch import Batch
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, Reason
 from engine.rpc.group_client import (
     RESENDS_WAITING,
     RETRY_ELSEWHERE_REASONS,
@@ -41,7 +41,7 @@ The failed attempt must have taken at least this long, and at least this much ti
 _PACKED_FIELD: Final = PostTransfersRequest.PACKED_FIELD_NUMBER
 _ATTEMPT_TAG: Final = b"\x18"
 _SHARED_FIELD: Final = b"\x20\x01"
-_FOREIGN_STATUS: Final = faults.outcome_unknown("a group gave no outcome for this transfer; retry with the same ids")
+_FOREIGN_STATUS: Final = faults.outcome_unknown(f"a group gave no outcome for this transfer; {MONEY_MAY_HAVE_MOVED}")
 """The fault that stands in for an item's status if the engine did not produce that status."""
 
 

@@ -22,7 +22,7 @@ from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RE
 from engine.core.id_tables import RecentIds
 from engine.rpc.driver.items import select_texts
 from engine.rpc.driver.transaction import OriginalElsewhere, PlanWithdrawn, TransactionDriver
-from engine.rpc.faults import CallFailed, Fault, invalid, outcome_unknown
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, invalid, outcome_unknown
 from engine.rpc.texts import has_metadata
 from router.posting.batch_results import BatchResults
 from router.posting.bucket_chains import drive_on_buckets
@@ -40,7 +40,7 @@ PLAN_ATTEMPTS_MAX: Final = 8
 Another attempt is needed if an original transfer ran elsewhere, or if a concurrent request has changed its remainder.
 """
 ORIGINAL_CHANGING: Final = outcome_unknown(
-    "the original transfer of this chain is being changed by another request; retry with the same ids"
+    f"the original transfer of this chain is being changed by another request; {MONEY_MAY_HAVE_MOVED}"
 )
 _RESERVE, _REVERSE, _VARIABLE_FLAGS = int(Kind.RESERVE), int(Kind.REVERSE), int(VARIABLE_FLAGS)
 

@@ -61,7 +61,10 @@ _RESULT: Final = struct.Struct("<QQHHI")
 _POSTED, _REPLAYED = int(Outcome.POSTED), int(ResultFlag.REPLAYED)
 _BEFORE_REPLY, _AFTER_REPLY = Failpoint.ROUTER_BEFORE_REPLY, Failpoint.ROUTER_AFTER_REPLY
 _ONLY_ROW: Final = np.zeros(1, np.int64)
-_FAILURE_MESSAGE: Final = "a single cross-group post failed with an unexpected error"
+_FAILURE_MESSAGE: Final = (
+    "a single cross-group post failed with an unexpected error, so its caller must retry with the same id: report "
+    "this as a bug"
+)
 
 if np.frombuffer(_RESULT.pack(1, 2, 3, 4, 5), RESULT_DTYPE).tolist() != [(1, 2, 3, 4, 5)]:
     raise AssertionError("the two layouts of a result differ")

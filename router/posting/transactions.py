@@ -36,7 +36,7 @@ from engine.rpc.driver.transaction import (
     RouteDoubted,
     TransactionDriver,
 )
-from engine.rpc.faults import CallFailed, Fault, outcome_unknown
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
 from router.posting.array_steps import EarlierResponses, resume_driver
 from router.posting.batch_results import BatchResults
 from router.posting.classify import list_accounts
@@ -48,7 +48,7 @@ from router.posting.state import PostingState
 
 RUNNING_MAX: Final = 1024
 _NO_TIME_LEFT: Final = outcome_unknown(
-    "the batch has more cross-group transactions than can finish within the deadline; retry with the same ids"
+    f"the batch has more cross-group transactions than can finish within the deadline; {MONEY_MAY_HAVE_MOVED}"
 )._replace(retry_after_ms=0)
 
 

@@ -111,7 +111,10 @@ class BucketManager:
                 try:
                     await self.refresh()
                 except Exception:
-                    logger.exception("the directory of split accounts could not be read")
+                    logger.exception(
+                        "the directory of split accounts could not be read because of an unexpected error; if this "
+                        "repeats, report it as a bug"
+                    )
                 await asyncio.sleep(DIRECTORY_REFRESH_S if self._is_read else FIRST_READ_RETRY_S)
         finally:
             if self._refresh_task is not None:  # Stop the read before the channels close.

@@ -67,7 +67,10 @@ class SplitMaintenance:
         except CallFailed as error:
             logger.info("the maintenance of split accounts is postponed: %s", error)
         except Exception:
-            logger.exception("the maintenance of split accounts failed")
+            logger.exception(
+                "the maintenance of split accounts failed unexpectedly, which may delay interrupted splits and "
+                "updates; if this repeats, report it as a bug"
+            )
 
     # ---- Interrupted splits ----
 

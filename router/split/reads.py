@@ -564,7 +564,7 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
     if not share.HasField("state"):
         message = (
             f"group {head.read_at.group} runs an earlier release that cannot report its bucket of a split account; "
-            "upgrade it"
+            "upgrade that group's replicas"
         )
         raise CallFailed(unavailable(Reason.NOT_READY, message))
     moves = share.state.balances

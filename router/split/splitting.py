@@ -134,7 +134,7 @@ class AccountSplitter:
             other_refusal = faults.refused(
                 Reason.BUCKETS_INVALID,
                 f"the split is incomplete, because group {group} refused to create its bucket of the account: "
-                f"{outcome.name}",
+                f"{outcome.name}; `posting-engine errors` explains that outcome",
             )
             raise CallFailed(_SPLIT_REFUSALS.get(outcome, other_refusal))
         return position

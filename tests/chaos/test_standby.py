@@ -50,7 +50,7 @@ def test_standby_follows_the_archive_and_takes_over_from_the_primary(cluster: Cl
         assert "is a read-only standby" in described.stdout
         assert "replica b of group 0 has all that was logged until 20" in described.stdout
         for words in (("lead", "a"), ("replicas", "a")):
-            assert "promote it first" in run(*words, "--server", standby.router, "--deadline", "5").stderr
+            assert "promote the standby first" in run(*words, "--server", standby.router, "--deadline", "5").stderr
         assert run("upgrade", "--check", "--folder", str(folder)).returncode == 0
 
         cluster.close()

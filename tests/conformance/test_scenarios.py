@@ -525,7 +525,7 @@ def test_a_client_reports_an_earlier_release_that_ignored_a_field(
     for op, fields in calls:
         response = driver.call(op, **fields)
         assert "error" in response, (op, fields)
-        assert "upgrade it" in response["message"], response
+        assert "upgrade the server" in response["message"], response
     update(driver, accounts.shop, frozen=True)
     check(driver.call("statement", account=accounts.shop), {"entries": []})
 

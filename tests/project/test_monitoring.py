@@ -260,6 +260,6 @@ def test_listing_scrape_targets_fails_without_metrics_addresses(tmp_path: Path) 
         msgspec.structs.replace(one, replicas=(msgspec.structs.replace(one.replicas[0], metrics=None),))
         for one in config.groups
     )
-    with pytest.raises(EngineStopped, match="give each one") as stopped:
+    with pytest.raises(EngineStopped, match="give each process an address") as stopped:
         targets(msgspec.structs.replace(config, groups=groups, routers=()), tmp_path)
     assert stopped.value.code is ExitCode.CONFIG_INVALID

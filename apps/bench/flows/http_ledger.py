@@ -104,7 +104,9 @@ class _ConnectionPool:
             writer.write(request)
             while not response.is_complete:
                 if not (chunk := await reader.read(READ_BYTES_MAX)):
-                    raise ConnectionResetError("the gateway closed the connection")
+                    raise ConnectionResetError(
+                        "the gateway closed the connection before its response was complete: see the gateway's log"
+                    )
                 parser.feed_data(chunk)
         finally:
             if response.is_complete and not response.closes_connection:

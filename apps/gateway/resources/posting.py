@@ -238,7 +238,11 @@ async def read_decided_chain(call: Call, any_leg: bytes) -> list[StoredTransfer]
     """Read a leg's chain. Only a decided chain has final amounts, from which a retry derives the same legs."""
     legs = await call.session.client.chain(any_leg)
     if any(leg.chain_state is ChainState.OPEN for leg in legs):
-        raise request_error(503, "NOT_READY", "the chain has no outcome yet: resend the request later with the same id")
+        raise request_error(
+            503,
+            "NOT_READY",
+            "the chain has no outcome yet, so the money may have moved: resend the request later with the same id",
+        )
     return legs
 
 

@@ -116,7 +116,8 @@ class BatchCall:
             if len(results.packed) != len(pending) * RESULT_BYTES:
                 raise ValueError(
                     f"the server's response has the wrong size: {len(results.packed)} bytes of results for "
-                    f"{len(pending)} items"
+                    f"{len(pending)} items; they may have taken effect, so retry with the same ids, and report this "
+                    "as a bug"
                 )
             require_answers(results.packed, len(results.statuses))
         except (ValueError, DecodeError) as error:

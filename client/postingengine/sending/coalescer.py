@@ -391,7 +391,8 @@ class Coalescer:
         rows, packed_moved = len(batch.waiters), response.packed_moved
         if len(results) != rows * PACKED_RESULT.size:
             raise ValueError(
-                f"the server's response has the wrong size: {len(results)} bytes of results for {rows} transfers"
+                f"the server's response has the wrong size: {len(results)} bytes of results for {rows} transfers; the "
+                "money may have moved, so retry with the same ids, and report this as a bug"
             )
         for (position, timestamp, outcome, flags, group), waiter in zip(
             PACKED_RESULT.iter_unpack(results), batch.waiters, strict=True

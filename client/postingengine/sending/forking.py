@@ -29,7 +29,8 @@ _POLLER: Final = "_poll_wrapper"
 _GRPC_UNUSABLE_AFTER_FORK: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE,
     "this process was forked while its parent had an AsyncClient or another asyncio gRPC channel open, so gRPC "
-    "cannot work here: close it before the fork, or start the process with multiprocessing's `spawn`",
+    "cannot work here: close that client or channel before the fork, or start the process with multiprocessing's "
+    "`spawn`",
     "FORKED",
     "no",
 )

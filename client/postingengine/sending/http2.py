@@ -166,7 +166,10 @@ class StreamCall:
             return None
         is_compressed, size = _MESSAGE_HEAD.unpack_from(data)
         if is_compressed or size > RESPONSE_BYTES_MAX:
-            raise CallEnded(f"the server sent a compressed or oversized message of {size} bytes")
+            raise CallEnded(
+                f"the server sent a compressed or oversized message of {size} bytes: check any proxy in front of the "
+                "server"
+            )
         end = _MESSAGE_HEAD.size + size
         if len(data) < end:
             return None

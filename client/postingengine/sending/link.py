@@ -114,7 +114,9 @@ class BinaryConnection:
             self._take(received)
         while len(data) < _LENGTH.size or len(data) < (end := _LENGTH.size + _LENGTH.unpack_from(data)[0]):
             if len(data) > RESPONSE_BYTES_MAX:
-                raise CallEnded("the server sent an oversized message")
+                raise CallEnded(
+                    "the server sent an oversized message: check that the client and the server run compatible releases"
+                )
             self._receive(until_s)
         message = bytes(data[_LENGTH.size : end])
         del data[:end]

@@ -67,7 +67,7 @@ export class Fault extends Error {
 /** Throws a `Fault` if a request has an option that an older server ignored, so that the result would mislead. */
 export function requireApplied(option: string, isRequested: boolean | undefined, isApplied: boolean): void {
   if (isRequested && !isApplied) {
-    const message = `the server runs an older version that ignores ${option}: upgrade it, or connect to an upgraded router`;
+    const message = `the server runs an older version that ignores ${option}: upgrade the server, or connect to an upgraded router`;
     throw new Fault({ ...toldBy({ code: status.UNIMPLEMENTED, message, details: [] }), reason: "OPTION_IGNORED", mayBeLogged: false }, false, []);
   }
 }

@@ -272,7 +272,7 @@ def warm_up() -> None:
     replay_rows(ledger_state, np.empty((0, RECORD_WORDS), np.uint64), 0)
 
 
-UNKNOWN_KIND_MESSAGE: Final = "a log record contains record kinds that this engine does not know: upgrade it"
+UNKNOWN_KIND_MESSAGE: Final = "a log record contains record kinds that this engine does not know: upgrade this server"
 MISSING_ROW_MESSAGE: Final = (
     "the store is missing a row that the ledger state refers to: restore or replace this replica"
 )

@@ -359,8 +359,8 @@ def decode_transaction(data: bytes) -> PlannedTransaction:
     version, coordinator, legs, resolved_count = _HEADER.unpack_from(data)
     if version not in (PLAN_VERSION, RESOLVED_PLAN_VERSION):
         raise TransactionDecodeError(
-            f"chain format {version} is unknown to this engine, which reads up to {RESOLVED_PLAN_VERSION}: upgrade "
-            "this server"
+            f"chain format {version} is unknown to this engine, which reads up to {RESOLVED_PLAN_VERSION}, so the "
+            "sender may run a newer release"
         )
     rows_offset = _HEADER.size + legs * 4 + (-legs * 4) % 8
     rows_end = rows_offset + legs * RECORD_BYTES

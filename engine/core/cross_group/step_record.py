@@ -230,13 +230,15 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
     if version in COMPACT_VERSIONS:
         return _decode_runs(row_array, payload, steps, amounts)
     if version != STEPS_VERSION:
-        raise StepsDecodeError(f"cross-group steps of format {version} are unknown to this engine: upgrade it")
+        raise StepsDecodeError(
+            f"cross-group records of format {version} are unknown to this engine: upgrade this server"
+        )
     sides_offset = PAYLOAD_HEADER.size + steps * STEP.itemsize
     amounts_offset = sides_offset + 4 * count + -4 * count % 8
     if count != len(row_array) or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize:
         raise StepsDecodeError(
-            f"a cross-group record has the wrong size: its header announces {steps} steps and {count} rows; got "
-            f"{len(payload)} bytes and {len(row_array)} rows"
+            f"a cross-group record has the wrong size: its header announces {steps} two-phase commit commands and "
+            f"{count} rows; got {len(payload)} bytes and {len(row_array)} rows"
         )
     record = StepRecord(
         row_array,
@@ -262,8 +264,8 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
         or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize
     ):
         raise StepsDecodeError(
-            f"a cross-group record has the wrong size for its {runs} ranges of batched steps; got {len(payload)} "
-            f"bytes and {count} rows"
+            f"a cross-group record has the wrong size for its {runs} batches of transfers; got {len(payload)} bytes "
+            f"and {count} rows"
         )
     steps, sides = np.empty((count, STEP.itemsize // 8), np.uint64), np.empty((count, 2), np.uint16)
     if not decode_step_runs(
@@ -274,7 +276,8 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
         sides,
     ):
         raise StepsDecodeError(
-            f"a cross-group record is malformed: it must have one step for each of its {count} transfers"
+            f"a cross-group record is malformed: it must have one two-phase commit command for each of its {count} "
+            "transfers"
         )
     amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
     record = StepRecord(rows, np.frombuffer(steps, STEP), sides, amount_entries, True, stores_digests)
@@ -310,9 +313,13 @@ def _check_row_ranges(record: StepRecord) -> None:
         record.steps["first_row"], record.steps["rows"], len(record.rows)
     )
     if not are_contiguous:
-        raise StepsDecodeError("a cross-group record is malformed: its steps must cover consecutive rows of transfers")
+        raise StepsDecodeError(
+            "a cross-group record is malformed: its two-phase commit commands must cover consecutive rows of transfers"
+        )
     if has_empty_range:
-        raise StepsDecodeError("a cross-group record is malformed: one of its steps has no row with a transfer")
+        raise StepsDecodeError(
+            "a cross-group record is malformed: one of its two-phase commit commands has no row with a transfer"
+        )
     _check_amounts(record)
 
 

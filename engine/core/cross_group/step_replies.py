@@ -50,12 +50,12 @@ def read_replies(data: bytes, transactions: Sequence[PlannedTransaction], group:
         version, _, count, amount_count, reservation_count = PAYLOAD_HEADER.unpack_from(data)
         if version != STEP_RESPONSES_VERSION or count != len(transactions):
             raise StepResponsesDecodeError(
-                f"expected responses to {len(transactions)} cross-group steps in format {STEP_RESPONSES_VERSION}; got "
-                f"{count} responses of format {version}"
+                f"expected responses to {len(transactions)} two-phase commit commands in format "
+                f"{STEP_RESPONSES_VERSION}; got {count} responses of format {version}"
             )
         return _read_sections(data, transactions, group, amount_count, reservation_count)
     except (struct.error, IndexError) as error:
-        raise StepResponsesDecodeError(f"the responses to cross-group steps are damaged: {error}") from error
+        raise StepResponsesDecodeError(f"the responses to two-phase commit commands are damaged: {error}") from error
 
 
 def read_states(
@@ -103,7 +103,8 @@ def _read_sections(
         replies.append(StepReply(logged, flags, reason, leg, position, time_ns, digest))
     if amounts_left or reservations_left or offset != len(data):
         raise StepResponsesDecodeError(
-            "the responses to cross-group steps are malformed: the counts in their header do not match their contents"
+            "the responses to two-phase commit commands are malformed: the counts in their header do not match their "
+            "contents"
         )
     return replies
 

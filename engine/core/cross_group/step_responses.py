@@ -135,22 +135,22 @@ def decode_step_responses(data: bytes | memoryview) -> StepResponses:
     """
     if len(data) < _HEADER.size:
         raise StepResponsesDecodeError(
-            f"the responses to cross-group steps are truncated: their {len(data)} bytes are shorter than their header "
-            f"of {_HEADER.size} bytes"
+            f"the responses to two-phase commit commands are truncated: their {len(data)} bytes are shorter than "
+            f"their header of {_HEADER.size} bytes"
         )
     version, _, count, amounts, reservations = _HEADER.unpack_from(data)
     if version != STEP_RESPONSES_VERSION:
         raise StepResponsesDecodeError(
             f"cross-group responses of format {version} are unknown to this engine, which reads format "
-            f"{STEP_RESPONSES_VERSION}: upgrade this server"
+            f"{STEP_RESPONSES_VERSION}, so the sender may run a newer release"
         )
     amounts_offset = _HEADER.size + count * STEP_RESPONSE.itemsize
     reservations_offset = amounts_offset + amounts * STEP_AMOUNT.itemsize
     transactions_offset = reservations_offset + reservations * STEP_RESERVATION.itemsize
     if transactions_offset > len(data):
         raise StepResponsesDecodeError(
-            f"the responses to cross-group steps are truncated: {count} responses need {transactions_offset} bytes; "
-            f"got {len(data)}"
+            f"the responses to two-phase commit commands are truncated: {count} responses need {transactions_offset} "
+            f"bytes; got {len(data)}"
         )
     responses = StepResponses(
         np.frombuffer(data, STEP_RESPONSE, count, _HEADER.size),
@@ -160,7 +160,8 @@ def decode_step_responses(data: bytes | memoryview) -> StepResponses:
     )
     if not _counts_match(responses):
         raise StepResponsesDecodeError(
-            "the responses to cross-group steps are malformed: the counts in their header do not match their contents"
+            "the responses to two-phase commit commands are malformed: the counts in their header do not match their "
+            "contents"
         )
     return responses
 

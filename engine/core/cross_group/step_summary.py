@@ -120,7 +120,8 @@ def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None
 def _require_all_rows(has_all_rows: bool, rows: Words) -> None:
     if not has_all_rows:
         raise StepsDecodeError(
-            f"a cross-group record is malformed: it must have one step for each of its {len(rows)} transfers"
+            "a cross-group record is malformed: it must have one two-phase commit command for each of its "
+            f"{len(rows)} transfers"
         )
 
 

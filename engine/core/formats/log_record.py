@@ -165,7 +165,7 @@ CACHED_CALLERS_MAX: Final = 256
 _pack_word: Final = struct.Struct("<Q").pack
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
 _UNKNOWN_VERSION: Final = f"log record format {{}} is unknown to this engine, which reads up to {READABLE_VERSIONS[-1]}"
-_UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgrade it"
+_UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgrade this server"
 
 
 class Caller(NamedTuple):

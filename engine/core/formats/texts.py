@@ -146,7 +146,7 @@ def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
         if len(value) < size or not value or value[0] not in TextKind._value2member_map_:
             raise TextsDamaged(
                 "the descriptions and metadata in a log record are truncated, or of a type that this engine does not "
-                "know: upgrade it"
+                "know"
             )
         texts.append((key, value))
         offset += size

@@ -142,7 +142,10 @@ class Model(LedgerRules):
     def apply_settings(self, settings: Settings, timestamp_ns: int) -> ModelBatchResult:
         """Replace the replicated settings, and write the journal row that marks the change."""
         if (problem := check_change(self.settings, settings)) is not None:
-            raise ValueError(f"the new cluster settings are not a valid change of the current settings: {problem}")
+            raise ValueError(
+                f"the new cluster settings are not a valid change of the current settings: {problem}; report this as "
+                "a bug"
+            )
         self._start_batch(timestamp_ns)
         return self._adopt_settings(settings)
 

@@ -285,7 +285,8 @@ class Membership:
                     ExitCode.DATA_MISSING,
                     f"replica {self._identity.replica} has a different data folder than when replica {peer} last saw "
                     "it: restore the original folder or, if it is lost, run `posting-engine replace --group "
-                    f"{self._identity.group} --replica {self._identity.replica}` with its cluster.yml, and start it",
+                    f"{self._identity.group} --replica {self._identity.replica}` with its cluster.yml, and start the "
+                    "replica",
                 )
             )
 

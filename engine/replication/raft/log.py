@@ -372,7 +372,7 @@ class TurnScheduler:
 
     def halt_on_bug(self, error: Exception) -> None:
         """Halt because of an unexpected exception, which indicates a bug."""
-        message = f"unexpected error in the replicated log ({error!r}): report this"
+        message = f"unexpected error in the replicated log ({error!r}): report this as a bug, and restart this replica"
         self.halt(EngineStopped(ExitCode.FAILED, message))
 
     def _turn(self) -> None:

@@ -69,14 +69,15 @@ class VoterChanger:
                 f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown_ids)} in its cluster.yml"
             )
             raise MembershipChangeRefused(
-                f"{reason}: add it there on every machine, and restart the group's replicas one by one"
+                f"{reason}: add the replica to that file on every machine, and restart the group's replicas one by one"
             )
         connected_peers = set(self._connected())
         if outdated_peers := sorted(
             replica for replica in connected_peers if not self._membership.supports_voter_changes(replica)
         ):
             raise MembershipChangeRefused(
-                f"{', '.join(outdated_peers)} runs a version that cannot change the group's voters: upgrade it first"
+                f"{', '.join(outdated_peers)} runs a version that cannot change the group's voters: finish "
+                "`posting-engine upgrade` first"
             )
         running_replicas = {self._electorate.replica, *connected_peers}
         if 2 * len(running_replicas.intersection(wanted)) <= len(wanted):

@@ -259,7 +259,10 @@ class SnapshotSender:
                 return self._stop(error)
             followers = " and ".join(self._transfers)
             log.warning(
-                "replica %s needs a snapshot, but this replica has no disk space to create it: %s", followers, error
+                "replica %s needs a snapshot, but this replica has no disk space to create it: %s; free disk space "
+                "on this machine",
+                followers,
+                error,
             )
             self._next_attempt_s = self._now() + SNAPSHOT_RETRY_DELAY_S
             return self._transfers.clear()

@@ -336,7 +336,11 @@ class AsyncioTransport:
                 async with asyncio.timeout(DIAL_S_MAX):
                     await sockets.dial(connection, *self._addresses[peer], tls)
             except ssl.SSLError as error:
-                self._warn_once(peer, f"there is no connection to replica {peer}: {why(error)}")
+                self._warn_once(
+                    peer,
+                    f"there is no connection to replica {peer}: {why(error)}; check that replica and its address in "
+                    "cluster.yml",
+                )
             except (OSError, TimeoutError):
                 connection.abort()  # the timeout can expire just after the socket has opened
                 self.on_closed(connection)  # uvloop does not report this closing (`sockets.dial`)

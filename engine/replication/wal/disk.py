@@ -53,7 +53,8 @@ class Disk:
             os.close(descriptor)
             raise EngineStopped(
                 ExitCode.FOLDER_IN_USE,
-                f"another process has the log in {path.parent} open; stop it, or give this one another folder",
+                f"another process has the log in {path.parent} open; stop that process, or give this replica another "
+                "folder",
             ) from error
         return descriptor
 
@@ -160,7 +161,9 @@ def _build_fatal_error(error: OSError, action: str) -> EngineStopped:
         return EngineStopped(ExitCode.DISK_FULL, f"{action}: the disk is full; free space and start again")
     if error.errno == errno.EIO:
         return _build_sync_error(error)
-    return EngineStopped(ExitCode.FAILED, f"{action}: {error.strerror}; give this user access to it and start again")
+    return EngineStopped(
+        ExitCode.FAILED, f"{action}: {error.strerror}; give this user access to the log's folder and start again"
+    )
 
 
 def _build_sync_error(error: OSError) -> EngineStopped:

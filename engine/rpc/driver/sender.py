@@ -30,6 +30,7 @@ from engine.rpc.driver.items import Buffers, Item, RunsItem, StepItem
 from engine.rpc.faults import (
     INTERNAL_ERROR,
     INVALID_ARGUMENT,
+    MONEY_MAY_HAVE_MOVED,
     CallFailed,
     Fault,
     Logged,
@@ -237,7 +238,8 @@ class GroupSender:
                 self._group,
             )
             fault = outcome_unknown(
-                f"group {self._group} sent a response that cannot be read: {error}; retry with the same ids"
+                f"group {self._group} sent a response that cannot be read: {error}; check that all servers run the "
+                f"same release; {MONEY_MAY_HAVE_MOVED}"
             )
             self._fail(request.items, fault._replace(retry_after_ms=None))
         request.on_end()
@@ -347,7 +349,7 @@ class GroupSender:
 def build_timeout_fault(group: int, *, is_sent: bool) -> Fault:
     """Return the fault of an item whose deadline has passed."""
     if is_sent:
-        fault = outcome_unknown(f"group {group} did not answer within the deadline; retry with the same ids")
+        fault = outcome_unknown(f"group {group} did not answer within the deadline; {MONEY_MAY_HAVE_MOVED}")
     else:
         message = f"group {group} was not reached within the deadline; try again shortly"
         fault = unavailable(Reason.GROUP_UNREACHABLE, message)

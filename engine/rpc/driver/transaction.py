@@ -262,7 +262,8 @@ class TransactionDriver:
         groups = " and ".join(map(str, [command.group for command in self.choose_steps()[1]] or self.own.groups))
         noun, ids = _name_transaction(self.own.leg_count)
         return outcome_unknown(
-            f"group {groups} gave this {noun} no outcome within the deadline; retry with the same {ids}"
+            f"group {groups} gave this {noun} no outcome within the deadline; the money may have moved: retry with "
+            f"the same {ids}"
         )
 
     async def _send_revised(self, revise: ReviseDecision, commands: Sequence[StepCommand]) -> None:
@@ -378,7 +379,7 @@ def mark_in_progress(fault: Fault, leg_count: int = 1) -> Fault:
     if fault.logged is Logged.UNKNOWN or fault.reason == Reason.ROUTER_CUT_OFF:  # Clients act on that reason.
         return after_unknown(fault)
     noun, ids = _name_transaction(leg_count)
-    message = f"{fault.message} (the {noun} is in progress; retry with the same {ids})"
+    message = f"{fault.message} (the {noun} is in progress, and the money may have moved; retry with the same {ids})"
     return outcome_unknown(message)._replace(group=fault.group)
 
 

@@ -111,7 +111,9 @@ class MetricsServer:
             body = render_metrics(metrics, with_traces=accepts_open_metrics, with_process=self._adds_process_metrics)
             return _response("200 OK", body, content_type)
         except Exception:
-            logger.exception("the metrics could not be collected")
+            logger.exception(
+                "the metrics could not be collected because of an unexpected error; if this repeats, report it as a bug"
+            )
             return _response("500 Internal Server Error", b"the metrics could not be collected: see the log\n")
 
     def _certificate_metrics(self) -> Iterable[Metric]:

@@ -182,7 +182,7 @@ class Security:
         try:
             self._credentials = self._load_credentials()
         except (OSError, ValueError) as error:
-            LOG.warning("the changed certificate is not used: %s", error)
+            LOG.warning("the changed certificate is not used: %s; the previous certificate stays in use", error)
             return
         if reinstated_count := len(previously_revoked - self.revoked):
             LOG.warning(
@@ -241,8 +241,8 @@ class Security:
                     raise
                 revoked_serials = self._last_revoked_serials  # Keep the serial numbers that were last read.
                 LOG.warning(
-                    "%s, because it predates the current CA; the certificates that it lists are no longer "
-                    "trusted, so remove it",
+                    "%s, because it predates the current CA; the certificates that it lists are no longer trusted, "
+                    "so remove the revocation list",
                     error,
                 )
         self._last_revoked_serials = revoked_serials
@@ -396,12 +396,17 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise ValueError(f"the certificate revocation list {path} cannot be read ({error.strerror})") from error
+        raise ValueError(
+            f"the certificate revocation list {path} cannot be read ({error.strerror}): check its path and permissions"
+        ) from error
     try:
         crl = x509.load_pem_x509_crl(data) if data.startswith(_PEM) else x509.load_der_x509_crl(data)
         trusted_authorities = x509.load_pem_x509_certificates(authority)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise ValueError(f"{path} is not a certificate revocation list ({error})") from error
+        raise ValueError(
+            f"{path} is not a certificate revocation list ({error}): replace the file with the list of this cluster's "
+            "CA"
+        ) from error
     if not any(_has_signed(ca, crl) for ca in trusted_authorities):
         is_older = all(crl.last_update_utc < ca.not_valid_before_utc for ca in trusted_authorities)
         raise (OutdatedCrlError if is_older else ValueError)(

@@ -205,7 +205,11 @@ class _ClientConnection(FrameProtocol):
 
     def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
-        LOG.warning("a caller's binary transport connection was closed: %s", reason)
+        LOG.warning(
+            "a caller's binary transport connection was closed: %s; if this repeats, check that caller's release and "
+            "configuration",
+            reason,
+        )
 
     def on_disconnect(self) -> None:
         """Unregister the connection and cancel its stream, as gRPC does for a cancelled call."""
@@ -220,7 +224,9 @@ class _ClientConnection(FrameProtocol):
         except CallFailed as error:
             LOG.info("a caller's binary transport connection was refused: %s", error)
         except Exception:
-            LOG.exception("a caller's binary transport connection failed")
+            LOG.exception(
+                "a caller's binary transport connection failed with an unexpected error: report this as a bug"
+            )
         finally:
             self.close()
 

@@ -194,7 +194,12 @@ class ReplicaConnectionPool:
         """Log why a replica cannot be reached, unless the same reason was logged last for that replica."""
         if self._warned.get(address) != reason:
             self._warned[address] = reason
-            LOG.warning("there is no binary transport connection to the replica at %s: %s", address, reason)
+            LOG.warning(
+                "there is no binary transport connection to the replica at %s: %s; if this persists, check that "
+                "replica and the network",
+                address,
+                reason,
+            )
 
     async def _dial(self, key: ConnectionKey) -> None:
         """Connect with exponential backoff until the replica sends its greeting or its address is removed."""
@@ -307,7 +312,8 @@ class _ReplicaConnection(FrameProtocol):
     def on_protocol_error(self, reason: str) -> None:
         """Log that the peer is not the expected replica or violated the protocol."""
         LOG.warning(
-            "the binary transport connection to the replica at %s was closed after a protocol error: %s",
+            "the binary transport connection to the replica at %s was closed after a protocol error: %s; if this "
+            "repeats, compare the release and cluster.yml of both sides",
             self._key.address,
             reason,
         )

@@ -342,7 +342,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
             return 0
         if not self.accept_greeting(self._small_buffer[: GREETING.size].tobytes()):
             raise TransportProtocolError(
-                "the peer's handshake does not match this cluster and group: compare the cluster.yml of both sides"
+                "the peer's handshake does not match this cluster and group, so the peer may be misconfigured"
             )
         self._greeted = True
         self.on_greeting()

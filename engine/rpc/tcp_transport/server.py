@@ -141,7 +141,8 @@ class _PeerConnection(FrameProtocol):
         self._server.links.add(self)
         if len(self._server.links) > PEER_CONNECTIONS_MAX:
             LOG.warning(
-                "a binary transport connection was refused because the limit of %s connections is reached",
+                "a binary transport connection was refused because the limit of %s connections is reached: check "
+                "which processes connect to this port",
                 PEER_CONNECTIONS_MAX,
             )
             self.abort()
@@ -171,7 +172,12 @@ class _PeerConnection(FrameProtocol):
 
     def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
-        LOG.warning("a binary transport connection from %s was closed: %s", self._peer, reason)
+        LOG.warning(
+            "a binary transport connection from %s was closed: %s; if this repeats, check the peer's release, "
+            "certificate and cluster.yml",
+            self._peer,
+            reason,
+        )
 
     def on_disconnect(self) -> None:
         """Unregister the connection and cancel its running calls."""
@@ -222,8 +228,7 @@ class _PeerConnection(FrameProtocol):
             or request.call in self._short_calls
         ):
             raise TransportProtocolError(
-                f"call {request.call} is a duplicate or its method {request.method} is unknown: check that both sides "
-                "run the same release"
+                f"call {request.call} is a duplicate or its method {request.method} is unknown"
             )
         context = TransportCallContext(request, self._loop, self._peer, self)
         if not self._try_short_call(request, context):
@@ -276,9 +281,11 @@ class _PeerConnection(FrameProtocol):
         except CallFailed as error:
             data = fault_to_status(error.fault).SerializeToString()
         except Exception:
-            LOG.exception("a call over the binary transport failed with an unexpected error")
+            LOG.exception("a call over the binary transport failed with an unexpected error: report this as a bug")
             data = fault_to_status(
-                outcome_unknown("the replica has a bug; retry with the same ids")
+                outcome_unknown(
+                    "the replica has a bug: see its log; a write may have taken effect, so retry with the same ids"
+                )
             ).SerializeToString()
         finally:
             self._calls.pop(request.call, None)

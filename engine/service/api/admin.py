@@ -269,7 +269,7 @@ class AdminServicer:
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
         if self._replica.identity.config.standby is not None:
             raise CallFailed(
-                STANDBY_FAULT._replace(message="a standby cluster has no leaders or voters; promote it first")
+                STANDBY_FAULT._replace(message="a standby cluster has no leaders or voters; promote the standby first")
             )
 
     async def AddLedger(self, request: AddLedgerRequest, context: Context) -> AddLedgerResponse:  # noqa: N802

@@ -175,7 +175,8 @@ async def read_buckets(
         raise CallFailed(
             invalid(
                 Reason.ID_LENGTH_INVALID,
-                "the packed ids must be a multiple of 16 bytes, because each account id has 16 bytes",
+                "the packed ids must be a multiple of 16 bytes, because each account id has 16 bytes: check that the "
+                "router and this node run the same release",
                 field="ids",
             )
         )
@@ -422,7 +423,10 @@ async def defer_cross_group_retries(
 
 def _parse_bucket_rows(packed: bytes) -> Words:
     if len(packed) % RECORD_BYTES or not 0 < len(packed) <= BATCH_TRANSFERS_MAX * RECORD_BYTES:
-        message = f"a request to create buckets must have 1 to {BATCH_TRANSFERS_MAX} records of {RECORD_BYTES} bytes"
+        message = (
+            f"a request to create buckets must have 1 to {BATCH_TRANSFERS_MAX} records of {RECORD_BYTES} bytes: check "
+            "that the router and this node run the same release"
+        )
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
     rows = np.frombuffer(packed, RECORD_DTYPE)
     is_valid = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)

@@ -28,7 +28,7 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     if len(payload) % CLAIM_BYTES or not 0 < len(payload) <= BATCH_TRANSFERS_MAX * CLAIM_BYTES:
         message = (
             f"a request to check ids for uniqueness must hold 1 to {BATCH_TRANSFERS_MAX} claims of {CLAIM_BYTES} "
-            f"bytes; got {len(payload)} bytes"
+            f"bytes; got {len(payload)} bytes; check that the router and this node run the same release"
         )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
     await replica.wait_for_accounts(deadline_s)

@@ -60,7 +60,10 @@ async def change_ledgers(
                 await replica.batcher.log_change(request.change, _format_identity(request.changed_by, address))
         except TimeoutError:
             raise CallFailed(
-                outcome_unknown("the change of settings was not confirmed before the deadline; retry")
+                outcome_unknown(
+                    "the change of settings was not confirmed before the deadline, and may still take effect; retry "
+                    "the same change"
+                )
             ) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
     if has_limits := bool(replica.machine.ledger_state.velocity_row_count):

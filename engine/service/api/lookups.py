@@ -91,7 +91,10 @@ async def read_account_flags(replica: Replica, payload: bytes, caller: Caller, d
 
 def _parse_ids(payload: bytes) -> Words:
     if len(payload) % ID_BYTES:
-        message = f"a lookup needs ids of {ID_BYTES} bytes; got {len(payload)} bytes in total"
+        message = (
+            f"a lookup needs ids of {ID_BYTES} bytes; got {len(payload)} bytes in total; check that all servers run "
+            "the same release"
+        )
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="payload"))
     require_count(len(payload) // ID_BYTES, "payload")
     return np.frombuffer(bytearray(payload), np.uint64).reshape(-1, 2)

@@ -141,7 +141,10 @@ class _AcceptedCall(ABC):
         except CallFailed as error:
             self.abort(error.fault)
         except Exception:
-            LOG.exception("posting a single transfer failed with an unexpected error")
+            LOG.exception(
+                "posting a single transfer failed with an unexpected error, so its caller must retry with the same "
+                "id: report this as a bug"
+            )
             self.abort(INTERNAL_ERROR)
 
     def cancel(self) -> None:
@@ -259,7 +262,7 @@ class SingleStepCall(_AcceptedCall):
             else:
                 self._respond(StepResponse(answers=answers, log_index=submission.log_index).SerializeToString())
         except Exception:  # The exception would otherwise end the process, because a record is being applied.
-            LOG.exception("the response to a step could not be sent")
+            LOG.exception("the response to a two-phase commit command could not be sent: report this as a bug")
 
     async def _resolve_flags(self, submission: SingleStepSubmission) -> bytes:
         result = StepBatchResult(submission.answers[0], submission.log_index)

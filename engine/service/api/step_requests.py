@@ -133,7 +133,8 @@ class StepRequestHandler:
         if len(parts) > PARTS_MAX or offsets[-1] != len(rows):
             raise _build_invalid_part_error(
                 f"a router's request is malformed: it must have at most {PARTS_MAX} parts, which together cover its "
-                f"{len(rows)} bytes of transfers; got {len(parts)} parts that cover {offsets[-1]} bytes"
+                f"{len(rows)} bytes of transfers; got {len(parts)} parts that cover {offsets[-1]} bytes; report this "
+                "as a bug"
             )
         await replica.wait_for_accounts(deadline_s)
         replica.settings()
@@ -233,7 +234,7 @@ class StepRequestHandler:
             raise _build_invalid_part_error(
                 f"a router's request is malformed: each part must name at most {PART_CALLERS_MAX} callers, and assign "
                 f"all of its {part.row_count} transfers to them; got {len(names)} callers, and {len(row_counts)} "
-                f"ranges of {sum(row_counts)} rows"
+                f"ranges of {sum(row_counts)} rows; report this as a bug"
             )
         identities = [truncate_identity(name) or default_identity for name in names] or [default_identity]
         if texts := read_texts(part.texts) if part.texts else NO_TEXTS:

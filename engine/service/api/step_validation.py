@@ -58,7 +58,10 @@ def read_valid_steps(rows: bytes, payload: bytes, group: int) -> StepRecord:
             invalid(Reason.STEPS_UNREADABLE, f"{error}; check that all servers run the same release", field="steps")
         ) from error
     if not 1 <= len(record.steps) <= STEPS_MAX:
-        message = f"a cross-group request must carry 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
+        message = (
+            f"a cross-group request must carry 1 to {STEPS_MAX} two-phase commit commands, not {len(record.steps)}; "
+            "split the request"
+        )
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE if len(record.steps) else Reason.BATCH_EMPTY, message))
     return StepRecord(record.rows, record.steps, record.sides, record.amounts, validate_steps(record, group))
 
@@ -74,7 +77,8 @@ def validate_steps(record: StepRecord, group: int) -> bool:
         raise CallFailed(
             invalid(
                 reason,
-                f"invalid cross-group request: step {index} for group {group} {problem}",
+                f"invalid cross-group request: two-phase commit command {index} for group {group} {problem}; check "
+                "that all servers run the same release",
                 field="steps",
                 item=index,
             )
@@ -96,8 +100,8 @@ def require_supported_steps(replica: Replica, steps: StepRecord | SingleStep, fe
         replica.gate.require("ADJUST", LEVEL_7)
     if features & versions.MEASURED_STEP and (outdated_ids := outdated_replicas(replica)):
         message = (
-            f"replica {outdated_ids[0]} of group {replica.identity.group} runs a release that cannot apply these "
-            "cross-group steps: finish the upgrade"
+            f"replica {outdated_ids[0]} of group {replica.identity.group} runs a release that cannot apply this kind "
+            "of cross-group transaction: finish the upgrade"
         )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
     if isinstance(steps, SingleStep) or caller.is_recovery_worker:

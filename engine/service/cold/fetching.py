@@ -49,7 +49,8 @@ def require_bounded_size(chunks: Iterable[Chunk], earlier_bytes: int = 0) -> Non
     """Raise `CallFailed` if a request needs too much of cold history at once."""
     if (size := earlier_bytes + sum(chunk.size for chunk in chunks)) > REQUEST_BYTES_MAX:
         message = (
-            f"the request needs {size >> 20} MiB of cold history, more than {REQUEST_BYTES_MAX >> 20} MiB: split it"
+            f"the request needs {size >> 20} MiB of cold history, more than {REQUEST_BYTES_MAX >> 20} MiB: split the "
+            "request"
         )
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))
 
@@ -98,6 +99,7 @@ class FetchingApplier(Applier):
         if isinstance(error, ColdStorageFailed):
             return EngineStopped(
                 ExitCode.UNREACHABLE,
-                f"a log record cannot be applied without old transfers from cold storage, but {error}",
+                "a log record cannot be applied without old transfers from cold storage, and fetching them failed: "
+                f"{error}",
             )
         return super()._to_fatal_error(error)

@@ -163,7 +163,11 @@ class Recalls:
             self._extensions.discard(task)
             self._extended_rows -= row_count
             if not task.cancelled() and (error := task.exception()) and not isinstance(error, CallFailed):
-                LOG.error("collecting funds from the buckets of a split account failed", exc_info=error)
+                LOG.error(
+                    "collecting funds from the buckets of a split account failed unexpectedly; if this repeats, "
+                    "report it as a bug",
+                    exc_info=error,
+                )
 
         self._extended_rows += row_count
         self._extensions.add(task := asyncio.create_task(work))

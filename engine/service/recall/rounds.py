@@ -119,7 +119,10 @@ class RoundQueue:
         except CallFailed as error:
             LOG.debug("collecting funds from the buckets of a split account failed and will be repeated: %s", error)
         except Exception:
-            LOG.exception("collecting funds from the buckets of a split account failed and will be repeated")
+            LOG.exception(
+                "collecting funds from the buckets of a split account failed and will be repeated; if it keeps "
+                "failing, report this as a bug"
+            )
         finally:
             for seat in seats:
                 seat.has_turn = False

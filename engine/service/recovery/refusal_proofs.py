@@ -126,7 +126,8 @@ class RefusalProver:
                 await asyncio.gather(*(self._confirm(*item, sender) for item in blockers_by_claim.items()))
             except Exception:
                 LOG.exception(
-                    "the check whether a waiting cross-group transaction must be refused failed and will be repeated"
+                    "the check whether a waiting cross-group transaction must be refused failed and will be "
+                    "repeated; if it keeps failing, report this as a bug"
                 )
             for claim, _ in claims:
                 del self._waiting[claim]

@@ -89,7 +89,7 @@ class RefusalReporter:
             except Exception:
                 LOG.exception(
                     "the check for refused cross-group transactions that their coordinators do not know yet failed "
-                    "and will be repeated"
+                    "and will be repeated; if it keeps failing, report this as a bug"
                 )
 
     async def check_refusals(self) -> None:

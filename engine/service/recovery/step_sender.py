@@ -108,7 +108,10 @@ class RecoveryStepSender:
         try:
             texts = await self._read_texts(list_text_keys(transfers))
         except Exception:  # The transactions must not stay in flight forever.
-            LOG.exception("the descriptions and metadata of open cross-group transactions could not be read")
+            LOG.exception(
+                "the descriptions and metadata of open cross-group transactions could not be read, which delays "
+                "their recovery; if this repeats, report it as a bug"
+            )
             for item in items:
                 item.receive(INTERNAL_ERROR)
             return

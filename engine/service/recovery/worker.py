@@ -276,7 +276,10 @@ class RecoveryWorker:
             except asyncio.CancelledError:
                 raise
             except Exception:
-                LOG.exception("the scan of open cross-group transactions failed and will be repeated")
+                LOG.exception(
+                    "the scan of open cross-group transactions failed and will be repeated; if it keeps failing, "
+                    "report this as a bug"
+                )
 
     def _is_past_grace(self, transaction: RecoverableTransaction) -> bool:
         return transaction.logged.timestamp_ns + self._grace_ns <= self._clock_ns()
@@ -366,7 +369,9 @@ class RecoveryWorker:
             self._advance(attempt)
         except Exception:  # one failing transaction must not block the others in the same request
             LOG.exception(
-                "recovery of cross-group transaction %s failed", attempt.opened.logged.transaction.transaction_id.hex()
+                "recovery of cross-group transaction %s failed unexpectedly; if `posting-engine open` keeps listing "
+                "the transaction, report this as a bug",
+                attempt.opened.logged.transaction.transaction_id.hex(),
             )
             self._end_if_idle(attempt)
 

@@ -144,13 +144,17 @@ class JournalCopier:
                     return
                 # Another replica may have an intact block, and a repeated read of the same cursor goes there.
                 LOG.warning(
-                    "this new group received damaged data while copying another group's journal, and will retry: %s",
+                    "this new group received damaged data while copying another group's journal, and will retry: %s; "
+                    "if this repeats, run `verify` on the other group's replicas",
                     engine_error,
                 )
                 self._partial_block = b""
                 await asyncio.sleep(READ_RETRY_DELAY_S)
             except Exception as error:
-                LOG.exception("this new group failed to copy another group's journal")
+                LOG.exception(
+                    "this new group failed to copy another group's journal because of an unexpected error: report "
+                    "this as a bug"
+                )
                 message = f"copying another group's journal failed, which is a bug: {error!r}; restart the node"
                 self._replica.fail(EngineStopped(ExitCode.APPLY_FAILED, message))
                 return

@@ -60,7 +60,7 @@ class IdChecker:
         if (length := len(request.fingerprints)) % FINGERPRINT_BYTES:
             message = (
                 f"the id fingerprints of the background check for reused transfer ids must have {FINGERPRINT_BYTES} "
-                f"bytes each; got {length} bytes"
+                f"bytes each; got {length} bytes; check that all servers run the same release"
             )
             raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="fingerprints"))
         return await self._use_store(partial(self._store.add, request))
@@ -90,7 +90,9 @@ class IdChecker:
         try:
             await asyncio.get_running_loop().run_in_executor(self._thread, self._store.save)
         except (OSError, EngineStopped) as error:  # An older manifest only makes the groups repeat announcements.
-            LOG.warning("could not save the data of the background check for reused transfer ids: %s", error)
+            LOG.warning(
+                "could not save the data of the background check for reused transfer ids: %s; check the disk", error
+            )
 
     async def _use_store(self, job: Callable[[], T]) -> T:
         if self._is_stopped:

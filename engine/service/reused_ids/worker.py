@@ -209,7 +209,7 @@ class ReusedIdDetector:
             await self._groups.save(report_bytes)
             self._saved = report_bytes
         except (OSError, EngineStopped) as error:  # resuming from an older file only repeats comparisons
-            LOG.warning("could not save the progress of the search for reused ids: %s", error)
+            LOG.warning("could not save the progress of the search for reused ids: %s; check the disk", error)
 
     async def _compare_with(self, other: int) -> bool:
         try:
@@ -439,7 +439,10 @@ async def find_ids(replica: Replica, ids: bytes, deadline_s: float) -> npt.NDArr
     Raises `CallFailed` unless this replica is the confirmed leader.
     """
     if len(ids) % ID_BYTES or not 1 <= len(ids) // ID_BYTES <= LOOKUP_IDS_MAX:
-        message = f"a lookup must have 1 to {LOOKUP_IDS_MAX} ids of {ID_BYTES} bytes each; got {len(ids)} bytes"
+        message = (
+            f"a lookup must have 1 to {LOOKUP_IDS_MAX} ids of {ID_BYTES} bytes each; got {len(ids)} bytes; check that "
+            "all servers run the same release"
+        )
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="ids"))
     id_words = np.frombuffer(ids, np.uint64).reshape(-1, 2).copy()
     matches = await replica.read(LINEARIZABLE, deadline_s, lambda: replica.machine.loader.ids.find_ids(id_words))

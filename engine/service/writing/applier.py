@@ -416,7 +416,9 @@ class Applier:
         if isinstance(error, EngineStopped):
             return error
         LOG.exception(
-            "applying or saving log records failed", extra={"log_index": self._machine.applied_index}, exc_info=error
+            "applying or saving log records failed with an unexpected error: report this as a bug",
+            extra={"log_index": self._machine.applied_index},
+            exc_info=error,
         )
         return EngineStopped(ExitCode.APPLY_FAILED, _APPLY_FAILED_MESSAGE.format(self._machine.applied_index, error))
 

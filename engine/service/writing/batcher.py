@@ -476,9 +476,12 @@ class Batcher:
 
     def _stop_on_error(self, error: Exception) -> None:
         """End the process after an internal error, so that another replica replaces this broken leader."""
-        LOG.exception("batching writes into a log record failed with an unexpected error")
+        LOG.exception("batching writes into a log record failed with an unexpected error: report this as a bug")
         self._on_fatal_error(
-            EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; restart the node")
+            EngineStopped(
+                ExitCode.FAILED,
+                f"batching writes into a log record failed, which is a bug: {error!r}; restart the node",
+            )
         )
 
     def _next_record(self) -> Proposal | None:

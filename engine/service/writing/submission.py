@@ -380,7 +380,10 @@ class SingleSubmission(Submission):
         try:
             self.on_end(fault)
         except Exception:  # A failure to respond to one caller must not affect the other callers of the record.
-            LOG.exception("the response to a post could not be sent")
+            LOG.exception(
+                "the response to a post could not be sent, so its caller must retry with the same ids: report this "
+                "as a bug"
+            )
         if self.on_release is not None:
             self.on_release(self)
 
@@ -414,7 +417,10 @@ def words_of_results(results: npt.NDArray[np.void]) -> Words:
 
 RECORD_WAIT_S_MAX: Final = 60.0
 """Timeout after which a proposed record without a result is reported as having an unknown outcome."""
-OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
+OUTCOME_UNKNOWN_MESSAGE: Final = (
+    "the outcome is unknown because the log did not confirm the record; any transfer in the record may have moved "
+    "money, so retry the same ids"
+)
 
 Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults"
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per

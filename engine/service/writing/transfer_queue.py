@@ -133,7 +133,9 @@ LOG_RECORD_ROWS_MAX: Final = SHARED_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
 """Maximum space that one caller's entry takes in a log record."""
 PADDING_BYTES_MAX: Final = 7
-_NOT_ANSWERED: Final = "no answer before the deadline; retry the same ids"
+_NOT_ANSWERED: Final = (
+    "no answer before the deadline; the write may have taken effect and moved money, so retry the same ids"
+)
 
 
 class SubmissionSlice(msgspec.Struct, frozen=True):

@@ -143,7 +143,10 @@ def fetch_cold_blocks(archive: Path, group: ArchivedGroup, after_log_index: int 
             data = storage.read_object(name, size)
         except ColdStorageFailed as error:
             if not isinstance(error.__cause__, FileNotFoundError):
-                message = f"the archive refers to the cold storage in {archive / COLD_LOCATION_FILE}, but {error}"
+                message = (
+                    f"the archive's older history cannot be read from cold storage: {error}. If that storage has "
+                    f"moved, correct its location in {archive / COLD_LOCATION_FILE}"
+                )
                 raise EngineStopped(ExitCode.UNREACHABLE, message) from error
             if isinstance(error.__cause__, MissingOrForbidden):
                 advice = f"check that these credentials may read it; if so, {advice}"

@@ -136,7 +136,9 @@ def apply_tail(
     except ColdStorageFailed as error:
         machine.abandon()
         raise EngineStopped(
-            ExitCode.UNREACHABLE, f"a log record cannot be applied without old transfers from cold storage, but {error}"
+            ExitCode.UNREACHABLE,
+            "a log record cannot be applied without old transfers from cold storage, and fetching them failed: "
+            f"{error}",
         ) from error
     settings = machine.ledger_state.settings
     machine.close()

@@ -114,7 +114,10 @@ def _read_tail_file(archive: Path, group: ArchivedGroup) -> tuple[TailRecord, ..
             raise ValueError("the file's digest does not match its contents")
         tail = msgspec.msgpack.decode(data[_DIGEST_BYTES:], type=TailFile)
     except ValueError as error:
-        message = f"{path} is damaged ({error}): use another copy, or remove it to continue without the newest records"
+        message = (
+            f"{path} is damaged ({error}): use another copy, or remove the damaged file to continue without the "
+            "newest records"
+        )
         raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
     if tail.hash == group.hash:
         return tail.records

@@ -118,7 +118,10 @@ class ColdStorage:
             self.failures += 1
             self._is_unresponsive |= not future.done()
             reason = str(error) or "it did not respond in time"
-            message = f"cold storage {self.config.location} failed for {name} ({reason}); check it, then retry"
+            message = (
+                f"cold storage {self.config.location} failed for {name} ({reason}); check that the storage is "
+                "reachable with these credentials, then retry"
+            )
             raise ColdStorageFailed(message) from error
 
     def _read(self, chunks: Sequence[Chunk]) -> list[bytes]:

@@ -35,7 +35,7 @@ def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: i
     if record.version != RUN_RULES:
         raise StepsDecodeError(
             f"a log record of version {record.version} cannot hold batched cross-group transfers, so the record is "
-            "invalid"
+            "damaged"
         )
     row_count, request = len(record.rows), decode_runs(record.rows, record.extra)
     batch_rows = row_count + min(request.settled_count, SETTLED_ROWS_MAX)

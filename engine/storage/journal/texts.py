@@ -125,7 +125,11 @@ class StoredTexts(RecordPayloadStore[bytes]):
         try:
             return decode_texts(payload)
         except TextsDamaged as error:
-            raise EngineStopped(ExitCode.DATA_DAMAGED, f"{self._folder}: {error}") from error
+            raise EngineStopped(
+                ExitCode.DATA_DAMAGED,
+                f"{self._folder}: {error}; if a newer release wrote this folder, upgrade this server; otherwise "
+                "restore or replace this replica",
+            ) from error
 
 
 def restore_references(rows: Words, values: Mapping[int, bytes]) -> Words:

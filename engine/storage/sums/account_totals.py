@@ -211,7 +211,11 @@ class AccountSummer:
             for (totals, time_ns), ends in zip(self._targets, covered_ends, strict=True):
                 result = views.balance_at(self._table[row, ID : ID + 2].tobytes(), period.basis, time_ns)
                 if result is None:
-                    raise EngineStopped(ExitCode.FAILED, f"row {row} of the account table is not indexed: report this")
+                    raise EngineStopped(
+                        ExitCode.FAILED,
+                        f"row {row} of the account table is not indexed, so no total was computed: report this as a "
+                        "bug",
+                    )
                 end = result[1].position
                 totals[row], ends[row] = encode_side_totals(result[0]), end
                 self._pause()

@@ -69,7 +69,10 @@ def write_cache_file(path: Path, stored: SumCacheFile) -> None:
         write_durably(path, seal(stored))
     except (OSError, EngineStopped) as error:
         LOG.warning(
-            "%s cannot be written (%s), so the next report must read the same journal blocks again", path, error
+            "%s cannot be written (%s), so the next report must read the same journal blocks again: check the "
+            "folder's permissions and free space",
+            path,
+            error,
         )
 
 

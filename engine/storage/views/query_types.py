@@ -68,7 +68,10 @@ class StatementCursor(NamedTuple):
     def unpack(cls, data: bytes) -> "StatementCursor":
         """Decode a cursor that `pack` encoded. Raises `ValueError` if the length is wrong."""
         if len(data) != _CURSOR_STRUCT.size:
-            raise ValueError(f"a statement cursor must have {_CURSOR_STRUCT.size} bytes; got {len(data)}")
+            raise ValueError(
+                f"a statement cursor must have {_CURSOR_STRUCT.size} bytes; got {len(data)}: start again from the "
+                "first page"
+            )
         time_ns, position, end, debits, credits_ = _CURSOR_STRUCT.unpack(data)
         return cls(
             time_ns, position, end, SideTotals(int.from_bytes(debits, "little"), int.from_bytes(credits_, "little"))

@@ -625,11 +625,16 @@ class Views:
             except EngineStopped as engine_error:
                 failure = engine_error
             except ColdStorageFailed as error:
-                failure = EngineStopped(ExitCode.FAILED, f"the read models are being rebuilt, but {error}")
+                failure = EngineStopped(
+                    ExitCode.FAILED,
+                    "the read models are being rebuilt, but old history cannot be fetched, so statements and "
+                    f"searches must wait: {error}",
+                )
             except Exception as error:  # An unexpected error pauses the views but must not stop payments.
                 failure = EngineStopped(
                     ExitCode.FAILED,
-                    f"the read models failed to index the journal for statements and searches ({error!r}): report this",
+                    f"the read models failed to index the journal for statements and searches ({error!r}): report "
+                    "this as a bug",
                 )
             else:
                 return

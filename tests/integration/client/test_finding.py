@@ -186,7 +186,7 @@ async def test_search_on_an_older_server_fails_with_an_upgrade_hint() -> None:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with AsyncClient(f"127.0.0.1:{port}") as client:
-        with pytest.raises(Fault, match="older version that does not support this call: upgrade it"):
+        with pytest.raises(Fault, match="older version that does not support this call: upgrade the server"):
             await anext(client.find_transfers(reference=INVOICE))
     await server.stop(None)
 

@@ -109,7 +109,7 @@ def test_standby_promotion_changes_nothing_with_a_bad_plan_file_or_an_outdated_a
     (tmp_path / "old archive").rename(tmp_path / "archive")
     assert "update this machine's copy" in str(promote(tmp_path / "b"))
     (tmp_path / "plan").write_bytes((tmp_path / "plan").read_bytes()[:-1])
-    assert "copy it again" in str(promote(tmp_path / "b"))
+    assert "copy the plan to this machine again" in str(promote(tmp_path / "b"))
     assert read_state(tmp_path / "b", 0, "b").head.log_index == 20
 
 

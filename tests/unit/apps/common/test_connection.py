@@ -18,7 +18,7 @@ def test_unimplemented_rpc_error_suggests_upgrading_the_server() -> None:
     assert stopped.value.code is ExitCode.REFUSED
     assert (
         str(stopped.value)
-        == f"{address} does not support this request: upgrade it or, if it is a node, connect to a router"
+        == f"{address} does not support this request: upgrade that server or, if it is a node, connect to a router"
     )
 
 

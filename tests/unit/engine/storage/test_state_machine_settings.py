@@ -144,7 +144,7 @@ def decoded_fields(data: bytes) -> dict[str, object]:
 
 def test_unknown_settings_change_stops_the_engine_with_upgrade_advice() -> None:
     later = msgspec.msgpack.encode({"type": "close ledger", "ledger": 3})
-    with pytest.raises(EngineStopped, match=r"does not know .*close ledger.*: upgrade it") as stopped:
+    with pytest.raises(EngineStopped, match=r"does not know .*close ledger.*: upgrade this server") as stopped:
         decode_change(later)
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
@@ -159,10 +159,10 @@ def test_unknown_log_record_kind_stops_the_engine_with_upgrade_advice(
         machine.abandon()
     monkeypatch.delitem(decode_log_record.__globals__["_KINDS"], int(RecordKind.CHANGE))
     for read in (decode_log_record, read_record_kind):
-        with pytest.raises(LogRecordDamaged, match="kind 4 are unknown to this engine: upgrade it"):
+        with pytest.raises(LogRecordDamaged, match="kind 4 are unknown to this engine: upgrade this server"):
             read(record)
     with (
-        pytest.raises(EngineStopped, match="kind 4 are unknown to this engine: upgrade it") as stopped,
+        pytest.raises(EngineStopped, match="kind 4 are unknown to this engine: upgrade this server") as stopped,
         opened(tmp_path / "data", TINY),
     ):
         pass

@@ -197,7 +197,7 @@ def test_revocation_list_of_the_previous_ca_is_ignored_with_a_warning(
     security = load_security(config, node_name(0, "a"))
     assert security is not None
     assert not security.revoked
-    assert "remove it" in caplog.text
+    assert "remove the revocation list" in caplog.text
 
 
 def test_revocation_list_from_a_foreign_ca_is_rejected(config: ClusterConfig, tmp_path: Path) -> None:

@@ -247,9 +247,9 @@ def test_decoder_rejects_corrupt_two_phase_commit_requests_in_format_v2() -> Non
     empty = payload[:16] + bytes(4) + payload[20:]
     shorter = payload[:16] + (1).to_bytes(4, "little") + payload[20:]
     for data in (payload[:-1], longer, empty, shorter):
-        with pytest.raises(StepsDecodeError, match=r"ranges of batched steps|one step for each"):
+        with pytest.raises(StepsDecodeError, match=r"batches of transfers|one two-phase commit command for each"):
             decode_steps(record.rows, data)
-    with pytest.raises(StepsDecodeError, match=r"ranges of batched steps|one step for each"):
+    with pytest.raises(StepsDecodeError, match=r"batches of transfers|one two-phase commit command for each"):
         decode_steps(record.rows[1:], payload)
     beyond = payload[:-40] + (5).to_bytes(4, "little") + payload[-36:]
     with pytest.raises(StepsDecodeError, match="missing row"):

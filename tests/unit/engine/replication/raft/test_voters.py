@@ -155,7 +155,8 @@ def test_leader_status_marks_peers_on_an_older_release(leader):
 def test_voter_change_is_refused_while_a_peer_runs_an_older_version(leader):
     greet(leader, "b", boot=OLD)
     with pytest.raises(
-        MembershipChangeRefused, match="b runs a version that cannot change the group's voters: upgrade it first"
+        MembershipChangeRefused,
+        match="b runs a version that cannot change the group's voters: finish `posting-engine upgrade` first",
     ):
         leader.log.change_voters(ALL)
 

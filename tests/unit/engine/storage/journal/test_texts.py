@@ -125,7 +125,7 @@ def test_older_store_without_a_texts_database_is_readable(tmp_path: Path) -> Non
 def test_unknown_text_type_stops_the_engine_with_upgrade_advice(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record()])
-        with pytest.raises(EngineStopped, match="upgrade it") as stopped:
+        with pytest.raises(EngineStopped, match="upgrade this server") as stopped:
             apply_all(machine, [texts_record([(RENT, b"\x09hm")])])
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 

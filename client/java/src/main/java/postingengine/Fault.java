@@ -52,13 +52,13 @@ final class Fault extends Exception {
   /** Describes a request that an older engine applied without its controls. */
   static Fault ofIgnoredControls() {
     return ofOlderServer("CONTROLS_IGNORED", "the engine runs a version without blocks, maximum balances, added balance "
-        + "limits and redaction, and applied this request without them: upgrade it, then set them with an account update");
+        + "limits and redaction, and applied this request without them: upgrade the servers, then set them with an account update");
   }
 
   /** Throws the caller's exception if an older server has ignored an option, so that the result would mislead. */
   static void requireApplied(String option, boolean isRequested, boolean isApplied) {
     if (isRequested && !isApplied) {
-      String advice = ": upgrade it, or connect to an upgraded router";
+      String advice = ": upgrade the server, or connect to an upgraded router";
       throw ofOlderServer("OPTION_IGNORED", "the server runs an older version that ignores " + option + advice)
           .toException(List.of());
     }
