@@ -12,6 +12,7 @@ if there are any. The controls are padded with zeros to whole rows of sixteen wo
 """
 
 import struct
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 import lmdb
@@ -260,19 +261,15 @@ class Checkpoints:
         """Build the ledger state as of the checkpoint. Raises `DerivedDataDamaged` if a chunk is missing or damaged."""
         manifest = self.manifest
         role = self._store.resolve_role(manifest.settings, group)
-        chunks = [
-            self._read_chunk(ACCOUNTS_SECTION, chunk_index, generation)
-            for chunk_index, generation in enumerate(manifest.account_chunks)
-        ]
         velocity_rows = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
         control_words = [np.empty(0, np.uint64)]
-        for chunk_index, chunk in enumerate(chunks):
-            count = min(CHUNK_ROWS, manifest.account_count - chunk_index * CHUNK_ROWS)
-            if len(chunk) > count:
-                accounts = chunks[chunk_index] = chunk[:count]
+        for accounts, limits in self._read_account_chunks():
+            if len(limits):
                 indexes = find_velocity_rows(accounts)
-                velocity_rows[indexes], controls = chunk[count : count + len(indexes)], chunk[count + len(indexes) :]
-                control_words.append(controls.reshape(-1)[: CONTROL_WORDS * len(find_controlled_accounts(accounts))])
+                velocity_rows[indexes], controls = limits[: len(indexes)], limits[len(indexes) :].reshape(-1)
+                control_words.append(controls[: CONTROL_WORDS * len(find_controlled_accounts(accounts))].copy())
+        # Read the chunks again, because keeping them would double the memory, which the heap may never release.
+        chunks = (accounts for accounts, _ in self._read_account_chunks())
         reservation_chunks = [
             self._read_chunk(RESERVATIONS_SECTION, chunk_index, manifest.generation)
             for chunk_index in range(manifest.reservation_chunks)
@@ -424,6 +421,13 @@ class Checkpoints:
             if sealed_manifest is None
             else unseal(sealed_manifest, CheckpointManifest, self._store.folder)
         )
+
+    def _read_account_chunks(self) -> Iterator[tuple[Words, Words]]:
+        """Yield the accounts of each chunk, and the rows of velocity limits and controls that follow them."""
+        for number, generation in enumerate(self.manifest.account_chunks):
+            chunk = self._read_chunk(ACCOUNTS_SECTION, number, generation)
+            count = min(CHUNK_ROWS, self.manifest.account_count - number * CHUNK_ROWS)
+            yield chunk[:count], chunk[count:]
 
     def _read_chunk(self, section: bytes, number: int, generation: int) -> Words:
         with self._store.environment.begin(db=self._database, buffers=True) as transaction:

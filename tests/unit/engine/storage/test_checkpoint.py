@@ -1,17 +1,27 @@
 """Tests that a checkpoint copied while records are being applied captures the ledger state at one point in time."""
 
+import weakref
 from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from engine.core.formats.records import Words
+from engine.core.formats.records import RECORD_DTYPE, Kind, Words
 from engine.core.ledger_state import CHUNK_ROWS, LedgerState
 from engine.storage import checkpoint as copied_book
-from engine.storage.checkpoint import LedgerStateCopy
+from engine.storage.checkpoint import Checkpoints, LedgerStateCopy
 from engine.storage.verify.verify import verify
-from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
+from tests.support.storage.histories import (
+    GENESIS_NS,
+    ROOMY,
+    apply_all,
+    make_records,
+    number_id,
+    opened,
+    record_of,
+    settings_record,
+)
 from tests.support.storage.step_histories import world
 
 ACCOUNTS = 5 * CHUNK_ROWS
@@ -19,6 +29,27 @@ ACCOUNTS = 5 * CHUNK_ROWS
 
 def joined(parts: list[Words]) -> Words:
     return np.concatenate([*parts, np.empty((0, 16), np.uint64)])
+
+
+def test_loading_a_checkpoint_keeps_few_chunks_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, [settings_record()])
+        for first in range(1, ACCOUNTS, CHUNK_ROWS):
+            rows = np.zeros(CHUNK_ROWS, RECORD_DTYPE)
+            rows["id"] = list(map(number_id, range(first, first + CHUNK_ROWS)))
+            rows["kind"], rows["ledger"] = Kind.CREATE_ACCOUNT, 1
+            apply_all(machine, [record_of(rows, GENESIS_NS + first)])
+        machine.close()
+    read_chunk, chunks = Checkpoints._read_chunk, list[weakref.ref[Words]]()
+
+    def read_and_count(*arguments):
+        assert sum(chunk() is not None for chunk in chunks) <= 2
+        chunks.append(weakref.ref(chunk := read_chunk(*arguments).copy()))
+        return chunk
+
+    monkeypatch.setattr(Checkpoints, "_read_chunk", read_and_count)
+    with opened(tmp_path, ROOMY) as machine:
+        assert machine.ledger_state.account_count == ACCOUNTS <= len(chunks) * CHUNK_ROWS
 
 
 class Checked:
