@@ -110,7 +110,8 @@ class ReportReader:
         # Other ledgers are not read at all, because the error for too many accounts would reveal their size.
         ledgers = [ledger] if ledger or allowed is None else sorted(allowed)
         reports, has_more_lines = list[LedgerReport](), False
-        is_slow = grouping != "account" and (at_ns is not None or from_ns or basis == "value")
+        reads_names = bool(query.prefix) or grouping == "level"
+        is_slow = grouping != "account" and (reads_names or at_ns is not None or from_ns or basis == "value")
         try:
             with reporting_faults("or show one line per code or level"):
                 async with (

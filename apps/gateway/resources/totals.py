@@ -29,7 +29,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     from_ns = parse_time(query.from_time, "from", is_lower_bound=True)
     at_ns = None if query.at is None else parse_time(query.at, "at")
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
-    is_current = at_ns is None and not from_ns and query.basis == "booked"
+    is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name
     if _turns.locked():
         raise request_error(
             429,
@@ -47,7 +47,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
                 basis=Basis[query.basis.upper()],
                 by=query.by,
                 accounts_max=SINGLE_ACCOUNTS_MAX,
-                timeout_s=None if is_current else TIMEOUT_S,
+                timeout_s=TIMEOUT_S if is_slow else None,
             )
     except TimeoutError:
         message = f"the totals took more than {TIMEOUT_S:g} s: select fewer accounts"
