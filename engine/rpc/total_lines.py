@@ -1,7 +1,7 @@
 """Combines the groups' sums into the response of GetTotals."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -87,16 +87,21 @@ def list_account_sums(accounts: Iterable[AccountTotal], pattern: str) -> list[Ac
 
 
 def build_totals(
-    query: GetTotalsRequest, lines: Iterable[AccountSums], ledgers: Mapping[int, Ledger]
+    query: GetTotalsRequest,
+    lines: Iterable[AccountSums],
+    ledgers: Mapping[int, Ledger],
+    pause: Callable[[], None] = lambda: None,
 ) -> GetTotalsResponse:
     """Add up lines per ledger, and per code and level if the query says so. The response has no time.
 
     Each group distinguishes its own first `levels_max` levels, so the first `levels_max` of all groups are complete.
+    `pause` is called per line.
     """
     by_ledger, by_code = defaultdict[int, _Sums](_Sums), defaultdict[tuple[int, int], _Sums](_Sums)
     by_level = defaultdict[tuple[str, bytes], defaultdict[tuple[int, int], _Sums]](lambda: defaultdict(_Sums))
     response = GetTotalsResponse(knows_lines=True)
     for line in lines:
+        pause()
         by_ledger[line.ledger].add(line)
         if query.by_code:
             by_code[line.ledger, line.code].add(line)
@@ -107,8 +112,10 @@ def build_totals(
     response.ledgers.extend(by_ledger[ledger].encode(ledgers[ledger]) for ledger in sorted(by_ledger))
     for ledger, code in sorted(by_code):
         response.codes.add(total=by_code[ledger, code].encode(ledgers[ledger]), code=code)
+        pause()
     response.has_more_levels |= len(by_level) > query.levels_max
     for name, account in sorted(by_level)[: query.levels_max]:  # Code points sort as their UTF-8 bytes do.
         for (ledger, code), sums in sorted(by_level[name, account].items()):
             response.levels.add(total=sums.encode(ledgers[ledger]), code=code, name=name, account=account)
+            pause()
     return response

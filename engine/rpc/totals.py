@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from engine.core.account_metadata import normalize_account_name
 from engine.core.bounds import BATCH_TRANSFERS_MAX
+from engine.host.threads import TimeSlicer
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
@@ -125,11 +126,13 @@ class TotalsHandler:
         responses = await self._sum_groups(request, deadline_s)
         ledgers = await self._read_ledgers(deadline_s)
 
-        def build() -> totals_pb2.GetTotalsResponse:
-            return build_totals(query, list_group_sums(responses), ledgers)
+        def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:
+            return build_totals(query, list_group_sums(responses), ledgers, pause)
 
-        line_count = sum(len(part.lines) + len(part.buckets) for part in responses)
-        response = build() if line_count <= INLINE_LINES_MAX else await asyncio.to_thread(build)
+        if sum(len(part.lines) + len(part.buckets) for part in responses) <= INLINE_LINES_MAX:
+            response = build(lambda: None)
+        else:  # The thread must pause, because payments need the GIL.
+            response = await asyncio.to_thread(build, TimeSlicer().pause_if_due)
         response.time = request.query.time
         _check_selection(query, sum(total.accounts for total in response.ledgers))
         return response

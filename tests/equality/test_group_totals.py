@@ -216,7 +216,9 @@ def test_levels_follow_the_prefix_and_stop_at_the_limit():
     run(TWO_GROUPS, ACCOUNTS, test)
 
 
-def test_a_level_that_spans_several_batches_of_names_counts_once_toward_the_limit():
+def test_a_level_that_spans_several_batches_of_names_counts_once_toward_the_limit(monkeypatch):
+    monkeypatch.setattr("engine.rpc.totals.INLINE_LINES_MAX", 0)
+
     async def test(player: Player) -> None:
         totals = await compare_with_each_account(player, name="*", levels_max=3)
         assert {line.name for line in totals.levels} == {"Bank", "Customers:", "Fees:"}

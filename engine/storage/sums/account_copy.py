@@ -9,6 +9,7 @@ totals include the payment. `includes` says so, and the reader subtracts the pay
 """
 
 import mmap
+from collections.abc import Callable
 from typing import Final
 
 import numpy as np
@@ -16,9 +17,11 @@ import numpy.typing as npt
 
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED, Words
 from engine.core.ledger_state import LedgerState
+from engine.storage.read_ahead import advise
 
 ACCOUNTS_PER_COPY: Final = 1 << 12
 """Number of accounts that one call copies on the apply thread, while payments wait."""
+RELEASED_BYTES_PER_STEP: Final = 1 << 20
 
 
 class AccountTotalsCopy:
@@ -60,6 +63,13 @@ def allocate_totals(count: int) -> Words:
     """
     memory = mmap.mmap(-1, max(1, 32 * count), mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     return np.frombuffer(memory, np.uint64, 4 * count).reshape(count, 4)
+
+
+def release_totals(totals: Words, pause: Callable[[], None]) -> None:
+    """Discard an array of `allocate_totals` in short steps, because freeing it at once would block the event loop."""
+    for offset in range(0, totals.nbytes, RELEASED_BYTES_PER_STEP):
+        advise(totals.ctypes.data + offset, min(RELEASED_BYTES_PER_STEP, totals.nbytes - offset), mmap.MADV_DONTNEED)
+        pause()
 
 
 def get_account_rows(ledger_state: LedgerState) -> Words:

@@ -22,7 +22,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.range_reader import read_in_steps
-from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows
+from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows, release_totals
 from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask
 from engine.storage.views.query_types import SideTotals, StatementBasis, decode_side_totals, encode_side_totals
 from engine.storage.views.run_list import ViewRunInfo
@@ -131,7 +131,10 @@ class AccountSummer:
             bucket_sums.append(BucketSums(self._table[row, ID : ID + 2].tobytes(), _unpack_key(key), *totals))
             self._pause()
         self._selection.level_numbers[buckets] = NOT_SELECTED
-        return self._sum_lines(by_code=by_code), bucket_sums
+        lines = self._sum_lines(by_code=by_code)
+        release_totals(self._opening, self._pause)
+        release_totals(self._closing, self._pause)
+        return lines, bucket_sums
 
     # The totals of each account.
 
