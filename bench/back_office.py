@@ -2,8 +2,8 @@
 
 A cluster gets named accounts and random transfers between them, and is then restarted. Each report is repeated back to
 back while single payments arrive at a steady rate, timed from their scheduled start. The payments are also timed alone
-before each report. The past time follows the first batch of transfers, so that almost all transfers must be undone.
-A wrong total invalidates the run.
+in each round. The past time follows the first batch of transfers, so that almost all transfers must be undone.
+Each figure is the median of the rounds, and `_worst` is their maximum. A wrong total invalidates the run.
 """
 
 import argparse
@@ -87,6 +87,7 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--seconds", type=parse_positive_seconds, default=5.0, help="least duration of each measurement"
     )
+    parser.add_argument("--rounds", type=at_least(1), default=3, help="measurements of each report")
     parser.add_argument("--folder", type=Path, help="keep the ledger here, and reuse it if it is already prepared")
     parser.add_argument("--prepare-only", action="store_true", help="stop after preparing the ledger in --folder")
     return parser.parse_args()
@@ -139,7 +140,7 @@ async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namesp
     }
     await wait_until_idle(cluster)
     gc.freeze()  # A full collection of the imported modules would count as latency of the payments.
-    figures = {"memory_mb_at_start": _read_memory_mb(cluster)}
+    figures, rounds = {"memory_mb_at_start": _read_memory_mb(cluster)}, list[dict[str, float]]()
     async with channel, AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
 
         def pay() -> Awaitable[object]:
@@ -148,15 +149,18 @@ async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namesp
 
         async with live_posts(pay, options.live) as posts:
             await asyncio.sleep(options.seconds / 2)  # The first payments load code and pages.
-            for name, read in reports.items():
-                print_progress(f"measuring {name}")
+            for number in range(options.rounds):
+                print_progress(f"measuring round {number + 1}")
                 posts.clear()
                 await asyncio.sleep(options.seconds)
-                figures |= latency_metrics(f"{name}_live_ms_before", take_completed(posts))
-                durations_s, memory_mb = await _repeat(read, options.seconds, cluster)
-                figures |= latency_metrics(f"{name}_live_ms", take_completed(posts))
-                figures |= {f"{name}_s": round(statistics.median(durations_s), 2), f"{name}_memory_mb": memory_mb}
-                figures[f"{name}_s_worst"] = round(max(durations_s), 2)
+                rounds.append(latency_metrics("live_ms_alone", take_completed(posts)))
+                for name, read in reports.items():
+                    durations_s, memory_mb = await _repeat(read, options.seconds, cluster)
+                    rounds[-1] |= latency_metrics(f"{name}_live_ms", take_completed(posts))
+                    rounds[-1] |= {f"{name}_s": statistics.median(durations_s), f"{name}_memory_mb": memory_mb}
+    for key in rounds[0]:
+        values = [measured[key] for measured in rounds]
+        figures |= {key: round(statistics.median(values), 2), f"{key}_worst": round(max(values), 2)}
     return figures
 
 
