@@ -242,7 +242,7 @@ def test_chaos_text_and_html_reports_explain_injected_faults_and_refusal_codes(t
         writer.write_note(70, "mute node 0/a", "mute")
     for report in (judged(path).output, (tmp_path / "run.html").read_text()):
         assert "INSUFFICIENT_FUNDS: 1. The wallet had too little available." in report
-        assert "outgoing traffic was dropped" in report
+        assert "outgoing traffic was held back" in report
         assert "your own --fault command or note" in report
     assert json.loads((tmp_path / "run.json").read_text())["refusals"] == {"INSUFFICIENT_FUNDS": 1}
 
