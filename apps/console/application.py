@@ -270,7 +270,7 @@ class Console:
         report = await self._read_report(page, query, request)
         if report.has_more_lines:  # The sum of a column would be wrong.
             raise ValueError(
-                f"the account names have more than {LEVELS_MAX:,} levels, which is too many for a CSV file: select "
+                f"the report by level has more than {LEVELS_MAX:,} lines, which is too many for a CSV file: select "
                 "fewer accounts"
             )
         text = await asyncio.to_thread(

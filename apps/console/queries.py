@@ -411,7 +411,9 @@ class PageQueries:
         transfer_request = GetTransfersRequest(ids=[transfer_id], consistency=consistency)
         stored_transfers = calls.extract_transfers(calls("GetTransfers", transfer_request, GetTransfersResponse())())
         if not stored_transfers and not calls.is_partial:
-            raise NothingFound("nothing is stored under this id: the transfer never arrived")
+            raise NothingFound(
+                "nothing is stored under this id, but the transfer may still arrive: resend it only with the same id"
+            )
         is_leg = any(record.chain_state for record in stored_transfers)
         legs = _read_chain(calls, transfer_id, consistency) if is_leg else []
         shown_legs, sides = legs[:SEARCH_RESULTS_MAX], _list_parties(stored_transfers)

@@ -147,7 +147,7 @@ async def _require_unpaid(
             anyway_advice = (
                 "if its remaining lines were paid another way, or these lines must be paid again, add --anyway"
             )
-            raise MatchingError(f"{message}; nothing was posted: {advice}; {anyway_advice}")
+            raise MatchingError(f"{message}. In this run, nothing was posted: {advice}; {anyway_advice}")
     if overlap := await find_same_day_payroll(client, job, payer, lines):
         message = f"the {overlap[0]} has paid {overlap[1]} of these {len(lines)} lines, and nothing was posted"
         name_option_text = f"--name {shlex.quote(overlap[0].name)}" if overlap[0].name else "no --name"

@@ -213,7 +213,7 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
 
     Prints each transfer's request, outcome and remaining amount, followed by the steps that each group took.
 
-    Exits with REFUSED if nothing is stored under an id, which means that the transfer never arrived and can be posted.
+    Exits with REFUSED if nothing is stored under an id. The transfer may still arrive, so resend it only with that id.
     Exits with INCOMPLETE if a group does not respond.
     """
     request = GetTransfersRequest(ids=ids, consistency=consistency)

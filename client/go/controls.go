@@ -66,6 +66,6 @@ func setsControls(request any) bool {
 // controlsIgnored builds the fault for a request that an older engine applied without its controls.
 func controlsIgnored() *fault {
 	message := "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and " +
-		"applied this request without them: upgrade the servers, then set them with an account update"
+		"applied this request without them: upgrade the servers, then set them in an update with a new id"
 	return &fault{code: codes.Unimplemented, message: message, reason: "CONTROLS_IGNORED", item: -1}
 }

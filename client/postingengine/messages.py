@@ -191,7 +191,7 @@ def _decode_allowance(message: account_pb2.Allowance) -> Allowance:
 
 LIMITS_IGNORED: Final = (
     "the engine runs a version without account names, velocity limits or limit time zones, and applied this request "
-    "without them: upgrade the servers, then set them with an account update"
+    "without them: upgrade the servers, then set them in an update with a new id"
 )
 
 
@@ -205,7 +205,7 @@ def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, resul
 
 METADATA_IGNORED: Final = (
     "the engine runs a version without metadata and updates of descriptions, and applied this request without them: "
-    "upgrade the servers, then set them with an account update"
+    "upgrade the servers, then set them in an update with a new id"
 )
 
 
@@ -223,7 +223,7 @@ def ignored_metadata(
 
 CONTROLS_IGNORED: Final = (
     "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and applied "
-    "this request without them: upgrade the servers, then set them with an account update"
+    "this request without them: upgrade the servers, then set them in an update with a new id"
 )
 
 

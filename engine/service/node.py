@@ -445,7 +445,11 @@ async def _serve(
 async def _step_down(replica: Replica) -> None:
     """Transfer leadership to another replica before this one stops, waiting only a few seconds."""
     if waits_for := await replica.transfer_leadership():
-        LOG.warning("this replica is stopping while still the leader, because it timed out waiting for %s", waits_for)
+        LOG.warning(
+            "this replica is stopping while still the leader, because it timed out waiting for %s; the group accepts "
+            "no writes until a majority of its replicas has elected a new leader",
+            waits_for,
+        )
 
 
 def _make_tracking_tasks(

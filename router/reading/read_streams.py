@@ -96,7 +96,8 @@ class _ReadStream:
             try:
                 frame, reads_all_ledgers = decode_requests(message), check_reader(self._context)
             except ValueError as error:
-                return invalid(Reason.REQUEST_INVALID, f"{error}: send each read as a separate call")
+                message_text = f"the client sent a malformed batch of reads ({error}): report this as a client bug"
+                return invalid(Reason.REQUEST_INVALID, message_text)
             except CallFailed as error:
                 return error.fault
             self._start_reads(frame, reads_all_ledgers)

@@ -57,7 +57,7 @@ const LIMITS_IGNORED: Told = {
   code: status.UNIMPLEMENTED,
   message:
     "the engine runs a version without account names, velocity limits or limit time zones, and applied this request without them:" +
-    " upgrade the servers, then set them with an account update",
+    " upgrade the servers, then set them in an update with a new id",
   reason: "LIMITS_IGNORED",
   mayBeLogged: false,
   isTransient: false,
@@ -67,14 +67,14 @@ const METADATA_IGNORED: Told = {
   ...LIMITS_IGNORED,
   message:
     "the engine runs a version without metadata or updates of descriptions, and applied this request without them:" +
-    " upgrade the servers, then set them with an account update",
+    " upgrade the servers, then set them in an update with a new id",
   reason: "METADATA_IGNORED",
 };
 const CONTROLS_IGNORED: Told = {
   ...LIMITS_IGNORED,
   message:
     "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and applied this request" +
-    " without them: upgrade the servers, then set them with an account update",
+    " without them: upgrade the servers, then set them in an update with a new id",
   reason: "CONTROLS_IGNORED",
 };
 

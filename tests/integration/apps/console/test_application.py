@@ -139,7 +139,7 @@ async def test_search_box_finds_transfer_ids_references_and_accounts(tmp_path: P
             assert (found.status, found.headers["location"]) == (303, f"{page}/{ids[name]}")
         referring = (await browser.get(f"/find?q={id_text(REFERENCE)}")).text
         assert (ids["payment"] in referring, ids["hold"] in referring) == (True, True)
-        assert "never arrived" in (await browser.get("/find?q=99")).text
+        assert "may still arrive" in (await browser.get("/find?q=99")).text
         worded = (await browser.get("/find?q=invoice+7")).text
         assert (ids["worded"] in worded, "Rent &amp; heating" in worded) == (True, True)
         assert (await browser.get(f"/find?q={'x' * 65}")).status == 400

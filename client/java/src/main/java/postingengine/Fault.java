@@ -52,7 +52,7 @@ final class Fault extends Exception {
   /** Describes a request that an older engine applied without its controls. */
   static Fault ofIgnoredControls() {
     return ofOlderServer("CONTROLS_IGNORED", "the engine runs a version without blocks, maximum balances, added balance "
-        + "limits and redaction, and applied this request without them: upgrade the servers, then set them with an account update");
+        + "limits and redaction, and applied this request without them: upgrade the servers, then set them in an update with a new id");
   }
 
   /** Throws the caller's exception if an older server has ignored an option, so that the result would mislead. */
