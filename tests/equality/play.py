@@ -113,8 +113,8 @@ class Player:
         self._patience_s = CALL_S
         """The callers' request timeout."""
         self._split_by_now = set[str]()
-        self._changing_s = 0.0
-        """The time spent changing the cluster between pages, which does not count as response time."""
+        self._excused_s = 0.0
+        """The time of earlier pages and of cluster changes between pages, which does not count as response time."""
 
     async def play(self, lines: Sequence[Line]) -> list[str]:
         """Start the cluster and play the lines in order, running concurrent lines together."""
@@ -142,13 +142,13 @@ class Player:
         if isinstance(act, Close):
             self._clock_s = max(self._clock_s, CLOSES_S)
             await self.cluster.wait_until(self._clock_s)
-        began_s = loop.time() - self._changing_s
+        began_s = loop.time() - self._excused_s
         try:
             answer = await self._answer(act)
         except grpc.aio.AioRpcError as error:
             fault = fault_from_rpc_error(error)
             answer = f"no answer: {self._why(fault) if fault else error.code().name}"
-        began_s += self._changing_s
+        began_s += self._excused_s
         if isinstance(act, Grow | Close | Expire) or self.cluster.wire.late:
             began_s = loop.time()
         raised, self.cluster.raised = self.cluster.raised, []
@@ -203,7 +203,10 @@ class Player:
         """Yield each page of a read, and apply the action's `then` change after the first page."""
         request.page_size, then, ask = act.page, act.then, self.cluster.call
         while True:
+            began_s = self.cluster.loop.time()
             page = await ask(rpc, request, kind, self._patience_s, ASKED.get())
+            if page.next_page_token and (page_s := self.cluster.loop.time() - began_s) <= LATE_S:
+                self._excused_s += page_s  # `LATE_S` limits each response, however many pages a list has.
             yield page
             request.page_token = page.next_page_token
             if then:
@@ -221,7 +224,7 @@ class Player:
             self._split_by_now.add(then)
             if "closed" not in await self._read(Read(then)):
                 await self._split(Split(then))
-        self._changing_s += self.cluster.loop.time() - began_s
+        self._excused_s += self.cluster.loop.time() - began_s
 
     async def _late(self, act: Slow | Away | Back) -> str:
         """Make a group slow, unresponsive or healthy again, if the cluster has several groups."""
