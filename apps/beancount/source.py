@@ -1,10 +1,10 @@
 """Reads a Beancount file by running Beancount in a subprocess, and defines the records that the subprocess returns."""
 
+import datetime
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
-from datetime import date
 from decimal import Decimal
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -60,7 +60,7 @@ class Posting(msgspec.Struct, frozen=True):
 class Transaction(SourceLocation, tag_field="type", tag="transaction", frozen=True, kw_only=True):
     """A Beancount transaction. Prices and costs are omitted, because they move no money."""
 
-    date: date
+    date: datetime.date
     payee: str
     narration: str
     postings: tuple[Posting, ...]
@@ -69,7 +69,7 @@ class Transaction(SourceLocation, tag_field="type", tag="transaction", frozen=Tr
 class Assertion(SourceLocation, tag_field="type", tag="assertion", frozen=True, kw_only=True):
     """A Beancount `balance` directive: the total of an account and its subaccounts at the start of `date`."""
 
-    date: date
+    date: datetime.date
     account: str
     number: Decimal
     commodity: str
