@@ -22,6 +22,7 @@ from typing import Final
 from engine.config import RouterConfig, metrics_address, split_address
 from engine.exit_codes import ExitCode, require
 from engine.host.files import list_open_descriptors
+from engine.host.process_handles import HAS_PROCESS_HANDLES, open_process, send_signal
 from engine.rpc.security.tls_listener import bind_sockets
 
 SHARE_PORTS_SIGNAL: Final = signal.SIGUSR2
@@ -52,10 +53,10 @@ class Predecessor:
     def __init__(self, process: int) -> None:
         """Open a handle to the process. Raises `EngineStopped` (USAGE) if it is running but is not a router."""
         message = "--after needs Linux: stop the old router first, and then start the new router without --after"
-        require(hasattr(os, "pidfd_open"), ExitCode.USAGE, message)
+        require(HAS_PROCESS_HANDLES, ExitCode.USAGE, message)
         self._folder, self._pidfd = _PROCESSES / str(process), -1
         with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-            self._pidfd = os.pidfd_open(process)
+            self._pidfd = open_process(process)
             arguments = (self._folder / "cmdline").read_bytes().replace(b"\0", b" ").split()
             is_router = not arguments or b"router" in arguments  # An exiting process has an empty command line.
             require(
@@ -102,7 +103,7 @@ class Predecessor:
     def _send_signal(self, number: signal.Signals) -> None:
         if self._pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+                send_signal(self._pidfd, number)
 
     def _handles_signal(self, number: signal.Signals) -> bool:
         """Return whether the process handles a signal.
