@@ -241,6 +241,9 @@ def context_of(purpose: ssl.Purpose, ca: Path, cert: Path, key: Path) -> ssl.SSL
             f"cannot load {cert} with {key}: pass a PEM certificate and its unencrypted private key"
         ) from error
     context.verify_mode = ssl.CERT_REQUIRED
+    # Python 3.13 turned this flag on. It rejects certificates that gRPC and earlier Pythons accept, such as those
+    # without an authority key identifier, so a cluster would stop after an upgrade of Python.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 
