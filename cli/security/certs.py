@@ -72,7 +72,7 @@ def print_start_instructions(folder: Path, *, secure: bool, promoted: bool = Fal
     """
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
     if is_spread:
-        start = "`posting-engine node` for each replica and `posting-engine router`, each on its own machine"
+        start = "the `node` command for each replica and the `router` command, each on its own machine"
     requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainTextMode.REFUSED
     if secure and not requires_tls:
         problem = (

@@ -250,7 +250,8 @@ def test_oversized_message_is_reported_and_retried_until_accepted(
     monkeypatch.setattr(runner, "sleep", slept.append)
     done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
     assert done.exit_code == 0, done.output
-    assert "cannot publish to Kafka at " in done.output and "Message size too large; retrying" in done.output
+    assert "cannot publish to Kafka at " in done.output and "Message size too large; check" in done.output
+    assert "; retrying" in done.output
     found = [event["data"].get("amount") for *_, event in told(brokers, "large", 3)]
     assert found == [None, "5", "6"]
 
