@@ -20,13 +20,6 @@ def start_background_task(work: Coroutine[None, None, None], description: str) -
     return task
 
 
-def start_shared_task(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
-    """Start a task that several callers may await. Its failure is not reported if none of them is still waiting."""
-    task = asyncio.create_task(work)
-    task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.exception())
-    return task
-
-
 async def cancel_and_wait(task: "asyncio.Task[None] | None") -> None:
     """Cancel a task and wait for it to exit. Its errors are ignored so that shutdown can continue."""
     if task is not None:

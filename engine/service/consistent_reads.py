@@ -9,11 +9,11 @@ from typing import Final, TypeVar, cast
 
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, unavailable
-from engine.service.background_tasks import start_shared_task
 from engine.service.replica_identity import GroupAddresses
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
+from postingengine.shared_tasks import join_shared_task, start_shared_task
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class ConsistentReader:
         """
         if is_own := self._advance_task is None or self._advance_task.done():
             self._advance_task = start_shared_task(self._batcher.advance_time(to_ns))
-        await asyncio.shield(self._advance_task)
+        await join_shared_task(self._advance_task)
         return is_own
 
     def read_point(self) -> ReadPoint:

@@ -22,12 +22,12 @@ from google.protobuf.message import Message
 from engine.rpc.faults import CallFailed
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.reads.queue import Read
-from engine.service.background_tasks import start_shared_task
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import get_snapshot_ns, parse_batches
 from engine.service.reading.final_accounts import FinalAccounts, read_final_accounts
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
+from postingengine.shared_tasks import join_shared_task, start_shared_task
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency
@@ -111,7 +111,7 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
 
         async def finish(index: int) -> bytes:
             try:
-                await asyncio.shield(task)
+                await join_shared_task(task)
             except CallFailed:  # The cause may be another read, or its deadline.
                 responses.clear()
             return responses.get(index) or await self._leave(*batch[index])
