@@ -87,8 +87,10 @@ def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int
             )
         shares[credit] = parse_share(part.share, f"parts[{index}].share")
     remainder_to = None if body.remainder_to is None else parse_id(body.remainder_to, "remainder_to")
-    if remainder_to is not None and (body.by != "percentages" or remainder_to == debit):
-        raise invalid_field("remainder_to", 'must differ from debit, and needs "by": "percentages"')
+    if remainder_to == debit:
+        raise invalid_field("remainder_to", "must differ from debit")
+    if remainder_to is not None and body.by != "percentages":
+        raise invalid_field("remainder_to", 'is allowed only if the request has "by": "percentages"')
     try:
         if body.by == "shares":
             return split_by_shares(amount, shares)

@@ -356,7 +356,7 @@ class _RevocationCheckingSslObject(ssl.SSLObject):
     def do_handshake(self) -> None:
         super().do_handshake()
         if self.revoked and _parse_serial(self.getpeercert() or {}) in self.revoked:
-            error = ssl.SSLCertVerificationError("the certificate was revoked")
+            error = ssl.SSLCertVerificationError("the peer's certificate was revoked: issue a new one to that peer")
             error.verify_code, error.verify_message = REVOKED, "certificate revoked"
             raise error
 

@@ -100,6 +100,6 @@ class FetchingApplier(Applier):
             return EngineStopped(
                 ExitCode.UNREACHABLE,
                 "a log record cannot be applied without old transfers from cold storage, and fetching them failed: "
-                f"{error}",
+                f"{error}; restart this replica after cold storage is readable again",
             )
         return super()._to_fatal_error(error)

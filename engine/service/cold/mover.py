@@ -224,7 +224,9 @@ class HistoryMover:
             if f"/{VIEWS_FOLDER}/" in name:
                 await self._require_earlier_history()  # A rebuild is pointless while all objects are unreadable.
                 if await self._store_run(partial(Views.repack_run, chunk=chunk, folder=folder)):
-                    LOG.warning("the read models in the damaged object %s were rebuilt from the journal", name)
+                    LOG.warning(
+                        "the damaged object %s in cold storage was replaced from the journal; no data was lost", name
+                    )
                 self.storage.damaged_chunks.pop(name, None)
         return await self._store_run(partial(Views.pack_droppable_run, folder=folder))
 

@@ -138,7 +138,7 @@ def apply_tail(
         raise EngineStopped(
             ExitCode.UNREACHABLE,
             "a log record cannot be applied without old transfers from cold storage, and fetching them failed: "
-            f"{error}",
+            f"{error}; the data is not rebuilt, so repeat the command after cold storage is readable again",
         ) from error
     settings = machine.ledger_state.settings
     machine.close()
