@@ -1,6 +1,7 @@
 """Tests that a replica that lost its disk is rejected under its old name and can be replaced with one command."""
 
 import shutil
+import time
 
 import pytest
 
@@ -22,6 +23,10 @@ def post(cluster: Cluster, number: int) -> None:
 def lose_and_replace(cluster: Cluster, lost: str, number: int, *, by_itself: bool) -> None:
     """by_itself: a service starts the node on the new disk, where nothing says that there was data."""
     post(cluster, number)
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while not marker_path(cluster.data_folder(lost)).exists():  # A periodic task writes the marker.
+        assert time.monotonic() < deadline_s, cluster.outputs()
+        time.sleep(0.05)
     cluster.kill(lost)
     shutil.rmtree(cluster.data_folder(lost))
     if by_itself:

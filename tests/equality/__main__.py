@@ -37,7 +37,7 @@ def main() -> int:
     seeds = range(options.seed, options.seed + options.seeds)
     work = [(seed, not options.whole) for seed in seeds]
     gc.freeze()  # the garbage collector then skips everything imported so far
-    with multiprocessing.Pool(max(1, min(options.jobs, options.seeds))) as pool:
+    with multiprocessing.get_context("fork").Pool(max(1, min(options.jobs, options.seeds))) as pool:
         bad, known = map(sum, zip(*pool.imap(tell_seed, work), strict=True))
     print(f"{options.seeds} histories, {bad} end otherwise where accounts live apart, {known} as the open list says")
     return 1 if bad else 0

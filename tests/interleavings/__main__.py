@@ -38,7 +38,11 @@ def main(arguments: list[str] | None = None) -> int:
     seeds = range(options.seed, options.seed + (1 if options.script else options.seeds))
     work = partial(_check_seed, options)
     findings, runs, failures = defaultdict[str, list[int]](list), 0, 0
-    with multiprocessing.Pool(min(options.jobs, len(seeds))) if options.jobs > 1 else _InProcess() as pool:
+    with (
+        multiprocessing.get_context("fork").Pool(min(options.jobs, len(seeds)))
+        if options.jobs > 1
+        else _InProcess() as pool
+    ):
         for result in pool.imap(work, seeds):
             runs, failures = runs + result.runs, failures + bool(result.violation_kind)
             if result.report:

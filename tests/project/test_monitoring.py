@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
+from urllib.error import HTTPError
 from urllib.parse import urlencode, urlunsplit
 from urllib.request import urlopen
 
@@ -130,6 +131,8 @@ class Prometheus:
             try:
                 if self.ask(expression):
                     return
+            except HTTPError as response:
+                response.close()
             except OSError:  # it is only starting
                 pass
             assert time.monotonic() < until_s, expression

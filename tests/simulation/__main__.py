@@ -115,7 +115,7 @@ def verdicts_of(work: list[Seed], jobs: int) -> Iterator[Verdict]:
     if jobs == 1:
         yield from map(judge, work)
         return
-    with multiprocessing.Pool(jobs) as pool:
+    with multiprocessing.get_context("fork").Pool(jobs) as pool:
         yield from pool.imap(judge, work)
 
 

@@ -131,7 +131,7 @@ def test_all_events_are_delivered_after_a_broker_outage(
     done = relay(posting_engine, brokers, "late", "--account", str(alice))
     assert done.exit_code == 0, done.output
     assert done.output.count("cannot publish to Kafka") == 2, "two brokers, each told once"
-    assert "Connection refused; retrying" in done.output
+    assert "Connection refused; check" in done.output and "; retrying" in done.output
     assert [event["data"].get("amount") for *_, event in told(brokers, "late", 2)] == [None, "5"]
 
 

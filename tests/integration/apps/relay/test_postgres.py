@@ -209,7 +209,7 @@ def test_write_rejected_by_the_database_is_retried_and_counted_once(
         for amount in (76, 77, 78):
             client.post(alice, shop, amount, ledger=1)
         said = said_by(posting_engine, database.url, "--schema", "refusing")
-        assert 'violates check constraint "none"; retrying' in said
+        assert 'violates check constraint "none"; check' in said and "; retrying" in said
         connection.execute("ALTER TABLE refusing.entries DROP CONSTRAINT none")
         relay_once(posting_engine, database.url, "--schema", "refusing")
         assert balances(client, database, "refusing") >= 2

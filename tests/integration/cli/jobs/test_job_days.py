@@ -162,7 +162,7 @@ async def test_interrupted_payroll_cannot_be_restarted_under_another_day_or_name
         ("2:8 1:6 0:5", 4, ()),
         ("0:4 1:6 2:7", 4, ()),
     ):
-        with pytest.raises(EngineStopped, match=r"stopped after 1 were posted; .* with --day .* --name 'of May'"):
+        with pytest.raises(EngineStopped, match=r"stopped after 1 were posted[.] .* with --day .* --name 'of May'"):
             await payer.pay(told, days, *more)
     assert "3 paid" in await payer.pay("0:1 1:1 2:1", 0), "another list"
     assert "1 paid" in await payer.pay("0:5", 1, "--anyway")

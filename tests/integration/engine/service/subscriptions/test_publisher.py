@@ -191,7 +191,7 @@ async def test_reservation_expiry_is_published_as_an_event(node: Node) -> None:
     [
         ({"begin": [GroupPosition(group=0, position=500)]}, "position 500 is past the end of group 0, which is at 4"),
         ({"begin": [GroupPosition(group=0, position=1 << 63)]}, "position 9223372036854775808 is past the end of any"),
-        ({"begin": [GroupPosition(group=0)] * 2}, "begin names group 0 twice"),
+        ({"begin": [GroupPosition(group=0)] * 2}, "`begin` names group 0 twice"),
         ({"groups": [7]}, "no events of group 7"),
         ({"accounts": [b"short"]}, "an account id must be 16 bytes"),
         ({"kinds": [77]}, "a kind that this release does not know"),

@@ -293,9 +293,9 @@ def test_verify_detects_an_id_index_that_differs_from_the_journal(
 @pytest.mark.parametrize(
     ("name", "key", "what"),
     [
-        (b"runs", b"\1", "id run"),
-        (b"runs", b"\2", "id run"),
-        (b"runs", b"\4", "id run"),
+        (b"runs", b"\1", "of the id index is damaged"),
+        (b"runs", b"\2", "of the id index is damaged"),
+        (b"runs", b"\4", "of the id index is damaged"),
         (b"checkpoint", b"a", "chunk"),
         (b"checkpoint", b"r", "chunk"),
         (b"state", b"id index", "manifest"),
