@@ -285,5 +285,10 @@ def results_of_chain(answers: Sequence[Result | BaseException]) -> list[Result]:
         first_fault = next((fault for fault in faults if isinstance(fault, Fault) and fault.field), faults[0])
         if isinstance(first_fault, Fault):
             first_fault.ids = tuple(id for fault in faults if isinstance(fault, Fault) for id in fault.ids)
-        raise first_fault
+        try:
+            raise first_fault
+        finally:
+            # The traceback refers to this frame. Under overload, a reference cycle per failed chain would keep the
+            # garbage collector so busy that further chains time out.
+            del answers, faults, first_fault
     return [answer for answer in answers if isinstance(answer, Result)]

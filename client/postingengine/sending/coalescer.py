@@ -436,10 +436,10 @@ class Coalescer:
             self._retry_is_due = True
             self._retry_at_s = self._loop.time() + pause_s(first_status, batch.attempts, 1)
             self._loop.call_at(self._retry_at_s, self._start_retry)
-        if retry_batch.first_deadline_s <= self._retry_at_s + ATTEMPT_S_MIN:
-            retry_batch.expire(
-                self._retry_at_s + ATTEMPT_S_MIN, first_status, outcome_unknown=retry_batch.may_be_logged
-            )
+        # Only the new rows are checked, because a scan of the batch per chain would take quadratic time.
+        for row in range(len(retry_batch) - len(chain), len(retry_batch)):
+            if retry_batch.deadlines_s[row] <= self._retry_at_s + ATTEMPT_S_MIN:
+                retry_batch.fail(row, first_status, outcome_unknown=retry_batch.may_be_logged)
 
     def _start_retry(self) -> None:
         if 2 * sum(batch.attempts > 1 for batch in self._sending) >= max(self._calls_max, 2):

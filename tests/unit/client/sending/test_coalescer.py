@@ -1,6 +1,8 @@
 """Tests that single posts are combined into bounded packed calls, and that each post gets its own result."""
 
 import asyncio
+import gc
+import weakref
 from collections import deque
 from concurrent.futures import Future
 from decimal import Decimal
@@ -9,7 +11,7 @@ import pytest
 from opentelemetry.trace import SpanContext
 
 from engine.rpc import faults
-from postingengine import AsyncClient, Kind, NotAdmitted, Outcome, Result, Transfer, Unavailable, new_id
+from postingengine import AsyncClient, Fault, Kind, NotAdmitted, Outcome, Result, Transfer, Unavailable, new_id
 from postingengine.results import PACKED_RESULT
 from postingengine.sending import gathering
 from postingengine.sending.batch import Batch
@@ -384,3 +386,30 @@ async def test_client_sends_queued_posts_without_waiting_for_a_stalled_in_flight
             fake.releases.release()
         await asyncio.gather(*posts)
     assert sizes(fake) == [1, stalled, later]
+
+
+async def test_posts_with_no_time_for_a_retry_fail_without_a_scan_of_the_batch_for_each(monkeypatch):
+    fake, scans, expire = FakePosting(), [], Batch.expire
+    monkeypatch.setattr(Batch, "expire", lambda *arguments, **options: scans.append(expire(*arguments, **options)))
+    monkeypatch.setattr("postingengine.sending.coalescer.pause_s", lambda *_: 3600)
+    ids = [new_id().bytes for _ in range(50)]
+    fake.item_faults.update({id: deque([faults.overloaded("the lane is full")]) for id in ids})
+    async with serving(fake) as address, AsyncClient(address, timeout_s=600) as client, asyncio.timeout(30):
+        errors = await asyncio.gather(*(client.post(A, B, 5, ledger=1, id=id) for id in ids), return_exceptions=True)
+    assert [type(error) for error in errors] == [NotAdmitted] * len(ids)
+    assert not scans
+
+
+async def test_failed_chain_is_freed_without_the_garbage_collector():
+    fake, legs = FakePosting(), [Transfer(A, B, 5, 1, id=new_id().bytes) for _ in range(2)]
+    fake.item_faults.update({leg.id: deque([faults.invalid("REQUEST_INVALID", "a leg is invalid")]) for leg in legs})
+    gc.disable()
+    try:
+        async with serving(fake) as address, AsyncClient(address) as client:
+            try:
+                await client.post_chain(legs)
+            except Fault as fault:
+                reference = weakref.ref(fault)
+        assert reference() is None
+    finally:
+        gc.enable()
