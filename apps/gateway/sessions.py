@@ -17,7 +17,6 @@ from typing import Final
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import invalid_field, problem_of_fault, quote_value, request_error
 from postingengine import AsyncClient, Fault, Ledger, NotAllowed
-from postingengine.shared_tasks import join_shared_task, start_shared_task
 
 UNVERIFIED_SESSIONS_MAX: Final = 64
 """Most tokens that the engine is checking at the same time."""
@@ -53,7 +52,7 @@ class Session:
 
     async def read_ledgers(self) -> list[Ledger]:
         """Read all ledgers from the engine. Concurrent calls share one read. Raises `Fault`."""
-        await join_shared_task(self._start_refresh())
+        await _join_task(self._start_refresh())
         return list(self._by_number.values())
 
     async def ledger_by_code(self, code: str) -> Ledger:
@@ -121,8 +120,9 @@ class Session:
     def _start_refresh(self) -> "asyncio.Task[None]":
         if self._refresh is None or self._refresh.done():
             self._next_refresh_s = time.monotonic() + LEDGERS_REFRESH_S
-            self._refresh = start_shared_task(self._load_ledgers())
+            self._refresh = asyncio.create_task(self._load_ledgers())
             # Retrieve the error, because no request may be waiting for a background refresh.
+            self._refresh.add_done_callback(lambda task: task.cancelled() or task.exception())
         return self._refresh
 
     async def _load_ledgers(self) -> None:
@@ -161,7 +161,7 @@ class SessionPool:
         """
         token = _parse_token(authorization) if self.needs_tokens else ""
         while (session := self._sessions.get(token)) is None or session.is_rejected:
-            await join_shared_task(self._verifications.get(token) or self._start_verification(token))
+            await _join_task(self._verifications.get(token) or self._start_verification(token))
         self._sessions.move_to_end(token)
         session.begin_request()
         return session
@@ -185,7 +185,8 @@ class SessionPool:
     def _start_verification(self, token: str) -> "asyncio.Task[None]":
         if len(self._verifications) >= UNVERIFIED_SESSIONS_MAX:
             raise request_error(429, "TOO_MANY_TOKENS", "the gateway is checking too many new tokens: retry shortly")
-        verification = self._verifications[token] = start_shared_task(self._verify(token))
+        verification = self._verifications[token] = asyncio.create_task(self._verify(token))
+        verification.add_done_callback(lambda task: task.cancelled() or task.exception())
         return verification
 
     async def _verify(self, token: str) -> None:
@@ -229,3 +230,9 @@ def _parse_token(authorization: str | None) -> str:
         message = "this gateway requires a token: send the header `Authorization: Bearer TOKEN`"
         raise request_error(401, "TOKEN_MISSING", message, "Authorization")
     return bearer[1]
+
+
+async def _join_task(task: "asyncio.Task[None]") -> None:
+    """Await a shared task without cancelling it. In Python 3.14, `asyncio.shield` could log its expected faults."""
+    await asyncio.wait((task,))
+    task.result()

@@ -7,13 +7,13 @@ from functools import partial
 from math import ceil
 from typing import Final, TypeVar, cast
 
+from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, unavailable
 from engine.service.replica_identity import GroupAddresses
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
-from postingengine.shared_tasks import join_shared_task, start_shared_task
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")

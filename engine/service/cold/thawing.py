@@ -10,6 +10,7 @@ from typing import Any, Final
 import numpy as np
 
 from engine.core.formats.records import Words, as_words
+from engine.host.shared_tasks import start_shared_task
 from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.checks import spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed, unavailable
@@ -23,7 +24,6 @@ from engine.storage.cold.moves import repack_chunk
 from engine.storage.cold.needs import Request, SingleTransferCheck, find_chunks_to_thaw, mask_cold_rows
 from engine.storage.cold.records import Chunk, ColdChange, ReleaseCopies, encode_cold_record, split_into_pieces
 from engine.storage.state_machine import StateMachine
-from postingengine.shared_tasks import start_shared_task
 
 THAWED_BYTES_MAX: Final = 512 << 20
 """No more chunks are thawed while this many bytes await their release."""

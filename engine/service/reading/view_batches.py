@@ -19,6 +19,7 @@ from typing import Final, Generic, Protocol, TypeVar
 import numpy as np
 from google.protobuf.message import Message
 
+from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.rpc.faults import CallFailed
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.reads.queue import Read
@@ -27,7 +28,6 @@ from engine.service.reading.batches import get_snapshot_ns, parse_batches
 from engine.service.reading.final_accounts import FinalAccounts, read_final_accounts
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from postingengine.shared_tasks import join_shared_task, start_shared_task
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency

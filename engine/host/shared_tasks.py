@@ -1,7 +1,4 @@
-"""Tasks that several callers await, with the same behavior on every supported version of Python.
-
-This module is internal. It is in the client's package because the gateway must not import the engine.
-"""
+"""Tasks that several callers await, with the same behavior on every supported version of Python."""
 
 import asyncio
 from collections.abc import Coroutine

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 
-from postingengine.shared_tasks import join_shared_task, start_shared_task
+from engine.host.shared_tasks import join_shared_task, start_shared_task
 
 
 async def test_shared_task_failure_is_not_logged_after_its_waiters_cancel() -> None:
