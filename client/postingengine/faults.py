@@ -147,7 +147,7 @@ class NotFound(Fault):
 
 
 class NotAdmitted(Fault):
-    """The engine was overloaded, or the client's queue was full, until the deadline. Nothing was logged."""
+    """The engine or this client is overloaded. Nothing was logged, so retry after a pause."""
 
 
 class Unavailable(Fault):

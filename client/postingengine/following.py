@@ -125,7 +125,7 @@ class EventStreams:
         ledgers = [*_filter_items(wanted, "ledgers")]
         if any(isinstance(ledger, str) for ledger in ledgers):
             until_s = self._now_s() + self._timeout_s
-            ledgers = [(await self._reads.resolve_amount(0, ledger, until_s))[1] for ledger in ledgers]
+            ledgers = [(await self._reads.codes.resolve(0, ledger, until_s))[1] for ledger in ledgers]
         wanted["ledgers"] = ledgers
         name = wanted.get("subscription")
         if name is None:

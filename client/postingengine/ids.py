@@ -24,7 +24,8 @@ NO_ID: Final = bytes(ID_BYTES)
 NAME_PREFIX: Final = "name:"
 """The prefix that marks a command-line argument as a name rather than an id, as in name:alice."""
 UUID_VERSION_CUSTOM: Final = 8
-_NAME_DIGEST_PERSON: Final = b"posting-engine"
+_EMPTY_NAME_HASH: Final = hashlib.blake2b(digest_size=ID_BYTES, person=b"posting-engine")
+_SAFETY_UNKNOWN: Final = uuid.SafeUUID.unknown
 _NS_PER_MS: Final = 1_000_000
 _ID_HALVES: Final = struct.Struct(">QQ")
 _VERSION_7: Final = 7 << 12
@@ -41,7 +42,7 @@ def as_id(value: Id, field: str = "id") -> bytes:
             return value
         raise invalid(f"{field} must be {ID_BYTES} bytes; got {len(value)} bytes", field, "ID_LENGTH_INVALID")
     if isinstance(value, uuid.UUID):
-        return value.bytes
+        return value.int.to_bytes(ID_BYTES)
     if isinstance(value, int) and not isinstance(value, bool):
         if 0 <= value < 1 << 128:
             return value.to_bytes(ID_BYTES, "big")
@@ -111,7 +112,9 @@ class NameId(uuid.UUID):
     name: str
 
     def __init__(self, identity: bytes, name: str) -> None:
-        super().__init__(bytes=identity)
+        # The constructor of `UUID` would take longer than hashing the name.
+        object.__setattr__(self, "int", int.from_bytes(identity))
+        object.__setattr__(self, "is_safe", _SAFETY_UNKNOWN)
         object.__setattr__(self, "name", name)
 
     def __reduce__(self) -> tuple[type["NameId"], tuple[bytes, str]]:
@@ -136,9 +139,21 @@ def id_of_name(name: str) -> uuid.UUID:
             f"the name {name!r} has the command line's prefix `name:`, which the client does not take: write "
             f"{name.removeprefix(NAME_PREFIX)!r}"
         )
-    text = unicodedata.normalize("NFC", name).encode()
-    digest = hashlib.blake2b(text, digest_size=ID_BYTES, person=_NAME_DIGEST_PERSON).digest()
-    return NameId(custom(digest), text.decode())
+    name = unicodedata.normalize("NFC", name)
+    return NameId(hash_name(name), name)
+
+
+def hash_name(normalized_name: str) -> bytes:
+    """Return the 16 bytes of the id of a valid name in the Unicode form NFC."""
+    name_hash = _EMPTY_NAME_HASH.copy()
+    name_hash.update(normalized_name.encode())
+    return custom(name_hash.digest())
+
+
+def format_uuid(id: bytes) -> str:
+    """Format 16 bytes as a lowercase UUID."""
+    digits = id.hex()
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def custom(digest: bytes) -> bytes:

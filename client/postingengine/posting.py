@@ -37,12 +37,16 @@ class Posting(ABC):
     """Base class with one method per kind of transfer. Subclasses provide the transport."""
 
     @abstractmethod
-    def _deadline_s(self, timeout_s: float | None) -> float:
-        """Return the deadline for a call with this timeout, on the subclass's clock."""
+    def _admit_post(self, timeout_s: float | None) -> float:
+        """Return the deadline of a new post, on the subclass's clock. Raise `NotAdmitted` under overload."""
 
     @abstractmethod
     async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
+
+    @abstractmethod
+    def _resolve_at_once(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int] | None:
+        """Do the work of `_resolve_amount` without the cost of a coroutine, or return None if it must be awaited."""
 
     @abstractmethod
     async def _post_single(self, record: bytes, deadline_s: float) -> Result:
@@ -94,11 +98,12 @@ class Posting(ABC):
         with the same arguments and the id in `Fault.ids`, and it moves at most once. A retry with a new id can pay
         twice.
         """
-        deadline_s = self._deadline_s(timeout_s)
+        deadline_s = self._admit_post(timeout_s)
         if type(amount) is int and type(ledger) is int:
             minor, ledger_number = amount, ledger  # Fast path for the common case.
         else:
-            minor, ledger_number = await self._resolve_amount(amount, ledger, deadline_s)
+            resolved = self._resolve_at_once(amount, ledger, deadline_s)
+            minor, ledger_number = resolved or await self._resolve_amount(amount, ledger, deadline_s)
         record = pack(
             Kind.POST,
             new_id_bytes() if id is None else id,
@@ -135,7 +140,7 @@ class Posting(ABC):
 
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` objects in the same order is safe.
         """
-        deadline_s = self._deadline_s(timeout_s)
+        deadline_s = self._admit_post(timeout_s)
         records = chain_records(*await self._resolve_transfers(transfers, deadline_s))
         require_chain_end(records[-1], len(records) - 1)
         results = await self._post_records(records, deadline_s)
@@ -223,19 +228,9 @@ class Posting(ABC):
 
         The first leg has `id`, so `chain(id)` finds all legs. The other arguments and the errors are those of `post`.
         """
-        payment = Transfer(
-            NO_ID,
-            credit,
-            amount,
-            ledger,
-            Kind.POST,
-            new_returned_id() if id is None else id,
-            reference=reference,
-            code=code,
-            effective_at=effective_at,
-            description=description,
-            metadata=metadata,
-        )
+        payment_id = new_returned_id() if id is None else id
+        fields = (NO_ID, credit, amount, ledger, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
+        payment = TransferDraft(*fields, 0, effective_at, description, metadata).freeze()
         return await self.post_chain(legs_from_sources(sources, payment), balances=balances, timeout_s=timeout_s)
 
     async def reserve_from(
@@ -260,20 +255,9 @@ class Posting(ABC):
         The parts are chosen as in `post_from`, and each is a reservation of its own. Pass the first result's `id` to
         `commit_from` or `release_from`. The other arguments and the errors are those of `reserve`.
         """
-        payment = Transfer(
-            NO_ID,
-            credit,
-            amount,
-            ledger,
-            Kind.RESERVE,
-            new_returned_id() if id is None else id,
-            reference=reference,
-            code=code,
-            expires_after_s=expires_after_s,
-            effective_at=effective_at,
-            description=description,
-            metadata=metadata,
-        )
+        hold_id = new_returned_id() if id is None else id
+        fields = (NO_ID, credit, amount, ledger, Kind.RESERVE, hold_id, Flag.NONE, NO_ID, reference, code)
+        payment = TransferDraft(*fields, expires_after_s, effective_at, description, metadata).freeze()
         return await self.post_chain(legs_from_sources(sources, payment), balances=balances, timeout_s=timeout_s)
 
     async def commit(
@@ -415,7 +399,8 @@ class Posting(ABC):
         listed_transfers, minor_amounts, ledgers = [], [], []
         try:
             for transfer in transfers:
-                minor, ledger = await self._resolve_amount(transfer.amount, transfer.ledger, deadline_s)
+                resolved = self._resolve_at_once(transfer.amount, transfer.ledger, deadline_s)
+                minor, ledger = resolved or await self._resolve_amount(transfer.amount, transfer.ledger, deadline_s)
                 listed_transfers.append(transfer)
                 minor_amounts.append(minor)
                 ledgers.append(ledger)

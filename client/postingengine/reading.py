@@ -4,7 +4,6 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from enum import Enum
 from typing import Any, Final, TypeVar
 
@@ -13,21 +12,13 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
 from postingengine import wire
-from postingengine.accounts import (
-    CODES_AGE_S_MAX,
-    CODES_REFRESH_S_MAX,
-    AccountState,
-    Ledger,
-    Ledgers,
-    by_name,
-    measured,
-    no_ledger,
-)
-from postingengine.amounts import Amount, LedgerName
-from postingengine.faults import ErrorStatus, Fault, decode_status, fault_of, wrong_type
+from postingengine.accounts import AccountState, Ledger, Ledgers, by_name, no_ledger
+from postingengine.faults import ErrorStatus, decode_status, fault_of, wrong_type
 from postingengine.ids import Id, as_id
+from postingengine.ledger_codes import LedgerCodes
 from postingengine.messages import account_state, at_least
 from postingengine.sending.balancer import Endpoints
+from postingengine.sending.load_shedding import LoadShedder
 from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
 from postingengine.statements import Basis
 from postingengine.transfers import Time, time_ns
@@ -82,6 +73,7 @@ class _ReadWindow:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
+        self.shedder = LoadShedder(self._loop)
         self._started_s: dict[Attempts, float] = {}
         self._waiting = deque[tuple[Attempts, asyncio.Future[None]]]()
         self._timer: asyncio.TimerHandle | None = None
@@ -131,8 +123,6 @@ class Reader(ABC):
         """
         self._own_writes = own_writes
         self.known_ledgers: Ledgers = {}
-        self._codes_expire_s = float("inf")
-        self._codes_refreshed: asyncio.Event | None = None
 
     @abstractmethod
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
@@ -187,38 +177,7 @@ class Reader(ABC):
             for ledger in page.ledgers
         }
         self.known_ledgers = by_name(by_number.values())
-        self._codes_expire_s = asyncio.get_running_loop().time() + CODES_AGE_S_MAX
         return by_number
-
-    async def resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
-        """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
-        if isinstance(ledger, str) and asyncio.get_running_loop().time() > self._codes_expire_s:
-            await self._refresh_codes(deadline_s)
-        amount_and_ledger = measured(amount, ledger, self.known_ledgers)
-        if amount_and_ledger is None:
-            await self.ledgers(deadline_s)
-            amount_and_ledger = measured(amount, ledger, self.known_ledgers)
-        if amount_and_ledger is None:
-            raise no_ledger(ledger, self.known_ledgers)
-        return amount_and_ledger
-
-    async def _refresh_codes(self, deadline_s: float) -> None:
-        """Read the expired ledger codes in at most half of the caller's time. Concurrent callers share one read."""
-        now = asyncio.get_running_loop().time
-        until_s = now() + min(CODES_REFRESH_S_MAX, (deadline_s - now()) / 2)
-        if self._codes_refreshed is not None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(until_s):
-                    await self._codes_refreshed.wait()
-            return
-        refreshed = self._codes_refreshed = asyncio.Event()
-        try:
-            await self.ledgers(until_s)
-        except Fault:
-            self._codes_expire_s = now() + CODES_AGE_S_MAX
-        finally:
-            self._codes_refreshed = None
-            refreshed.set()
 
     async def scales(self, ledgers: set[int], deadline_s: float) -> dict[int, int]:
         """Return the number of decimal places of each ledger. Raise `InvalidItem` if a ledger does not exist."""
@@ -244,12 +203,33 @@ class ClientReader(Reader):
         super().__init__(own_writes)
         self._endpoints = endpoints
         self._windows = defaultdict[str, _ReadWindow](_ReadWindow)
+        self.codes = LedgerCodes(self.ledgers)
+
+    async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
+        """Read and cache all ledgers and their codes, and return the ledgers by number."""
+        by_number = await super().ledgers(deadline_s)
+        self.codes.store(self.known_ledgers)
+        return by_number
 
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
         """Call a read RPC, and retry it while any requested account or transfer comes back with a transient error.
 
         Raise `Fault` for other per-item errors, except NOT_FOUND.
         """
+        shedder = self._windows[path].shedder
+        shedder.reject_if_overloaded(deadline_s)
+        ticket = shedder.start(deadline_s)
+        try:
+            response = await self._read_with_retries(path, request, kind, deadline_s)
+        except BaseException as error:
+            shedder.finish(ticket, error)
+            raise
+        shedder.finish(ticket)
+        return response
+
+    async def _read_with_retries(
+        self, path: str, request: Message, kind: type[ResponseType], deadline_s: float
+    ) -> ResponseType:
         attempts, serialized_request = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
         rounds, window = 0, self._windows[path]
         while True:

@@ -20,7 +20,6 @@ If step 2 misses an attempt that is still in flight, both attempts have the same
 """
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final
 
 from postingengine.amounts import AMOUNT_ALL
@@ -28,7 +27,7 @@ from postingengine.faults import invalid
 from postingengine.ids import Id, as_id, new_returned_id
 from postingengine.shares import leg_id
 from postingengine.statements import ReservationState, StoredTransfer
-from postingengine.transfers import Flag, Kind, Transfer
+from postingengine.transfers import Flag, Kind, Transfer, TransferDraft
 from postingengine.v1.outcomes import Outcome
 
 _ENDED_STATES: Final = frozenset({ReservationState.COMMITTED, ReservationState.RELEASED, ReservationState.EXPIRED})
@@ -48,9 +47,13 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
         raise invalid("sources must not name an account twice", "sources")
     legs = []
     for index, source in enumerate(sources):
-        flags = payment.flags | (Flag.REMAINDER if index else Flag.NONE)
-        flags |= Flag.BALANCING_DEBIT if index < len(sources) - 1 else Flag.NONE
-        legs.append(replace(payment, debit=source, id=_derive_id(payment.id, index), flags=flags))
+        leg = TransferDraft.copy_from(payment)
+        leg.debit, leg.id = source, _derive_id(payment.id, index)
+        if index:
+            leg.flags |= Flag.REMAINDER
+        if index < len(sources) - 1:
+            leg.flags |= Flag.BALANCING_DEBIT
+        legs.append(leg.freeze())
     return legs
 
 

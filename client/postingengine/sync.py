@@ -548,7 +548,12 @@ class _BlockingCalls(Posting, Queries):
     def _deadline_s(self, timeout_s: float | None) -> float:
         return self._client._until_s(timeout_s)
 
+    _admit_post = _deadline_s  # The number of threads limits the posts of a blocking client.
+
     async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+        return self._client._measure(amount, ledger, deadline_s)
+
+    def _resolve_at_once(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         return self._client._measure(amount, ledger, deadline_s)
 
     async def _post_single(self, record: bytes, deadline_s: float) -> Result:

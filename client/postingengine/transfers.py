@@ -166,6 +166,9 @@ class Transfer:
         return replace(self, flags=self.flags | Flag.LINKED)
 
 
+_get_fields: Final = operator.attrgetter(*Transfer.__match_args__)
+
+
 @dataclass(slots=True)
 class TransferDraft:
     """A mutable transfer, for building a `Transfer` several times faster than its frozen constructor does.
@@ -187,6 +190,11 @@ class TransferDraft:
     effective_at: Time
     description: str
     metadata: Mapping[str, str]
+
+    @classmethod
+    def copy_from(cls, transfer: Transfer) -> "TransferDraft":
+        """Return a draft with the fields of `transfer`."""
+        return cls(*_get_fields(transfer))
 
     def freeze(self) -> Transfer:
         """Turn this object into a `Transfer`, and return it."""
@@ -338,7 +346,7 @@ def chain_of(packed: bytes | bytearray, row: int) -> range:
 
 
 def _is_linked(packed: bytes | bytearray, row: int) -> bool:
-    return bool(packed[row * RECORD_BYTES + FLAGS_AT] & Flag.LINKED)
+    return bool(packed[row * RECORD_BYTES + FLAGS_AT] & _LINKED)
 
 
 def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:

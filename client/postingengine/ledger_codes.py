@@ -1,0 +1,67 @@
+"""Keeps the asyncio client's ledger codes current, without making a busy client's payments wait for a read."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+from time import monotonic
+
+from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledgers, measured, no_ledger
+from postingengine.amounts import Amount, LedgerName
+from postingengine.faults import Fault
+
+
+class LedgerCodes:
+    """Converts amounts and ledger codes with a cache of the ledgers. Use it only on the event loop.
+
+    A code that is used in the second half of the cache's lifetime starts a refresh in the background. Callers wait only
+    if the cache is empty or has expired, and then they share one read.
+    """
+
+    def __init__(self, read_ledgers: Callable[[float], Awaitable[object]]) -> None:
+        """`read_ledgers` takes a deadline on the event loop's clock, and must pass the ledgers to `store`."""
+        self._read_ledgers = read_ledgers
+        self._ledgers: Ledgers = {}
+        self._stored_s = -inf
+        self._refresh_task: asyncio.Task[None] | None = None
+
+    def store(self, ledgers: Ledgers) -> None:
+        """Replace the cached ledgers, and restart their lifetime."""
+        self._ledgers, self._stored_s = ledgers, monotonic()
+
+    def resolve_cached(self, amount: Amount, ledger: LedgerName) -> tuple[int, int] | None:
+        """Return the result of `resolve`, or None if it requires a read."""
+        if isinstance(ledger, str) and (age_s := monotonic() - self._stored_s) > CODES_AGE_S_MAX / 2:
+            self._start_refresh()
+            if age_s > CODES_AGE_S_MAX:
+                return None
+        return measured(amount, ledger, self._ledgers)
+
+    async def resolve(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+        """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
+        if resolved := self.resolve_cached(amount, ledger):
+            return resolved
+        time_left_s = deadline_s - asyncio.get_running_loop().time()
+        await asyncio.wait([self._start_refresh()], timeout=time_left_s / 2)
+        if resolved := measured(amount, ledger, self._ledgers):
+            return resolved
+        # The shared read may have failed, or may have started before this ledger was created.
+        await self._read_ledgers(deadline_s)
+        if resolved := measured(amount, ledger, self._ledgers):
+            return resolved
+        raise no_ledger(ledger, self._ledgers)
+
+    async def close(self) -> None:
+        """Cancel the refresh that is in progress, if any."""
+        if self._refresh_task is not None and self._refresh_task.cancel():
+            await asyncio.wait([self._refresh_task])
+
+    def _start_refresh(self) -> "asyncio.Task[None]":
+        if self._refresh_task is None or self._refresh_task.done():
+            self._refresh_task = asyncio.create_task(self._refresh())
+        return self._refresh_task
+
+    async def _refresh(self) -> None:
+        try:
+            await self._read_ledgers(asyncio.get_running_loop().time() + CODES_REFRESH_S_MAX)
+        except Fault:
+            self.store(self._ledgers)

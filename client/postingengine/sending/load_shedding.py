@@ -1,0 +1,124 @@
+"""Rejects the calls that an overloaded client could not finish in time, so that its other calls succeed.
+
+If calls arrive faster than they finish, a queue grows until every call is sent just before its deadline. The cluster
+then works for callers that have given up, and the waiting calls keep the program's garbage collector busy. The servers
+cannot prevent that, because the queue is in the client.
+
+1. The backlog consists of the unfinished calls that started after the newest successful call. Calls that wait for an
+   unavailable group do not count, because later calls overtake them.
+2. Shedding starts if a call times out with a long backlog, although the servers were completing older calls. An outage
+   does not start it, because waiting calls can succeed after an outage.
+3. A new call is then rejected if the oldest call of the backlog has exceeded the wait limit. A burst that finds no such
+   call is accepted.
+4. The wait limit halves if an accepted call times out as well. Otherwise it grows slowly, because it may be shorter
+   than the cluster's normal latency.
+5. Shedding ends after no call has been rejected for the length of the timeout.
+
+A rejected call is never sent, and a program without timeouts never sees a rejection.
+
+For example, with a timeout of 2 s and three times the capacity, the client accepts calls for 0.25 s. It then rejects
+calls for about 0.5 s, until the accepted calls have finished.
+"""
+
+import asyncio
+from collections import OrderedDict
+from math import inf
+from typing import Final, TypeAlias
+
+import grpc
+
+from postingengine.faults import ErrorStatus, Fault, NotAdmitted
+
+BACKLOG_CALLS_MIN: Final = 256
+"""A shorter backlog neither starts shedding nor rejects a call, because the cluster needs full batches."""
+FIRST_WAIT_LIMIT_SHARE: Final = 1 / 8
+"""The first wait limit, as a fraction of the timeout."""
+WAIT_LIMIT_GROWTH_PER_S: Final = 0.02
+LONGER_TIMEOUT_FACTOR: Final = 2
+"""If timeouts differ by this factor, the calls with the shorter timeout cause no rejections of the other calls."""
+
+_REJECTED: Final = ErrorStatus(
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
+    "the client did not send this request, because its calls arrive faster than they finish and are timing out: retry "
+    "later, or make fewer calls per second",
+    "QUEUE_FULL",
+    "no",
+)
+
+Ticket: TypeAlias = tuple[int, float, float]
+"""An accepted call's sequence number, start time and timeout. Times use the event loop's clock."""
+
+
+class LoadShedder:
+    """Admits the calls of one queue: the posts, or the reads of one method. Use it only on the event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._backlog = OrderedDict[int, float]()
+        """Start times by sequence number. Overtaken calls stay until they end, or until the backlog is examined."""
+        self._call_count = 0
+        self._newest_success: Ticket = (0, -inf, 0.0)
+        self._last_success_s = self._shedding_until_s = self._limit_set_s = -inf
+        self._wait_limit_s = self._missed_timeout_s = 0.0
+        self._last_caller: asyncio.Task[object] | None = None
+        """During shedding, the task whose call ended last.
+
+        Its next call is accepted, because it replaces that call instead of adding to the load. A commit can therefore
+        follow its reservation, and a retry loop cannot block the event loop by failing without ever waiting.
+        """
+
+    def reject_if_overloaded(self, deadline_s: float) -> None:
+        """Raise `NotAdmitted` if a new call must not join the queue."""
+        now_s = self._loop.time()
+        if now_s < self._shedding_until_s and self._must_reject(now_s, deadline_s - now_s):
+            self._shedding_until_s = now_s + self._missed_timeout_s
+            self._last_caller = asyncio.current_task(self._loop)
+            raise NotAdmitted(_REJECTED, outcome_unknown=False, attempts=0)
+
+    def start(self, deadline_s: float) -> Ticket:
+        """Record that a call joins the queue. The caller must pass the ticket to `finish`."""
+        now_s = self._loop.time()
+        self._call_count = number = self._call_count + 1
+        self._backlog[number] = now_s
+        return number, now_s, deadline_s - now_s
+
+    def finish(self, ticket: Ticket, error: BaseException | None = None) -> None:
+        """Record the end of a call, with the exception that it raised if it failed."""
+        now_s = self._loop.time()
+        self._backlog.pop(ticket[0], None)
+        if error is None:
+            self._last_success_s = now_s
+            if ticket[0] > self._newest_success[0]:
+                self._newest_success = ticket
+        elif isinstance(error, Fault) and error.retryable:
+            self._handle_timeout(ticket, now_s)
+        self._last_caller = asyncio.current_task(self._loop) if now_s < self._shedding_until_s else None
+
+    def _must_reject(self, now_s: float, timeout_s: float) -> bool:
+        return (
+            self._has_long_backlog()
+            and now_s - next(iter(self._backlog.values())) > self._get_wait_limit_s(now_s)
+            and timeout_s < LONGER_TIMEOUT_FACTOR * self._missed_timeout_s
+            and asyncio.current_task(self._loop) is not self._last_caller
+        )
+
+    def _handle_timeout(self, ticket: Ticket, now_s: float) -> None:
+        _, started_s, timeout_s = ticket
+        halfway_s = started_s + timeout_s / 2
+        if not self._newest_success[1] < halfway_s < self._last_success_s:
+            return  # Either much newer calls have succeeded, or no call has succeeded recently.
+        if now_s >= self._shedding_until_s or timeout_s >= LONGER_TIMEOUT_FACTOR * self._missed_timeout_s:
+            if self._has_long_backlog():
+                self._missed_timeout_s, self._shedding_until_s = timeout_s, now_s + timeout_s
+                self._wait_limit_s, self._limit_set_s = FIRST_WAIT_LIMIT_SHARE * timeout_s, now_s
+        elif started_s > self._limit_set_s and LONGER_TIMEOUT_FACTOR * timeout_s > self._missed_timeout_s:
+            self._wait_limit_s, self._limit_set_s = self._get_wait_limit_s(now_s) / 2, now_s
+
+    def _get_wait_limit_s(self, now_s: float) -> float:
+        return self._wait_limit_s + WAIT_LIMIT_GROWTH_PER_S * (now_s - self._limit_set_s)
+
+    def _has_long_backlog(self) -> bool:
+        """Drop the overtaken calls from the backlog, and return whether it is still long."""
+        while self._backlog and next(iter(self._backlog)) < self._newest_success[0]:
+            self._backlog.popitem(last=False)
+        return len(self._backlog) >= BACKLOG_CALLS_MIN
