@@ -20,6 +20,7 @@ If step 2 misses an attempt that is still in flight, both attempts have the same
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Final
 
 from postingengine.amounts import AMOUNT_ALL
@@ -27,7 +28,7 @@ from postingengine.faults import invalid
 from postingengine.ids import Id, as_id, new_returned_id
 from postingengine.shares import leg_id
 from postingengine.statements import ReservationState, StoredTransfer
-from postingengine.transfers import Flag, Kind, Transfer, TransferDraft
+from postingengine.transfers import Flag, Kind, Transfer
 from postingengine.v1.outcomes import Outcome
 
 _ENDED_STATES: Final = frozenset({ReservationState.COMMITTED, ReservationState.RELEASED, ReservationState.EXPIRED})
@@ -47,13 +48,10 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
         raise invalid("sources must not name an account twice", "sources")
     legs = []
     for index, source in enumerate(sources):
-        leg = TransferDraft.copy_from(payment)
-        leg.debit, leg.id = source, _derive_id(payment.id, index)
-        if index:
-            leg.flags |= Flag.REMAINDER
+        flags = payment.flags | Flag.REMAINDER if index else payment.flags
         if index < len(sources) - 1:
-            leg.flags |= Flag.BALANCING_DEBIT
-        legs.append(leg.freeze())
+            flags |= Flag.BALANCING_DEBIT
+        legs.append(replace(payment, debit=source, id=_derive_id(payment.id, index), flags=flags))
     return legs
 
 

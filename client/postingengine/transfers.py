@@ -166,9 +166,6 @@ class Transfer:
         return replace(self, flags=self.flags | Flag.LINKED)
 
 
-_get_fields: Final = operator.attrgetter(*Transfer.__match_args__)
-
-
 @dataclass(slots=True)
 class TransferDraft:
     """A mutable transfer, for building a `Transfer` several times faster than its frozen constructor does.
@@ -190,11 +187,6 @@ class TransferDraft:
     effective_at: Time
     description: str
     metadata: Mapping[str, str]
-
-    @classmethod
-    def copy_from(cls, transfer: Transfer) -> "TransferDraft":
-        """Return a draft with the fields of `transfer`."""
-        return cls(*_get_fields(transfer))
 
     def freeze(self) -> Transfer:
         """Turn this object into a `Transfer`, and return it."""

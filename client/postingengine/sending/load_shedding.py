@@ -6,8 +6,8 @@ cannot prevent that, because the queue is in the client.
 
 1. The backlog consists of the unfinished calls that started after the newest successful call. Calls that wait for an
    unavailable group do not count, because later calls overtake them.
-2. Shedding starts if a call times out with a long backlog, although the servers were completing older calls. An outage
-   does not start it, because waiting calls can succeed after an outage.
+2. Shedding starts if a call of a long backlog times out, although the servers were completing older calls. Without such
+   progress the backlog must be much longer, because the cause may be an outage, after which waiting calls succeed.
 3. A new call is then rejected if the oldest call of the backlog has exceeded the wait limit. A burst that finds no such
    call is accepted.
 4. The wait limit halves if an accepted call times out as well. Otherwise it grows slowly, because it may be shorter
@@ -31,6 +31,8 @@ from postingengine.faults import ErrorStatus, Fault, NotAdmitted
 
 BACKLOG_CALLS_MIN: Final = 256
 """A shorter backlog neither starts shedding nor rejects a call, because the cluster needs full batches."""
+STALLED_BACKLOG_CALLS_MIN: Final = 4096
+"""This backlog starts shedding even if no call succeeds, because severe overload looks like an outage."""
 FIRST_WAIT_LIMIT_SHARE: Final = 1 / 8
 """The first wait limit, as a fraction of the timeout."""
 WAIT_LIMIT_GROWTH_PER_S: Final = 0.02
@@ -56,8 +58,7 @@ class LoadShedder:
         self._loop = loop
         self._backlog = OrderedDict[int, float]()
         """Start times by sequence number. Overtaken calls stay until they end, or until the backlog is examined."""
-        self._call_count = 0
-        self._newest_success: Ticket = (0, -inf, 0.0)
+        self._call_count = self._newest_success_number = 0
         self._last_success_s = self._shedding_until_s = self._limit_set_s = -inf
         self._wait_limit_s = self._missed_timeout_s = 0.0
         self._last_caller: asyncio.Task[object] | None = None
@@ -84,19 +85,18 @@ class LoadShedder:
 
     def finish(self, ticket: Ticket, error: BaseException | None = None) -> None:
         """Record the end of a call, with the exception that it raised if it failed."""
-        now_s = self._loop.time()
-        self._backlog.pop(ticket[0], None)
+        number, now_s = ticket[0], self._loop.time()
+        self._backlog.pop(number, None)
         if error is None:
             self._last_success_s = now_s
-            if ticket[0] > self._newest_success[0]:
-                self._newest_success = ticket
-        elif isinstance(error, Fault) and error.retryable:
+            self._newest_success_number = max(self._newest_success_number, number)
+        elif number > self._newest_success_number and isinstance(error, Fault) and error.retryable:
             self._handle_timeout(ticket, now_s)
         self._last_caller = asyncio.current_task(self._loop) if now_s < self._shedding_until_s else None
 
     def _must_reject(self, now_s: float, timeout_s: float) -> bool:
         return (
-            self._has_long_backlog()
+            self._count_backlog() >= BACKLOG_CALLS_MIN
             and now_s - next(iter(self._backlog.values())) > self._get_wait_limit_s(now_s)
             and timeout_s < LONGER_TIMEOUT_FACTOR * self._missed_timeout_s
             and asyncio.current_task(self._loop) is not self._last_caller
@@ -104,11 +104,9 @@ class LoadShedder:
 
     def _handle_timeout(self, ticket: Ticket, now_s: float) -> None:
         _, started_s, timeout_s = ticket
-        halfway_s = started_s + timeout_s / 2
-        if not self._newest_success[1] < halfway_s < self._last_success_s:
-            return  # Either much newer calls have succeeded, or no call has succeeded recently.
         if now_s >= self._shedding_until_s or timeout_s >= LONGER_TIMEOUT_FACTOR * self._missed_timeout_s:
-            if self._has_long_backlog():
+            has_progress = self._last_success_s > started_s + timeout_s / 2
+            if self._count_backlog() >= (BACKLOG_CALLS_MIN if has_progress else STALLED_BACKLOG_CALLS_MIN):
                 self._missed_timeout_s, self._shedding_until_s = timeout_s, now_s + timeout_s
                 self._wait_limit_s, self._limit_set_s = FIRST_WAIT_LIMIT_SHARE * timeout_s, now_s
         elif started_s > self._limit_set_s and LONGER_TIMEOUT_FACTOR * timeout_s > self._missed_timeout_s:
@@ -117,8 +115,8 @@ class LoadShedder:
     def _get_wait_limit_s(self, now_s: float) -> float:
         return self._wait_limit_s + WAIT_LIMIT_GROWTH_PER_S * (now_s - self._limit_set_s)
 
-    def _has_long_backlog(self) -> bool:
-        """Drop the overtaken calls from the backlog, and return whether it is still long."""
-        while self._backlog and next(iter(self._backlog)) < self._newest_success[0]:
+    def _count_backlog(self) -> int:
+        """Drop the overtaken calls from the backlog, and return its length."""
+        while self._backlog and next(iter(self._backlog)) < self._newest_success_number:
             self._backlog.popitem(last=False)
-        return len(self._backlog) >= BACKLOG_CALLS_MIN
+        return len(self._backlog)

@@ -5,7 +5,7 @@ from decimal import Decimal
 
 import pytest
 
-from postingengine import AsyncClient, Client, ledger_codes, reading, sync
+from postingengine import AsyncClient, Client, Fault, ledger_codes, reading, sync
 from postingengine.v1.posting_service_pb2 import ListLedgersResponse
 from tests.support.apps.gateway_fakes import build_fault
 
@@ -43,6 +43,44 @@ async def test_concurrent_calls_share_one_refresh_of_the_expired_currency_code_c
     cluster.is_down = True
     assert await client.minor(Decimal(1), "USD") == 10_000
     await client.close()
+
+
+async def test_first_concurrent_calls_of_a_client_share_one_read_of_the_ledgers(cluster):
+    async with AsyncClient("127.0.0.1:1") as client:
+        amounts = await asyncio.gather(*(client.minor(Decimal(1), ledger) for ledger in ("USD", 1) * 5))
+    assert (amounts, cluster.reads) == ([100] * 10, 1)
+
+
+async def test_aging_currency_codes_are_refreshed_without_making_the_caller_wait(cluster, monkeypatch):
+    now_s = 0
+    monkeypatch.setattr(ledger_codes, "CODES_AGE_S_MAX", 10)
+    monkeypatch.setattr(ledger_codes, "monotonic", lambda: now_s)
+    async with AsyncClient("127.0.0.1:1") as client:
+        await client.minor(Decimal(1), "USD")
+        cluster.scale, now_s = 4, 6
+        assert (await client.minor(Decimal(1), "USD"), cluster.reads) == (100, 1)
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert (await client.minor(Decimal(1), "USD"), cluster.reads) == (10_000, 2)
+
+
+async def test_close_cancels_the_refresh_of_the_currency_codes(cluster, monkeypatch):
+    tasks_before = asyncio.all_tasks()
+    async with AsyncClient("127.0.0.1:1") as client:
+        await client.minor(Decimal(1), "USD")
+        monkeypatch.setattr(reading.ClientReader, "read", lambda *_: asyncio.Event().wait())
+        waiting_call = asyncio.create_task(client.minor(Decimal(1), "USD"))
+        await asyncio.sleep(0)
+    assert asyncio.all_tasks() - {waiting_call} == tasks_before
+    assert await waiting_call == 100
+
+
+async def test_first_call_reports_why_the_ledgers_cannot_be_read(cluster):
+    cluster.is_down = True
+    async with AsyncClient("127.0.0.1:1") as client:
+        with pytest.raises(Fault) as failure:
+            await client.minor(Decimal(1), "USD")
+    assert failure.value.code.name == "UNAVAILABLE"
 
 
 def test_sync_client_refreshes_its_currency_code_cache_and_keeps_it_during_an_outage(cluster):

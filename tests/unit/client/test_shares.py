@@ -68,3 +68,8 @@ def test_leg_id_is_derived_deterministically_from_the_order_id_and_a_label() -> 
 def test_amount_split_rejects_shares_given_as_a_list_instead_of_a_mapping(split: Any) -> None:
     with pytest.raises(InvalidItem, match="must be a mapping, such as"):
         split(5, [40, 60])
+
+
+def test_leg_id_is_the_same_for_each_unicode_form_of_its_label():
+    order = id_of_name("order-17")
+    assert leg_id(order, "cafe\u0301") == leg_id(order, "caf\u00e9") == id_of_name(f"{order}/caf\u00e9")

@@ -400,8 +400,9 @@ async def test_posts_with_no_time_for_a_retry_fail_without_a_scan_of_the_batch_f
     assert not scans
 
 
-async def test_failed_chain_is_freed_without_the_garbage_collector():
-    fake, legs = FakePosting(), [Transfer(A, B, 5, 1, id=new_id().bytes) for _ in range(2)]
+@pytest.mark.parametrize("leg_count", [1, 2])
+async def test_failed_post_is_freed_without_the_garbage_collector(leg_count):
+    fake, legs = FakePosting(), [Transfer(A, B, 5, 1, id=new_id().bytes) for _ in range(leg_count)]
     fake.item_faults.update({leg.id: deque([faults.invalid("REQUEST_INVALID", "a leg is invalid")]) for leg in legs})
     gc.disable()
     try:
