@@ -214,6 +214,11 @@ class ResponsivenessTracker:
         """Whether a request went unanswered and no response has arrived since."""
         return self._since_s is not None
 
+    @property
+    def is_down(self) -> bool:
+        """Whether the group has been unresponsive for longer than an election takes."""
+        return self._has_warned
+
     def record_timeout(self, since_s: float, *, is_call: bool = True) -> None:
         """Record that a request sent at `since_s` got no response. `is_call` is False for a status probe."""
         if self._since_s is None:
@@ -387,6 +392,11 @@ class GroupClient:
     def direct_post_addresses(self) -> list[str]:
         """The addresses on which each replica, while it is the leader, accepts posts from clients without a router."""
         return [endpoints.callers for endpoints in self._endpoints.values() if endpoints.callers]
+
+    @property
+    def is_down(self) -> bool:
+        """Whether the group has been logged as unresponsive, and has not responded since."""
+        return self.responsiveness.is_down
 
     @property
     def is_unresponsive(self) -> bool:

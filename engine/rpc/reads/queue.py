@@ -109,6 +109,11 @@ class Read:
         """Whether the read has neither finished nor left its batch."""
         return self._reply is not None and self._task is None
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether the read has its result."""
+        return self._reply is None
+
     def finish(self, result: ReadResult) -> None:
         """Deliver the result, unless the read has already finished."""
         reply, self._reply = self._reply, None
