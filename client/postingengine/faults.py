@@ -57,7 +57,7 @@ class Fault(Exception):
     """Base class of all client errors: the request has no outcome.
 
     If `outcome_unknown` is True, money may have moved, so retry with the same `ids`. `retryable` says whether a retry
-    can succeed at all.
+    can succeed at all. `reason` is a code such as OVERLOADED, or QUEUE_FULL if the client's own queue was too long.
     """
 
     def __init__(
@@ -97,7 +97,10 @@ class Fault(Exception):
         # A message about an unsent request already names the argument.
         field = self.field if self.attempts else ""
         location = f"{item}, {field}" if item and field else item or field
-        return f"{location and location + ': '}{self.told.message or self.code.name}{self._advice()}"
+        message = self.told.message or self.code.name
+        if self.outcome_unknown:
+            message = message.removesuffix(": retry with the same ids")  # The advice below lists these ids.
+        return f"{location and location + ': '}{message}{self._advice()}"
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Support pickling, because a process pool hangs on an exception that it cannot unpickle."""

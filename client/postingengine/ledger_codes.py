@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from math import inf
 from time import monotonic
 
@@ -23,6 +24,8 @@ class LedgerCodes:
         self._ledgers: Ledgers = {}
         self._stored_s = -inf
         self._refresh_task: asyncio.Task[None] | None = None
+        self._refreshed = asyncio.Event()
+        """Callers wait for this event, because each that stopped waiting for the task would scan all its callbacks."""
 
     def store(self, ledgers: Ledgers) -> None:
         """Replace the cached ledgers, and restart their lifetime."""
@@ -40,8 +43,10 @@ class LedgerCodes:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
         if resolved := self.resolve_cached(amount, ledger):
             return resolved
-        time_left_s = deadline_s - asyncio.get_running_loop().time()
-        await asyncio.wait([self._start_refresh()], timeout=time_left_s / 2)
+        self._start_refresh()
+        with suppress(TimeoutError):
+            async with asyncio.timeout((deadline_s - asyncio.get_running_loop().time()) / 2):
+                await self._refreshed.wait()
         if resolved := measured(amount, ledger, self._ledgers):
             return resolved
         # The shared read may have failed, or may have started before this ledger was created.
@@ -55,13 +60,16 @@ class LedgerCodes:
         if self._refresh_task is not None and self._refresh_task.cancel():
             await asyncio.wait([self._refresh_task])
 
-    def _start_refresh(self) -> "asyncio.Task[None]":
+    def _start_refresh(self) -> None:
         if self._refresh_task is None or self._refresh_task.done():
             self._refresh_task = asyncio.create_task(self._refresh())
-        return self._refresh_task
+            refreshed = self._refreshed = asyncio.Event()
+            self._refresh_task.add_done_callback(lambda _: refreshed.set())
 
     async def _refresh(self) -> None:
         try:
-            await self._read_ledgers(asyncio.get_running_loop().time() + CODES_REFRESH_S_MAX)
-        except Fault:
+            # On a busy event loop, gRPC reports its own timeout many iterations late.
+            async with asyncio.timeout(CODES_REFRESH_S_MAX):
+                await self._read_ledgers(asyncio.get_running_loop().time() + CODES_REFRESH_S_MAX)
+        except (Fault, TimeoutError):
             self.store(self._ledgers)

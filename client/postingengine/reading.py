@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from enum import Enum
+from math import inf
 from typing import Any, Final, TypeVar
 
 import grpc
@@ -35,6 +36,11 @@ CONCURRENT_READS_MAX: Final = 128
 SLOT_HELD_S_MAX: Final = 2.0
 """A read that takes longer than this, for example from an unresponsive group, stops counting towards the limit on
 concurrent reads.
+"""
+OVERTAKEN_SLOT_HELD_S_MAX: Final = 0.05
+"""The same limit for a read that a later read has overtaken.
+
+Reads for an unresponsive group would otherwise fill all slots, and block the reads for the other groups.
 """
 SLOT_WAIT_SHARE_MAX: Final = 0.8
 """Fraction of its timeout that a read may spend waiting under the limit on concurrent reads.
@@ -71,11 +77,13 @@ _STALE: Final = types_pb2.Consistency(stale=types_pb2.Consistency.Stale())
 class _ReadWindow:
     """Limits the concurrent reads of one method. It needs a timer only while reads are waiting."""
 
-    def __init__(self) -> None:
+    def __init__(self, backlog_s_max: float) -> None:
         self._loop = asyncio.get_running_loop()
-        self.shedder = LoadShedder(self._loop)
+        self.shedder = LoadShedder(self._loop, backlog_s_max)
         self._started_s: dict[Attempts, float] = {}
         self._waiting = deque[tuple[Attempts, asyncio.Future[None]]]()
+        self._overtaken_until_s = -inf
+        """The latest start time of a read that has got a response."""
         self._timer: asyncio.TimerHandle | None = None
 
     def try_enter(self, read: Attempts) -> bool:
@@ -96,6 +104,9 @@ class _ReadWindow:
         except TimeoutError:
             raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=read.count) from None
 
+    def record_response(self, read: Attempts) -> None:
+        self._overtaken_until_s = max(self._overtaken_until_s, self._started_s.get(read, -inf))
+
     def leave(self, read: Attempts) -> None:
         self._started_s.pop(read, None)
         while self._waiting and len(self._started_s) < CONCURRENT_READS_MAX:
@@ -104,10 +115,11 @@ class _ReadWindow:
                 turn.set_result(None)
 
     def _drop_slow_reads(self) -> None:
-        cutoff_s = self._loop.time() - SLOT_HELD_S_MAX
+        now_s = self._loop.time()
+        cutoff_s = max(now_s - SLOT_HELD_S_MAX, min(now_s - OVERTAKEN_SLOT_HELD_S_MAX, self._overtaken_until_s))
         for read in [read for read, started_s in self._started_s.items() if started_s <= cutoff_s]:
             self.leave(read)
-        self._timer = self._loop.call_later(SLOT_HELD_S_MAX / 8, self._drop_slow_reads) if self._waiting else None
+        self._timer = self._loop.call_later(OVERTAKEN_SLOT_HELD_S_MAX, self._drop_slow_reads) if self._waiting else None
 
 
 class Reader(ABC):
@@ -199,10 +211,12 @@ class Reader(ABC):
 class ClientReader(Reader):
     """Runs the reads of one client. Failures raise `Fault`."""
 
-    def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
+    def __init__(
+        self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]], backlog_s_max: float = inf
+    ) -> None:
         super().__init__(own_writes)
         self._endpoints = endpoints
-        self._windows = defaultdict[str, _ReadWindow](_ReadWindow)
+        self._windows = defaultdict[str, _ReadWindow](lambda: _ReadWindow(backlog_s_max))
         self.codes = LedgerCodes(self.ledgers)
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
@@ -239,6 +253,7 @@ class ClientReader(Reader):
                 data = await attempts.run(
                     lambda endpoint, _, timeout_s: endpoint.read(path, serialized_request, timeout_s)
                 )
+                window.record_response(attempts)
             finally:
                 window.leave(attempts)
             response = kind.FromString(data)

@@ -172,7 +172,7 @@ class Client:
         tracer: Tracer | None = None,
         spread_load: bool = True,
     ) -> None:
-        """Create a client with the same arguments as `AsyncClient`. It connects and starts its thread on first use."""
+        """Create a client. It connects and starts its thread on first use. `AsyncClient` explains the arguments."""
         tls_credentials = chosen(credentials, ca, cert, key)
         # A direct post counts as one call in flight and takes one place in the queue.
         may_go_direct = (tls_credentials is None or tls_credentials.tls) and min(

@@ -14,10 +14,11 @@ cannot prevent that, because the queue is in the client.
    than the cluster's normal latency.
 5. Shedding ends after no call has been rejected for the length of the timeout.
 
-A rejected call is never sent, and a program without timeouts never sees a rejection.
+A rejected call is never sent. Step 2 waits for a timeout, because a program whose calls all succeed must not start to
+fail. The option `backlog_s_max` applies step 3 at all times instead.
 
-For example, with a timeout of 2 s and three times the capacity, the client accepts calls for 0.25 s. It then rejects
-calls for about 0.5 s, until the accepted calls have finished.
+For example, with a timeout of 2 s and three times the capacity, the client accepts calls for 0.125 s. It then rejects
+calls for about 0.25 s, until the accepted calls have nearly finished.
 """
 
 import asyncio
@@ -35,14 +36,18 @@ STALLED_BACKLOG_CALLS_MIN: Final = 4096
 """This backlog starts shedding even if no call succeeds, because severe overload looks like an outage."""
 FIRST_WAIT_LIMIT_SHARE: Final = 1 / 8
 """The first wait limit, as a fraction of the timeout."""
+FIRST_WAIT_LIMIT_S_MAX: Final = 0.125
+"""Bounds the first wait limit, because a long backlog slows the event loop whatever the timeout is."""
 WAIT_LIMIT_GROWTH_PER_S: Final = 0.02
+CONSECUTIVE_REJECTIONS_MAX: Final = 8
+"""A task's next call is queued after these rejections, because an endless retry loop would block the event loop."""
 LONGER_TIMEOUT_FACTOR: Final = 2
 """If timeouts differ by this factor, the calls with the shorter timeout cause no rejections of the other calls."""
 
 _REJECTED: Final = ErrorStatus(
     grpc.StatusCode.RESOURCE_EXHAUSTED,
-    "the client did not send this request, because its calls arrive faster than they finish and are timing out: retry "
-    "later, or make fewer calls per second",
+    "the client did not send this request, because too many earlier calls are still waiting for the cluster: retry "
+    "after a second or more",
     "QUEUE_FULL",
     "no",
 )
@@ -54,26 +59,38 @@ Ticket: TypeAlias = tuple[int, float, float]
 class LoadShedder:
     """Admits the calls of one queue: the posts, or the reads of one method. Use it only on the event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+    def __init__(self, loop: asyncio.AbstractEventLoop, backlog_s_max: float = inf) -> None:
+        """`backlog_s_max` is a wait limit that applies even before any call has timed out."""
+        self._loop, self._backlog_s_max = loop, backlog_s_max
         self._backlog = OrderedDict[int, float]()
         """Start times by sequence number. Overtaken calls stay until they end, or until the backlog is examined."""
         self._call_count = self._newest_success_number = 0
         self._last_success_s = self._shedding_until_s = self._limit_set_s = -inf
         self._wait_limit_s = self._missed_timeout_s = 0.0
         self._last_caller: asyncio.Task[object] | None = None
-        """During shedding, the task whose call ended last.
+        """The last task whose call succeeded or was rejected while the backlog was long."""
+        self._rejections_left = 0
+        """How many more calls of that task may be rejected in a row.
 
-        Its next call is accepted, because it replaces that call instead of adding to the load. A commit can therefore
-        follow its reservation, and a retry loop cannot block the event loop by failing without ever waiting.
+        After a success the number is zero, because the next call replaces the finished call instead of adding to the
+        load. A commit can therefore follow its reservation.
         """
 
     def reject_if_overloaded(self, deadline_s: float) -> None:
         """Raise `NotAdmitted` if a new call must not join the queue."""
-        now_s = self._loop.time()
-        if now_s < self._shedding_until_s and self._must_reject(now_s, deadline_s - now_s):
-            self._shedding_until_s = now_s + self._missed_timeout_s
-            self._last_caller = asyncio.current_task(self._loop)
+        if len(self._backlog) < BACKLOG_CALLS_MIN or self._count_backlog() < BACKLOG_CALLS_MIN:
+            return
+        now_s, wait_limit_s = self._loop.time(), self._backlog_s_max
+        if now_s < self._shedding_until_s and deadline_s - now_s < LONGER_TIMEOUT_FACTOR * self._missed_timeout_s:
+            wait_limit_s = min(wait_limit_s, self._get_wait_limit_s(now_s))
+        if now_s - next(iter(self._backlog.values())) <= wait_limit_s:
+            return
+        if (caller := asyncio.current_task(self._loop)) is not self._last_caller:
+            self._last_caller, self._rejections_left = caller, CONSECUTIVE_REJECTIONS_MAX
+        if self._rejections_left:
+            self._rejections_left -= 1
+            if now_s < self._shedding_until_s:
+                self._shedding_until_s = now_s + self._missed_timeout_s
             raise NotAdmitted(_REJECTED, outcome_unknown=False, attempts=0)
 
     def start(self, deadline_s: float) -> Ticket:
@@ -90,25 +107,21 @@ class LoadShedder:
         if error is None:
             self._last_success_s = now_s
             self._newest_success_number = max(self._newest_success_number, number)
+            if len(self._backlog) >= BACKLOG_CALLS_MIN:
+                self._last_caller, self._rejections_left = asyncio.current_task(self._loop), 0
         elif number > self._newest_success_number and isinstance(error, Fault) and error.retryable:
             self._handle_timeout(ticket, now_s)
-        self._last_caller = asyncio.current_task(self._loop) if now_s < self._shedding_until_s else None
-
-    def _must_reject(self, now_s: float, timeout_s: float) -> bool:
-        return (
-            self._count_backlog() >= BACKLOG_CALLS_MIN
-            and now_s - next(iter(self._backlog.values())) > self._get_wait_limit_s(now_s)
-            and timeout_s < LONGER_TIMEOUT_FACTOR * self._missed_timeout_s
-            and asyncio.current_task(self._loop) is not self._last_caller
-        )
 
     def _handle_timeout(self, ticket: Ticket, now_s: float) -> None:
         _, started_s, timeout_s = ticket
+        if timeout_s <= 0:  # The call was late before it joined the queue.
+            return
         if now_s >= self._shedding_until_s or timeout_s >= LONGER_TIMEOUT_FACTOR * self._missed_timeout_s:
             has_progress = self._last_success_s > started_s + timeout_s / 2
             if self._count_backlog() >= (BACKLOG_CALLS_MIN if has_progress else STALLED_BACKLOG_CALLS_MIN):
                 self._missed_timeout_s, self._shedding_until_s = timeout_s, now_s + timeout_s
-                self._wait_limit_s, self._limit_set_s = FIRST_WAIT_LIMIT_SHARE * timeout_s, now_s
+                self._wait_limit_s = min(FIRST_WAIT_LIMIT_SHARE * timeout_s, FIRST_WAIT_LIMIT_S_MAX)
+                self._limit_set_s = now_s
         elif started_s > self._limit_set_s and LONGER_TIMEOUT_FACTOR * timeout_s > self._missed_timeout_s:
             self._wait_limit_s, self._limit_set_s = self._get_wait_limit_s(now_s) / 2, now_s
 

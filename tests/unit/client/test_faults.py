@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 
+from engine.rpc import faults
 from postingengine import Account, AccountUpdate, AsyncClient, Client, Fault, InvalidItem, Transfer
+from postingengine.faults import decode_status
 from tests.support.clients.fake_server import Served
 from tests.support.clients.fakes import FakePosting, ServingStreams
 
@@ -81,3 +83,9 @@ def test_result_distinguishes_a_reservation_from_a_payment(served: Served) -> No
     assert (held.posted, held.reserved, paid.posted, paid.reserved) == (True, True, True, False)
     assert repr(held).startswith("Result(RESERVED, ")
     assert pickle.loads(pickle.dumps(held)).reserved
+
+
+def test_fault_with_an_unknown_outcome_gives_the_advice_to_retry_once():
+    status = decode_status(faults.fault_to_status(faults.outcome_unknown(faults.MONEY_MAY_HAVE_MOVED)))
+    text = str(Fault(status, outcome_unknown=True, ids=[bytes(16)]))
+    assert "the money may have moved" in text and text.count("retry with") == 1

@@ -75,6 +75,14 @@ async def test_close_cancels_the_refresh_of_the_currency_codes(cluster, monkeypa
     assert await waiting_call == 100
 
 
+async def test_cached_codes_stay_in_use_if_their_refresh_never_ends(cluster, monkeypatch):
+    async with AsyncClient("127.0.0.1:1", timeout_s=3600) as client, asyncio.timeout(30):
+        await client.minor(Decimal(1), "USD")
+        monkeypatch.setattr(reading.ClientReader, "read", lambda *_: asyncio.Event().wait())
+        monkeypatch.setattr(ledger_codes, "CODES_REFRESH_S_MAX", 0)
+        assert await client.minor(Decimal(1), "USD") == 100
+
+
 async def test_first_call_reports_why_the_ledgers_cannot_be_read(cluster):
     cluster.is_down = True
     async with AsyncClient("127.0.0.1:1") as client:

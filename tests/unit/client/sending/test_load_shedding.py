@@ -17,7 +17,7 @@ from postingengine.sending import retry
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.stream import BATCH_TIMED_OUT, AttemptFailed
 from postingengine.transfers import RECORD
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from postingengine.v1.posting_service_pb2 import GetAccountsResponse, PostTransfersRequest, PostTransfersResponse
 from tests.simulation.virtual_loop import virtually
 
 PAYER, PAYEE, UNAVAILABLE_PAYER = (bytes([number]) * 16 for number in (1, 2, 3))
@@ -51,7 +51,10 @@ class Cluster:
             faults=[{"index": row, "status": GROUP_UNAVAILABLE} for row, outcome in enumerate(outcomes) if not outcome],
         )
 
-    async def read(self, _path, _request, timeout_s):
+    async def read(self, _path, request, timeout_s):
+        if UNAVAILABLE_PAYER in request:
+            await asyncio.sleep(timeout_s)
+            return GetAccountsResponse(accounts=[{"fault": GROUP_UNAVAILABLE}]).SerializeToString()
         await self.serve(1, timeout_s)
         return b""
 
@@ -96,11 +99,11 @@ def load(flow, rate_per_s, start_s, end_s):
     return caller
 
 
-def run(*callers):
+def run(*callers, **options):
     """Run the callers concurrently on one client, and return their results."""
 
     async def run_all():
-        async with AsyncClient("127.0.0.1:1", timeout_s=TIMEOUT_S, spread_load=False) as client:
+        async with AsyncClient("127.0.0.1:1", timeout_s=TIMEOUT_S, spread_load=False, **options) as client:
             return await asyncio.gather(*(caller(client) for caller in callers))
 
     return virtually(run_all())
@@ -162,15 +165,52 @@ def test_call_with_a_much_longer_timeout_is_not_rejected():
     assert short["rejected"] and long.keys() == {"succeeded"}
 
 
-def test_immediate_second_post_of_a_task_is_not_rejected():
+def test_post_that_directly_follows_a_successful_post_is_not_rejected():
     pairs = set()
 
     async def pay_twice(client):
         pairs.add((await attempt(pay(client)), await attempt(pay(client))))
 
-    run(load(pay, 3 * CAPACITY_PER_S, 0, 8), load(pay_twice, 20, 0, 8))
-    assert {("succeeded", "succeeded"), ("rejected", "succeeded")} <= pairs
-    assert "rejected" not in {second for _, second in pairs}
+    run(load(pay, 3 * CAPACITY_PER_S, 0, 4), load(pay_twice, 50, 0, 4), backlog_s_max=0.3)
+    assert pairs == {("succeeded", "succeeded"), ("rejected", "rejected")}
+
+
+def test_retry_loop_without_a_pause_is_queued_instead_of_blocking_the_event_loop():
+    async def pay_until_accepted(client):
+        for _ in range(100):
+            if await attempt(pay(client)) != "rejected":
+                return
+        pytest.fail("the retry loop never waits")
+
+    others, _ = run(load(pay, 3 * CAPACITY_PER_S, 0, 2), load(pay_until_accepted, 20, 0, 2), backlog_s_max=0.1)
+    assert others["rejected"]
+
+
+@pytest.mark.parametrize("flow", [pay, AsyncClient.ledgers])
+def test_backlog_limit_rejects_the_excess_before_any_call_times_out(flow):
+    (calls,) = run(load(flow, 3 * CAPACITY_PER_S, 0, 5), backlog_s_max=0.1)
+    assert calls.keys() == {"succeeded", "rejected"}
+    assert calls["succeeded"] >= 0.9 * 5 * CAPACITY_PER_S
+
+
+def test_backlog_limit_ignores_the_payments_that_wait_for_an_unavailable_group():
+    unavailable = load(partial(pay, payer=UNAVAILABLE_PAYER), CAPACITY_PER_S, 0, 2)
+    _, available = run(unavailable, load(pay, CAPACITY_PER_S / 2, 0, 2), backlog_s_max=0.1)
+    assert available.keys() == {"succeeded"}
+
+
+@pytest.mark.parametrize("limit", [0, -1, float("nan"), "0.1"])
+def test_backlog_limit_must_be_a_positive_number(limit):
+    with pytest.raises(ValueError, match=r"backlog_s_max is .*; it must be a positive number of seconds"):
+        AsyncClient("127.0.0.1:1", backlog_s_max=limit)
+
+
+def test_reads_for_an_unresponsive_group_do_not_block_the_reads_for_other_groups():
+    unresponsive, responsive = run(
+        load(lambda client: client.balances([UNAVAILABLE_PAYER], timeout_s=6), CAPACITY_PER_S, 0, 5),
+        load(lambda client: client.balances([PAYER], timeout_s=0.5), CAPACITY_PER_S / 2, 0, 5),
+    )
+    assert (unresponsive.keys(), responsive.keys()) == ({"failed"}, {"succeeded"})
 
 
 @pytest.mark.long
