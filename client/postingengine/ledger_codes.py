@@ -5,10 +5,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
 from time import monotonic
+from typing import Final
 
 from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledgers, measured, no_ledger
 from postingengine.amounts import Amount, LedgerName
 from postingengine.faults import Fault
+
+_REFRESH_OUTDATED_S: Final = CODES_AGE_S_MAX
+"""An unfinished refresh of this age is replaced, because the event loop has been paused since it was sent."""
 
 
 class LedgerCodes:
@@ -22,10 +26,10 @@ class LedgerCodes:
         """`read_ledgers` takes a deadline on the event loop's clock, and must pass the ledgers to `store`."""
         self._read_ledgers = read_ledgers
         self._ledgers: Ledgers = {}
-        self._stored_s = -inf
+        self._stored_s = self._refresh_started_s = -inf
         self._refresh_task: asyncio.Task[None] | None = None
         self._refreshed = asyncio.Event()
-        """Callers wait for this event, because each that stopped waiting for the task would scan all its callbacks."""
+        """Callers wait for this event, because `asyncio.wait` on a shared task takes quadratic time."""
 
     def store(self, ledgers: Ledgers) -> None:
         """Replace the cached ledgers, and restart their lifetime."""
@@ -61,15 +65,22 @@ class LedgerCodes:
             await asyncio.wait([self._refresh_task])
 
     def _start_refresh(self) -> None:
-        if self._refresh_task is None or self._refresh_task.done():
-            self._refresh_task = asyncio.create_task(self._refresh())
-            refreshed = self._refreshed = asyncio.Event()
-            self._refresh_task.add_done_callback(lambda _: refreshed.set())
+        if self._refresh_task is not None and not self._refresh_task.done():
+            if monotonic() - self._refresh_started_s < _REFRESH_OUTDATED_S:
+                return
+            self._refresh_task.cancel()
+        self._refreshed.clear()
+        self._refresh_task, self._refresh_started_s = asyncio.create_task(self._refresh()), monotonic()
+        self._refresh_task.add_done_callback(self._wake_callers)
 
     async def _refresh(self) -> None:
-        try:
-            # On a busy event loop, gRPC reports its own timeout many iterations late.
+        # After a failure, the cached codes stay in use. The read gets a second timeout, because gRPC reports its own
+        # timeout many iterations late on a busy event loop.
+        with suppress(Fault, TimeoutError):
             async with asyncio.timeout(CODES_REFRESH_S_MAX):
                 await self._read_ledgers(asyncio.get_running_loop().time() + CODES_REFRESH_S_MAX)
-        except (Fault, TimeoutError):
-            self.store(self._ledgers)
+        self._stored_s = self._refresh_started_s
+
+    def _wake_callers(self, task: "asyncio.Task[None]") -> None:
+        if task is self._refresh_task:
+            self._refreshed.set()

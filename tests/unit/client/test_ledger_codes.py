@@ -18,10 +18,11 @@ class Cluster:
 
     async def read(self, *_):
         self.reads += 1
+        ledger = {"ledger": self.number, "code": "USD", "scale": self.scale}
         await asyncio.sleep(0)
         if self.is_down:
             raise build_fault("UNAVAILABLE")
-        return ListLedgersResponse(ledgers=[{"ledger": self.number, "code": "USD", "scale": self.scale}])
+        return ListLedgersResponse(ledgers=[ledger])
 
 
 @pytest.fixture
@@ -62,6 +63,25 @@ async def test_aging_currency_codes_are_refreshed_without_making_the_caller_wait
         for _ in range(5):
             await asyncio.sleep(0)
         assert (await client.minor(Decimal(1), "USD"), cluster.reads) == (10_000, 2)
+
+
+@pytest.mark.parametrize("iterations_before_call", [0, 5])
+async def test_refresh_that_spans_a_long_pause_of_the_event_loop_does_not_count_as_current(
+    cluster, monkeypatch, iterations_before_call
+):
+    now_s = 0
+    monkeypatch.setattr(ledger_codes, "CODES_AGE_S_MAX", 10)
+    monkeypatch.setattr(ledger_codes, "monotonic", lambda: now_s)
+    async with AsyncClient("127.0.0.1:1") as client:
+        await client.minor(Decimal(1), "USD")
+        now_s = 6
+        await client.minor(Decimal(1), "USD")
+        await asyncio.sleep(0)
+        assert cluster.reads == 2
+        cluster.scale, now_s = 4, 3600
+        for _ in range(iterations_before_call):
+            await asyncio.sleep(0)
+        assert await client.minor(Decimal(1), "USD") == 10_000
 
 
 async def test_close_cancels_the_refresh_of_the_currency_codes(cluster, monkeypatch):
