@@ -97,7 +97,7 @@ class Fault(Exception):
         # A message about an unsent request already names the argument.
         field = self.field if self.attempts else ""
         location = f"{item}, {field}" if item and field else item or field
-        message = self.told.message or self.code.name
+        message = self.message or self.code.name
         if self.outcome_unknown:
             message = message.removesuffix(": retry with the same ids")  # The advice below lists these ids.
         return f"{location and location + ': '}{message}{self._advice()}"

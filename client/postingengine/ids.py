@@ -140,20 +140,9 @@ def id_of_name(name: str) -> uuid.UUID:
             f"{name.removeprefix(NAME_PREFIX)!r}"
         )
     name = unicodedata.normalize("NFC", name)
-    return NameId(hash_name(name), name)
-
-
-def hash_name(normalized_name: str) -> bytes:
-    """Return the 16 bytes of the id of a valid name in the Unicode form NFC."""
     name_hash = _EMPTY_NAME_HASH.copy()
-    name_hash.update(normalized_name.encode())
-    return custom(name_hash.digest())
-
-
-def format_uuid(id: bytes) -> str:
-    """Format 16 bytes as a lowercase UUID."""
-    digits = id.hex()
-    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
+    name_hash.update(name.encode())
+    return NameId(custom(name_hash.digest()), name)
 
 
 def custom(digest: bytes) -> bytes:

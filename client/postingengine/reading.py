@@ -38,7 +38,7 @@ SLOT_HELD_S_MAX: Final = 2.0
 concurrent reads.
 """
 OVERTAKEN_SLOT_HELD_S_MAX: Final = 0.05
-"""The same limit for a read that a later read has overtaken.
+"""How long a read counts towards the limit on concurrent reads if a later read already has its response.
 
 Reads for an unresponsive group would otherwise fill all slots, and block the reads for the other groups.
 """

@@ -3,7 +3,6 @@
 These functions call no server. The same arguments always give the same result, so a retry repeats the same chain.
 """
 
-import unicodedata
 import uuid
 from collections.abc import Mapping
 from decimal import Decimal
@@ -12,7 +11,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from postingengine.amounts import Amount, minor_units
 from postingengine.faults import invalid, wrong_type
-from postingengine.ids import Id, as_id, format_uuid, hash_name
+from postingengine.ids import Id, as_id, id_of_name
 from postingengine.transfers import Transfer
 
 Key = TypeVar("Key")
@@ -39,8 +38,7 @@ def leg_id(order: Id, label: str) -> uuid.UUID:
         raise wrong_type(f'a leg\'s label must be a str, such as "fee"; got a {type(label).__name__}', "label")
     if not label or label != label.strip():
         raise invalid(f"a leg's label must not be empty or have surrounding whitespace; got {label!r}", "label")
-    name = f"{format_uuid(as_id(order, 'order'))}/{label}"
-    return uuid.UUID(bytes=hash_name(unicodedata.normalize("NFC", name)))
+    return uuid.UUID(bytes=id_of_name(f"{uuid.UUID(bytes=as_id(order, 'order'))}/{label}").bytes)
 
 
 def is_second_part(payment: Id, leg: Transfer) -> bool:
