@@ -69,6 +69,7 @@ The format version also selects the rules, so that a record has the same outcome
 18. Used only for records with an account command that sets controls, which earlier leaders never log
     (`engine.core.account_controls`), and for STEPS records with an ABORT whose reason is a block. The coordinator
     replaces that reason with its own refusal if that takes precedence.
+19. Used only for records that need the rules of format level 9 (`engine.core.formats.versions`).
 """
 
 import struct
@@ -101,9 +102,10 @@ ADJUSTMENT_RULES: Final = 15
 COLD_HISTORY_RULES: Final = 16
 WITHDRAWAL_RULES: Final = 17
 CONTROL_RULES: Final = 18
+ISOLATION_RULES: Final = 19
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
-READABLE_VERSIONS: Final = range(1, CONTROL_RULES + 1)
+READABLE_VERSIONS: Final = range(1, ISOLATION_RULES + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
