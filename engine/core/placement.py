@@ -1,8 +1,11 @@
 """Maps account ids to slots, and provides the id hash that all tables and filters use.
 
-The slot of an account is replicated state, so the hash functions here must never change. A cluster permanently uses the
-hash that its settings name. Other users of `hash_id` either rebuild their tables at each start, or record which hash
-built their stored data.
+The slot of an account is replicated state, so the hash functions here must never change. A cluster uses the hash that
+its settings name. Other users of `hash_id` either rebuild their tables at each start, or record which hash built their
+stored data.
+
+An id has a *placement key* if its bytes 6 to 8 are `2a ce b1`. Bytes 4 and 5 are then the key, and all ids with one key
+share a slot. No named, random or time-ordered UUID has that marker, because its version digit is 2.
 """
 
 from typing import Any, Final, cast
@@ -16,7 +19,7 @@ from numba.extending import intrinsic
 from engine.core.bounds import SLOTS
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.formats.words import SHIFT_32
-from engine.core.settings import LEGACY_HASH_VERSION
+from engine.core.settings import KEYED_HASH_VERSION, LEGACY_HASH_VERSION
 
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
@@ -25,6 +28,11 @@ _MIX_4: Final = np.uint64(0xE7037ED1A0B428DB)
 _SHIFT_29: Final = np.uint64(29)
 _SLOT_SHIFT: Final = np.uint64(52)
 _LEGACY_HASH_VERSION: Final = np.uint64(LEGACY_HASH_VERSION)
+_KEYED_HASH_VERSION: Final = np.uint64(KEYED_HASH_VERSION)
+_KEY_MARKER_SHIFT: Final = np.uint64(48)
+_KEY_MARKER_LOW: Final = np.uint64(0xCE2A)
+_KEY_MARKER_HIGH: Final = np.uint64(0xB1)
+_BYTE_MASK: Final = np.uint64(0xFF)
 
 if SLOTS != 1 << (64 - 52):
     raise AssertionError("the slot is the top 12 bits of the hash")
@@ -82,6 +90,12 @@ def slot_from_hash(
     """
     if version == _LEGACY_HASH_VERSION:
         return legacy_hash(low, high, seed) >> _SLOT_SHIFT
+    if (
+        low >> _KEY_MARKER_SHIFT == _KEY_MARKER_LOW
+        and high & _BYTE_MASK == _KEY_MARKER_HIGH
+        and version == _KEYED_HASH_VERSION
+    ):
+        return hash_id(low >> SHIFT_32, _KEY_MARKER_HIGH, seed) >> _SLOT_SHIFT
     return id_hash >> _SLOT_SHIFT
 
 

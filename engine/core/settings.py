@@ -16,8 +16,12 @@ LEGACY_HASH_VERSION: Final = 1
 
 That hash puts most accounts on a few slots if both halves of their ids are small big-endian numbers.
 """
-NEWEST_HASH_VERSION: Final = 2
-"""The version number of `engine.core.placement.hash_id`, which new clusters use to place accounts."""
+UNKEYED_HASH_VERSION: Final = 2
+"""The version that places every account by `engine.core.placement.hash_id` of its whole id."""
+KEYED_HASH_VERSION: Final = 3
+"""The version that places an id with a placement key by that key, and every other id as version 2 does."""
+NEWEST_HASH_VERSION: Final = UNKEYED_HASH_VERSION
+"""The version that new clusters use."""
 
 
 class Ledger(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
