@@ -126,7 +126,9 @@ class Router:
             CallerLimits(config.limits) if worker is None else SharedCallerLimits(config.limits, worker, time.monotonic)
         )
         self._rules = CallerRules(access, limits)
-        self._read_streams = ReadStreams(self._calls, limits, build_transport_metadata(self._link, config.cluster_id))
+        self._read_streams = ReadStreams(
+            self._directory, self._calls, limits, build_transport_metadata(self._link, config.cluster_id)
+        )
         unary_handlers = self._build_unary_handlers()
         self._shares_ports = self._joins or worker is not None
         self._server = make_server(

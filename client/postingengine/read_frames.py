@@ -22,6 +22,11 @@ STREAM_READS: Final = SERVICE + "StreamReads"
 """The stream of frames between the Python client and a router. It is not part of the public gRPC API."""
 READS_KEY: Final = "postingengine-reads"
 """The response header with which a router accepts that stream."""
+BATCH_SCALE_KEY: Final = "postingengine-batch-scale"
+"""The response header with the factor by which a client multiplies its frame size and its limit on concurrent reads.
+
+The factor grows with the number of groups, because each group pays the fixed cost of a batch for its share of it.
+"""
 READS_MAGIC: Final = b"PE-READ1"
 """The start of the greeting with which a client opens that stream on the binary transport."""
 READ_PATHS: Final = (

@@ -32,7 +32,7 @@ ResponseType = TypeVar("ResponseType", bound=Message)
 
 PAGE_ENTRIES: Final = 1000
 CONCURRENT_READS_MAX: Final = 128
-"""Most concurrent reads per RPC method. Further reads wait in the client, where they cannot delay payments."""
+"""Most concurrent reads per RPC method and group. Further reads wait in the client, so that they delay no payment."""
 SLOT_HELD_S_MAX: Final = 2.0
 """A read that takes longer than this, for example from an unresponsive group, stops counting towards the limit on
 concurrent reads.
@@ -77,8 +77,8 @@ _STALE: Final = types_pb2.Consistency(stale=types_pb2.Consistency.Stale())
 class _ReadWindow:
     """Limits the concurrent reads of one method. It needs a timer only while reads are waiting."""
 
-    def __init__(self, backlog_s_max: float) -> None:
-        self._loop = asyncio.get_running_loop()
+    def __init__(self, endpoints: Endpoints, backlog_s_max: float) -> None:
+        self._loop, self._endpoints = asyncio.get_running_loop(), endpoints
         self.shedder = LoadShedder(self._loop, backlog_s_max)
         self._started_s: dict[Attempts, float] = {}
         self._waiting = deque[tuple[Attempts, asyncio.Future[None]]]()
@@ -87,7 +87,8 @@ class _ReadWindow:
         self._timer: asyncio.TimerHandle | None = None
 
     def try_enter(self, read: Attempts) -> bool:
-        if len(self._started_s) >= CONCURRENT_READS_MAX:
+        count, stream = len(self._started_s), self._endpoints.current.read_stream
+        if count >= CONCURRENT_READS_MAX and (stream is None or count >= CONCURRENT_READS_MAX * stream.batch_scale):
             return False
         self._started_s[read] = self._loop.time()
         return True
@@ -109,10 +110,13 @@ class _ReadWindow:
 
     def leave(self, read: Attempts) -> None:
         self._started_s.pop(read, None)
-        while self._waiting and len(self._started_s) < CONCURRENT_READS_MAX:
-            next_read, turn = self._waiting.popleft()
-            if not turn.done() and self.try_enter(next_read):
+        while self._waiting:
+            next_read, turn = self._waiting[0]
+            if not turn.done():
+                if not self.try_enter(next_read):
+                    return
                 turn.set_result(None)
+            self._waiting.popleft()
 
     def _drop_slow_reads(self) -> None:
         now_s = self._loop.time()
@@ -216,7 +220,7 @@ class ClientReader(Reader):
     ) -> None:
         super().__init__(own_writes)
         self._endpoints = endpoints
-        self._windows = defaultdict[str, _ReadWindow](lambda: _ReadWindow(backlog_s_max))
+        self._windows = defaultdict[str, _ReadWindow](lambda: _ReadWindow(endpoints, backlog_s_max))
         self.codes = LedgerCodes(self.ledgers)
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:

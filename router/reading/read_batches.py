@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
@@ -13,7 +13,7 @@ from engine.rpc.group_client import epoch_metadata
 from engine.rpc.grpc.server import Context
 from engine.rpc.reads.queue import SCANS, QueueLimits, Read, ReadQueue, ReadResult, await_read, serve_each
 from engine.rpc.tcp_transport.frames import Metadata
-from router.directory import ClusterDirectory
+from router.directory import ClusterDirectory, Placement
 from router.reading.fan_out import POSTING_METHOD_PREFIX, CallerContext, unreachable_fault
 from router.request_context import Handler, caller_metadata
 
@@ -22,6 +22,14 @@ GroupRequest: TypeAlias = tuple[Read, bytes, Any]
 """A caller's read, a serialized request that it needs a group to serve, and any state for the handler of the result."""
 OnResult: TypeAlias = Callable[[Read, Any, ReadResult], None]
 """A function that receives a caller's read, the state from its `GroupRequest`, and the group's result."""
+
+BATCH_SCALE_MAX: Final = 4
+"""Batches stop growing at this many groups, because payments wait while the event loop routes a batch of reads."""
+
+
+def compute_batch_scale(directory: ClusterDirectory) -> int:
+    """Return the factor by which batches of reads must grow, so that each group's share stays a full batch."""
+    return min(len(directory.placement.groups), BATCH_SCALE_MAX)
 
 
 class BatchRouter:
@@ -33,9 +41,17 @@ class BatchRouter:
     def build_queue(
         self, request_type: type[Request], route: Callable[[list[Read], list[Request]], None], limits: QueueLimits
     ) -> ReadQueue:
-        """Return a queue that passes each batch and its parsed requests to `route`, after the placement is known."""
+        """Return a queue that passes each batch and its parsed requests to `route`, after the placement is known.
+
+        The `limits` apply per group.
+        """
+        scaled_for: Placement | None = None
 
         async def handle(reads: list[Read]) -> None:
+            nonlocal scaled_for
+            if scaled_for is not self._directory.placement:
+                scaled_for, scale = self._directory.placement, compute_batch_scale(self._directory)
+                queue.limits = QueueLimits(limits.batch_reads_max * scale, limits.running_max * scale)
             valid_reads, requests = [], []
             for read in reads:
                 try:
@@ -56,7 +72,8 @@ class BatchRouter:
             )
 
         # Each call to a group keeps its read's deadline, and its fault names the group that was late.
-        return ReadQueue(handle, limits, self._timeout_s, _select_trace, expires_started=False)
+        queue = ReadQueue(handle, limits, self._timeout_s, _select_trace, expires_started=False)
+        return queue
 
     def queue_each(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         """Put handlers that serve each read in its own task behind queues. Their calls to a group share frames."""

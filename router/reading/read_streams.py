@@ -18,10 +18,14 @@ from engine.rpc.security.caller_limits import CallerLimits
 from engine.rpc.security.callers import check_reader, get_caller_identity
 from engine.rpc.streams import STREAMS_MAX
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.read_frames import READS_KEY, RequestFrame, count_results, decode_requests
+from postingengine.read_frames import BATCH_SCALE_KEY, READS_KEY, RequestFrame, count_results, decode_requests
+from router.directory import ClusterDirectory
+from router.reading.read_batches import compute_batch_scale
 
 STREAM_READS_MAX: Final = 1024
 """A stream is not read while this many of its reads have no result, or a result that the client has not accepted."""
+CALLS_PER_BATCH_SCALE: Final = 400
+"""The calls that a client must be allowed per unit of its batch scale: full windows of three methods, and its posts."""
 
 
 class ReadMethod(NamedTuple):
@@ -37,12 +41,14 @@ class ReadMethod(NamedTuple):
 class ReadStreams:
     """The open read streams of one router. Use it only on the event loop."""
 
-    def __init__(self, calls: CallLimiter, limits: CallerLimits, transport_metadata: Metadata) -> None:
+    def __init__(
+        self, directory: ClusterDirectory, calls: CallLimiter, limits: CallerLimits, transport_metadata: Metadata
+    ) -> None:
         """Start without methods. `transport_metadata` advertises the binary transport."""
         self.calls, self.limits, self._metadata = calls, limits, ((READS_KEY, "1"), *transport_metadata)
         self.methods: dict[int, ReadMethod] = {}
         """The methods by their number in a frame."""
-        self._open, self._is_ending = set[_ReadStream](), False
+        self._directory, self._open, self._is_ending = directory, set[_ReadStream](), False
 
     async def serve(self, context: Context) -> None:
         """Serve one stream until it ends. Raises `CallFailed`."""
@@ -51,11 +57,17 @@ class ReadStreams:
         stream = _ReadStream(self, context)
         self._open.add(stream)
         try:
-            await context.send_initial_metadata(self._metadata)
+            await context.send_initial_metadata((*self._metadata, (BATCH_SCALE_KEY, str(self._choose_scale(stream)))))
             await stream.send_results()
         finally:
             self._open.discard(stream)
             stream.cancel()
+
+    def _choose_scale(self, stream: "_ReadStream") -> int:
+        """Return a client's batch scale, which must not make its reads exceed a limit on concurrent calls."""
+        limits = self._directory.config.limits
+        calls_max = limits.calls_max if stream.limited_name is None else min(limits.calls_max, limits.caller_calls_max)
+        return max(1, min(compute_batch_scale(self._directory), calls_max // CALLS_PER_BATCH_SCALE))
 
     def end(self) -> None:
         """End each stream after its pending reads have their results."""
@@ -70,7 +82,7 @@ class _ReadStream:
     def __init__(self, server: ReadStreams, context: Context) -> None:
         self._server, self._context, self._loop = server, context, asyncio.get_running_loop()
         identity = get_caller_identity(context)
-        self._limited_name = None if identity is None or identity.is_member else identity.name
+        self.limited_name = None if identity is None or identity.is_member else identity.name
         self._pending, self._unsent_count = set[Read](), 0
         self._frames = asyncio.Queue[bytes]()  # `STREAM_READS_MAX` bounds it.
         self._writer, self._has_sent = ResultWriter(self._frames.put_nowait), asyncio.Event()
@@ -117,8 +129,8 @@ class _ReadStream:
             reply = partial(self._reply_and_count, method.observe, time.perf_counter())
             deadlines_s = {timeout: now_s + time_to_answer_s(timeout / 1000) for timeout in set(frame.timeouts_ms)}
             reads = [Read(request, deadlines_s[timeout], (), reply, number) for number, (timeout, request) in requests]
-            if self._limited_name is not None:
-                reads = [read for read in reads if self._admit(self._limited_name, read)]
+            if self.limited_name is not None:
+                reads = [read for read in reads if self._admit(self.limited_name, read)]
             self._pending.update(reads)
             method.queue.submit(reads)
         else:
@@ -138,8 +150,8 @@ class _ReadStream:
 
     def _reply_and_count(self, observe: RequestObserver, started_s: float, read: Read, result: ReadResult) -> None:
         self._server.calls.leave()
-        if self._limited_name is not None:
-            self._server.limits.leave(self._limited_name, len(read.request))
+        if self.limited_name is not None:
+            self._server.limits.leave(self.limited_name, len(read.request))
         observe(started_s, None if isinstance(result, bytes) else result, read.request, self._context)
         self._reply(read, result)
 

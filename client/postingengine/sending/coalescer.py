@@ -345,7 +345,7 @@ class Coalescer:
             return
         self._sending[batch] = self._sender
         if not batch.attempts and self.log_indexes:
-            self._gathering.start_call(batch, self._rows, has_several_groups=len(self.log_indexes) > 1)
+            self._gathering.start_call(batch, self._rows, group_count=len(self.log_indexes))
         self._send_if_queued()
         endpoint = self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
         batch.attempts += 1

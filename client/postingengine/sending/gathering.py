@@ -31,7 +31,7 @@ RETURN_WAIT_FRACTION: Final = 0.5
 """The longest wait for returning callers, as a fraction of the duration of the call that has ended."""
 RETURN_WAIT_S_MAX: Final = 0.01
 GATHERED_TRANSFERS_MAX: Final = 256
-"""A batch of this size does not wait, because its fixed cost is spread over enough transfers."""
+"""A batch with this many transfers per group does not wait, because they share each group's fixed cost."""
 ONE_GROUP_TRANSFERS_MAX: Final = 32
 """The same size for a cluster of one group."""
 TIME_LEFT_S_MIN: Final = 0.25
@@ -47,7 +47,7 @@ class Gathering:
         self._latest_call: Batch | None = None
         """The batch that was sent last, until its call ends."""
         self._sent_s = self._until_s = 0.0
-        self._expected_transfers, self._has_several_groups = 0, False
+        self._expected_transfers, self._group_count = 0, 1
         self._had_partial_response = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -65,14 +65,15 @@ class Gathering:
             self._timer = self._loop.call_at(self._until_s, self._time_out)
         return True
 
-    def start_call(self, batch: Batch, unfinished_transfers: int, *, has_several_groups: bool) -> None:
+    def start_call(self, batch: Batch, unfinished_transfers: int, *, group_count: int) -> None:
         """Record that a batch of new posts is being sent."""
         self._latest_call, self._sent_s = batch, self._loop.time()
-        self._has_several_groups = has_several_groups
+        self._group_count = group_count
         wait_s = min(CALL_WAIT_S_MIN + CALL_WAIT_S_PER_TRANSFER * unfinished_transfers, CALL_WAIT_S_MAX)
-        if self._had_partial_response or not has_several_groups:
+        if self._had_partial_response or group_count == 1:
             wait_s = min(wait_s, SHORT_WAIT_S_MAX)
-        self._expect(GATHERED_TRANSFERS_MAX if has_several_groups else ONE_GROUP_TRANSFERS_MAX, self._sent_s + wait_s)
+        expected = GATHERED_TRANSFERS_MAX * group_count if group_count > 1 else ONE_GROUP_TRANSFERS_MAX
+        self._expect(expected, self._sent_s + wait_s)
 
     def end_call(self, batch: Batch, queued: Batch) -> None:
         """Record that a call has ended. Call this before the batch's remaining futures are resolved."""
@@ -82,12 +83,11 @@ class Gathering:
             return
         self._latest_call, now_s = None, self._loop.time()
         expected = (
-            len(queued) + sum(not waiter.done() for waiter in batch.waiters)
-            if queued and self._has_several_groups
-            else 0
+            len(queued) + sum(not waiter.done() for waiter in batch.waiters) if queued and self._group_count > 1 else 0
         )
         wait_s = min(RETURN_WAIT_FRACTION * (now_s - self._sent_s), RETURN_WAIT_S_MAX)
-        self._expect(min(expected, GATHERED_TRANSFERS_MAX) if expected > FEW_TRANSFERS_MAX else 0, now_s + wait_s)
+        expected = min(expected, GATHERED_TRANSFERS_MAX * self._group_count)
+        self._expect(expected if expected > FEW_TRANSFERS_MAX else 0, now_s + wait_s)
 
     def _expect(self, transfers: int, until_s: float) -> None:
         self._expected_transfers, self._until_s = transfers, until_s

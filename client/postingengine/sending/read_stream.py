@@ -14,12 +14,20 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from postingengine.faults import ErrorStatus, decode_status
-from postingengine.read_frames import FAILED, READS_KEY, READS_MAGIC, ResultDecoder, encode_requests
+from postingengine.read_frames import (
+    BATCH_SCALE_KEY,
+    FAILED,
+    FRAME_READS_MAX,
+    READS_KEY,
+    READS_MAGIC,
+    ResultDecoder,
+    encode_requests,
+)
 from postingengine.sending.link import CONNECT_S_MAX, PORT_KEY, TransportOffer, parse_offer
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 
 FRAME_READS: Final = 32
-"""A frame is sent as soon as it has this many reads, so that the servers work while the client prepares more."""
+"""A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
 IDLE_S_MAX: Final = 10.0
 """An unused stream is closed after this time, because the binary transport has no pings to detect a lost server."""
 _LOST: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the response arrived")
@@ -41,6 +49,7 @@ class ReadStream:
         self.is_ready = self.has_responded = False
         self.offer: TransportOffer | None = None
         """The router's binary transport, if this stream uses it."""
+        self.batch_scale, self._frame_reads = 1, FRAME_READS
         self._unsent = defaultdict[int, list[_PendingRead]](list)
         self._pending: dict[int, _PendingRead] = {}
         self._frames = asyncio.Queue[bytes]()  # An unresponsive stream is closed after its reads have timed out.
@@ -57,7 +66,7 @@ class ReadStream:
             self._loop.call_soon(self._flush)
         reads = self._unsent[method]
         reads.append((future, deadline_s, request))
-        if len(reads) == FRAME_READS:
+        if len(reads) == self._frame_reads:
             self._send(method, self._unsent.pop(method))
         return future
 
@@ -125,6 +134,8 @@ class ReadStream:
             with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError, ValueError):
                 headers = dict(await self._call.initial_metadata() or ())
                 if READS_KEY in headers:  # Nodes and routers of earlier releases have no such stream.
+                    self.batch_scale = max(1, int(headers.get(BATCH_SCALE_KEY, 1)))
+                    self._frame_reads = min(FRAME_READS * self.batch_scale, FRAME_READS_MAX)
                     offer = parse_offer(str(headers.get(PORT_KEY, "")).encode())
                     if host is not None and offer is not None:
                         await self._connect(

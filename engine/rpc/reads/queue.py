@@ -186,7 +186,7 @@ class ReadQueue:
         each read that is still pending at its deadline. Without `expires_started`, the handler must keep the
         deadlines of the reads that it has received.
         """
-        self._handler, self._limits, self._default_timeout_s = handler, limits, default_timeout_s
+        self._handler, self.limits, self._default_timeout_s = handler, limits, default_timeout_s
         self.select_metadata, self.expire, self.expires_started = select_metadata, expire, expires_started
         self.loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()  # A batch must not inherit the trace of one of its callers.
@@ -228,7 +228,7 @@ class ReadQueue:
         if self._is_scheduled or not self._waiting:
             return
         is_due = self._newest_task is None or self.loop.time() >= self._overlap_at_s
-        if is_due and self._running_count < self._limits.running_max:
+        if is_due and self._running_count < self.limits.running_max:
             self._is_scheduled = True
             self._spawn(None)
         elif self._timer is None:
@@ -241,7 +241,7 @@ class ReadQueue:
     def _take_batch(self) -> list[Read]:
         """Remove and return the reads for the calling task. Reads with other metadata get their own tasks."""
         now_s, reads_by_metadata = self.loop.time(), dict[Metadata, list[Read]]()
-        room = min(self._limits.batch_reads_max, self._limits.running_max - self._running_count)
+        room = min(self.limits.batch_reads_max, self.limits.running_max - self._running_count)
         for _ in range(min(room, len(self._waiting))):
             read = self._waiting.popleft()
             if read._reply is not None:

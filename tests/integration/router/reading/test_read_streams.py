@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 
 from cli.security.certificates import build_client_specs, issue_certificates
 from engine.rpc.driver.background import BackgroundCommits
@@ -15,6 +16,7 @@ from engine.service.reading import accounts
 from engine.service.writing import transaction_waiters
 from postingengine import Account, AsyncClient, Client, Consistency, Fault, NotFound
 from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.read_stream import ReadStream
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
 from tests.support.clusters.running_node import identity
@@ -80,6 +82,20 @@ async def test_concurrent_reads_share_leadership_checks_and_get_their_own_result
     assert isinstance(unknown, NotFound)
     assert dollars.posted == 0 if name == "admin" else dollars.reason == "ROLE_MISSING"
     assert 2 <= len(confirmations) <= 10
+
+
+@pytest.mark.parametrize(("caller_calls_max", "frame_sizes"), [(400, [32] * 4), (4000, [64] * 4)])
+async def test_frames_and_concurrent_reads_grow_with_the_groups_within_the_callers_limit(
+    cluster, monkeypatch, caller_calls_max, frame_sizes
+):
+    limits, sizes, send = replace(cluster.config.limits, caller_calls_max=caller_calls_max), [], ReadStream._send
+    monkeypatch.setattr(cluster.router._directory, "config", replace(cluster.config, limits=limits))
+    async with streaming_client(cluster) as client:
+        monkeypatch.setattr(ReadStream, "_send", lambda *call: sizes.append(len(call[2])) or send(*call))
+        reads = asyncio.gather(*(client.balance(cluster.bank) for _ in range(320)))
+        await asyncio.sleep(0)
+        assert sizes == frame_sizes
+        await reads
 
 
 async def test_a_revoked_role_applies_to_the_next_read_of_an_open_stream(cluster):

@@ -355,6 +355,21 @@ async def test_multi_group_client_holds_queued_posts_until_the_previous_batchs_c
 
 
 @pytest.mark.usefixtures("endless_gathering")
+async def test_client_gathers_a_full_batch_for_each_group() -> None:
+    async with serving(fake := TwoGroups()) as address, AsyncClient(address) as client, asyncio.timeout(30):
+        await client.post(A, B, 5, ledger=1)
+        posts = start_posts(client, 5)
+        await fake.wait_for_calls(2)
+        for _ in range(2):
+            posts += start_posts(client, gathering.GATHERED_TRANSFERS_MAX)
+            await asyncio.sleep(0.01)
+        for _ in range(3):
+            fake.releases.release()
+        await asyncio.gather(*posts)
+    assert sizes(fake) == [1, 5, 2 * gathering.GATHERED_TRANSFERS_MAX]
+
+
+@pytest.mark.usefixtures("endless_gathering")
 async def test_client_batching_never_delays_a_single_sequential_caller() -> None:
     fake = TwoGroups()
     fake.releases = asyncio.Semaphore(100)
@@ -367,7 +382,7 @@ async def test_client_batching_never_delays_a_single_sequential_caller() -> None
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("stalled", "later", "timeout_s", "wait_s"),
-    [(5, 2, 600, gathering.CALL_WAIT_S_MAX), (2, 2, 600, 100), (5, 256, 600, 100), (5, 2, 50, 100)],
+    [(5, 2, 600, gathering.CALL_WAIT_S_MAX), (2, 2, 600, 100), (5, 512, 600, 100), (5, 2, 50, 100)],
     ids=["after the longest wait", "few posts", "large batch", "near deadline"],
 )
 async def test_client_sends_queued_posts_without_waiting_for_a_stalled_in_flight_batch(
