@@ -5,14 +5,13 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
-from unicodedata import normalize
 
 import click
 
 from apps.common.values import id_of_name, id_text
 from engine.core.account_metadata import normalize_account_name
 from engine.exit_codes import EngineStopped
-from postingengine.ids import NAME_PREFIX
+from postingengine.ids import NAME_PREFIX, NAMED_PREFIXES, parse_named_id
 
 ACCOUNT_COLUMNS: Final = frozenset({"account", "debit", "credit", "other account", "bucket of"})
 IDS_PER_CALL_MAX: Final = 1000
@@ -119,10 +118,10 @@ def _get_typed_text(id: bytes) -> str:
 def format_typed_id(id: bytes) -> str:
     """Format an id for a message: `name:TEXT (UUID)` if the user typed a name, otherwise the UUID alone."""
     typed_text = _get_typed_text(id)
-    return f"{typed_text} ({id_text(id)})" if typed_text.startswith(NAME_PREFIX) else id_text(id)
+    return f"{typed_text} ({id_text(id)})" if typed_text.startswith(NAMED_PREFIXES) else id_text(id)
 
 
 def get_typed_name(id: bytes) -> str:
-    """Return TEXT if the user typed this id as `name:TEXT`, otherwise an empty string."""
+    """Return TEXT if the user typed this id as `name:TEXT` or `key:KEY~TEXT`, otherwise an empty string."""
     typed_text = _get_typed_text(id)
-    return normalize("NFC", typed_text.removeprefix(NAME_PREFIX)) if typed_text.startswith(NAME_PREFIX) else ""
+    return parse_named_id(typed_text).name if typed_text.startswith(NAMED_PREFIXES) else ""

@@ -9,7 +9,7 @@ from typing import Final
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_S, NS_PER_US, format_amount, format_timestamp
 from postingengine import ids
-from postingengine.ids import ID_BYTES, NAME_PREFIX
+from postingengine.ids import ID_BYTES, NAMED_PREFIXES
 
 ID_MAX: Final = (1 << 128) - 1
 _HEXADECIMAL: Final = re.compile(r"[0-9a-fA-F]{32}")
@@ -21,15 +21,17 @@ def parse_id(text: str) -> bytes:
     """Parse a 16-byte id. Raises ValueError if the text is not an id.
 
     Exactly 32 digits are read as hexadecimal. Any other number of digits is read as a decimal number and stored
-    big-endian. `name:TEXT` gives a permanent id that depends only on the text.
+    big-endian. `name:TEXT` or `key:KEY~TEXT` gives a permanent id that depends only on the text.
     """
-    if text.startswith(NAME_PREFIX):
-        return id_of_name(text.removeprefix(NAME_PREFIX))
+    if text.startswith(NAMED_PREFIXES):
+        return ids.parse_named_id(text).bytes
     if _UUID.fullmatch(text) or _HEXADECIMAL.fullmatch(text):
         return _require_nonzero(bytes.fromhex(text.replace("-", "")))
     if _DECIMAL.fullmatch(text) and int(text) <= ID_MAX:
         return _require_nonzero(int(text).to_bytes(ID_BYTES, "big"))
-    raise ValueError(f"{text!r} is not an id: write a UUID, 32 hexadecimal digits, a decimal number, or name:TEXT")
+    raise ValueError(
+        f"{text!r} is not an id: write a UUID, 32 hexadecimal digits, a decimal number, name:TEXT or key:KEY~TEXT"
+    )
 
 
 def id_of_name(name: str) -> bytes:

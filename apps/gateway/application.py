@@ -25,7 +25,7 @@ from apps.gateway.problems import ProblemError, build_problem, invalid_field, qu
 from apps.gateway.reference_page import render_reference_page
 from apps.gateway.resources import accounts, days, events, orders, payments, posting, totals, transfers
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
-from apps.gateway.values import NAME_PREFIX, parse_id
+from apps.gateway.values import NAMED_PREFIXES, parse_id
 from postingengine import Fault, NotAllowed
 
 LOG: Final = logging.getLogger(__name__)
@@ -199,7 +199,8 @@ class _Resource:
 def _no_such_operation(request: IncomingRequest, methods: Collection[str]) -> ProblemError:
     path = quote_value(request.scope["path"])
     if not methods:
-        may_be_split_name = "/" in unquote(request.scope["path"]).partition(f"/{NAME_PREFIX}")[2]
+        segments = unquote(request.scope["path"]).split("/")
+        may_be_split_name = any(segment.startswith(NAMED_PREFIXES) for segment in segments[:-1])
         advice = "write a slash in a name as %2F, or see /docs" if may_be_split_name else "see /docs"
         return request_error(404, "PATH_UNKNOWN", f"there is no resource at {path}: {advice}")
     allowed = ", ".join(methods)
@@ -220,7 +221,7 @@ async def _run_handler(operation: Operation, session: Session, request: Incoming
     if error.problem.status == HTTPStatus.NOT_FOUND:
         # The message has only a UUID, which a caller who sent a name has never seen.
         sent_id = next(map(unquote, request.scope["path_params"].values()), getattr(fields, "account", None))
-        if isinstance(sent_id, str) and sent_id.startswith(NAME_PREFIX):
+        if isinstance(sent_id, str) and sent_id.startswith(NAMED_PREFIXES):
             error.problem.detail = f"{quote_value(sent_id)} was not found: {error.problem.detail}"
         if operation.method == "POST":  # Only the gateway's lookup failed, so the engine has stored no refusal.
             error.problem.retryable = True

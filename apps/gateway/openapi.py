@@ -39,7 +39,8 @@ TAGS: Final = (
 INTRODUCTION: Final = """\
 A double-entry ledger over HTTP. Requests and responses are JSON.
 
-An id is a UUID, or `name:TEXT` for a UUID that depends only on the text. A ledger is a code such as `EUR`. An amount \
+An id is a UUID, or `name:TEXT` for a UUID that depends only on the text. Accounts with ids of the form \
+`key:KEY~TEXT` and the same KEY are in the same group. A ledger is a code such as `EUR`. An amount \
 is a decimal string such as `"12.50"`. A time is in the format of RFC 3339. A query parameter must not be empty.
 
 In a commit or a reversal, a missing or `null` amount means the whole remaining amount. JavaScript writes `NaN` as \

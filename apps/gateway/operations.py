@@ -10,8 +10,8 @@ from apps.gateway.incoming import IncomingRequest
 from apps.gateway.problems import invalid_field, quote_value
 from apps.gateway.schema_types import UUID_PATTERN
 from apps.gateway.sessions import Session
-from apps.gateway.values import NAME_PREFIX, parse_id
-from postingengine import Id, id_of_name, leg_id
+from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES, parse_id
+from postingengine import Id, leg_id, parse_named_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 DAY_PARAMETER: Final = "day"
@@ -47,11 +47,11 @@ class Call(NamedTuple):
         return id
 
     def choose_account_id(self, body_id: str | None) -> Id:
-        """Return a new account's id like `choose_id`. An id of the form `name:TEXT` carries the default name."""
+        """Return a new account's id like `choose_id`. An id that comes from a name carries the default name."""
         id, key = self.choose_id(body_id), self.request.header(b"idempotency-key")
         for text in (body_id, key and _expand_key(key)):
-            if text and text.startswith(NAME_PREFIX):
-                return id_of_name(text.removeprefix(NAME_PREFIX))
+            if text and text.startswith(NAMED_PREFIXES):
+                return parse_named_id(text)
         return id
 
 

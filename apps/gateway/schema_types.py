@@ -18,7 +18,7 @@ def _string(pattern: str, example: str) -> Meta:
     return Meta(extra_json_schema={"pattern": f"^{pattern}$"}, examples=[example])
 
 
-Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+)", "name:dana")]
+Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+|key:[^~]+~.+)", "name:dana")]
 Uuid: TypeAlias = Annotated[str, _string(UUID_PATTERN, "a6d7c987-4b9c-8022-8912-50fd349ace59")]
 Amount: TypeAlias = Annotated[str, _string(AMOUNT_PATTERN, "12.50")]
 SignedAmount: TypeAlias = Annotated[str, _string(f"-?{AMOUNT_PATTERN}", "-12.50")]

@@ -19,8 +19,10 @@ from apps.gateway.schema_types import (
     UUID_PATTERN,
     KindName,
 )
-from postingengine import IdBytes, Kind, Ledger, id_of_name
+from postingengine import IdBytes, Kind, Ledger, parse_named_id
 
+NAME_PREFIX: Final = "name:"
+NAMED_PREFIXES: Final = (NAME_PREFIX, "key:")
 AMOUNT_MAX: Final = (1 << 127) - 1
 """The most minor units that an account can hold. Larger numbers are rejected, because one of them means "all"."""
 NS_PER_S: Final = 10**9
@@ -28,7 +30,6 @@ TIME_NS_MIN: Final = 86_400 * NS_PER_S
 """The earliest accepted time, because the engine gives smaller numbers other meanings."""
 TIME_NS_MAX: Final = (1 << 63) - 1
 NO_ID: Final = bytes(16)
-NAME_PREFIX: Final = "name:"
 TEXT_PREFIX: Final = "text:"
 KIND_NAMES: Final[dict[Kind, KindName]] = {
     Kind.POST: "post",
@@ -53,13 +54,13 @@ _TIME: Final = re.compile(
 
 
 def parse_id(text: str, field: str) -> bytes:
-    """Parse a UUID or `name:TEXT` into 16 bytes."""
-    if text.startswith(NAME_PREFIX):
-        name = text.removeprefix(NAME_PREFIX)
+    """Parse a UUID, `name:TEXT` or `key:KEY~TEXT` into 16 bytes."""
+    if text.startswith(NAMED_PREFIXES):
+        prefix, _, name = text.partition(":")
         if len(name) > NAME_CHARACTERS_MAX:
-            raise invalid_field(field, f"must have at most {NAME_CHARACTERS_MAX} characters after `name:`")
+            raise invalid_field(field, f"must have at most {NAME_CHARACTERS_MAX} characters after `{prefix}:`")
         try:
-            return id_of_name(name).bytes
+            return parse_named_id(text).bytes
         except ValueError as error:
             raise invalid_field(field, f"is not a valid name: {error}") from None
     if _UUID.fullmatch(text) is None:

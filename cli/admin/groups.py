@@ -219,8 +219,8 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None, share: F
 def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     """Find accounts that cause cross-group transfers.
 
-    A cross-group transfer costs about three times as much as a local one. Existing accounts cannot move, but the
-    clients' `ids_near` creates ids in the same group as another account. An account with many counterparties should be
+    A cross-group transfer costs about three times as much as a local one. Existing accounts cannot move, but new
+    accounts share a group if their ids have the same placement key. An account with many counterparties should be
     split instead.
     """
     begin = time.time_ns() - HOUR_NS if begin is None else begin

@@ -452,7 +452,8 @@ def create(
 ) -> None:
     """Create an account.
 
-    ACCOUNT is the account's id: a UUID, 32 hexadecimal digits, a decimal number, or name:TEXT. Creating the same
+    ACCOUNT is the account's id: a UUID, 32 hexadecimal digits, a decimal number, name:TEXT or key:KEY~TEXT.
+    Accounts with the same placement KEY are in the same group. Creating the same
     account again changes nothing and returns the same result.
 
     Example: `posting-engine accounts create name:alice --ledger EUR --limit debits`

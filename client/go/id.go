@@ -21,7 +21,12 @@ import (
 // A UUID type that is defined as [16]byte converts directly, as in postingengine.ID(uuid.New()).
 type ID [16]byte
 
-const namePrefix = "name:"
+const (
+	namePrefix   = "name:"
+	keyPrefix    = "key:"
+	keySeparator = "~"
+	keyMarker    = "\x2a\xce\xb1"
+)
 
 // newestID is the last id that NewID returned.
 var newestID struct {
@@ -83,6 +88,22 @@ func MustIDFromName(name string) ID {
 	return id
 }
 
+// IDFromKeyedName returns the permanent id that the command line writes as key:KEY~NAME. Accounts whose ids have the
+// same placement key, such as a customer's number, are in the same group. The key must be a valid name without "~".
+func IDFromKeyedName(key, name string) (ID, error) {
+	keyID, err := IDFromName(key)
+	if err != nil || strings.Contains(key, keySeparator) {
+		return ID{}, invalid("key", "a placement key must be a valid name without %q; got %q", keySeparator, key)
+	}
+	if _, err := IDFromName(name); err != nil {
+		return ID{}, err
+	}
+	id := MustIDFromName(key + keySeparator + name)
+	copy(id[4:6], keyID[4:6])
+	copy(id[6:9], keyMarker)
+	return id, nil
+}
+
 // LegID returns the id of the leg of an order that label names, such as "fee". Every client derives the same id.
 func LegID(order ID, label string) (ID, error) {
 	if order.IsZero() {
@@ -99,10 +120,13 @@ func isSpace(character rune) bool {
 	return unicode.IsSpace(character) || 0x1C <= character && character <= 0x1F
 }
 
-// ParseID parses a UUID, 32 hexadecimal digits, or "name:" followed by a name.
+// ParseID parses a UUID, 32 hexadecimal digits, name:NAME or key:KEY~NAME.
 func ParseID(text string) (ID, error) {
 	if strings.HasPrefix(text, namePrefix) {
 		return IDFromName(text[len(namePrefix):])
+	}
+	if key, name, hasName := strings.Cut(text, keySeparator); hasName && strings.HasPrefix(key, keyPrefix) {
+		return IDFromKeyedName(key[len(keyPrefix):], name)
 	}
 	digits := text
 	if len(text) == 36 && text[8] == '-' && text[13] == '-' && text[18] == '-' && text[23] == '-' {
@@ -110,7 +134,7 @@ func ParseID(text string) (ID, error) {
 	}
 	decoded, err := hex.DecodeString(digits)
 	if err != nil || len(decoded) != len(ID{}) {
-		return ID{}, invalid("id", "an id must be a UUID, 32 hexadecimal digits or name:TEXT; got %q", text)
+		return ID{}, invalid("id", "an id must be a UUID, 32 hexadecimal digits, name:TEXT or key:KEY~TEXT; got %q", text)
 	}
 	return decodeID(decoded), nil
 }

@@ -45,7 +45,7 @@ from postingengine.faults import (
 )
 from postingengine.finding import AccountSearch, Search, TransferPage
 from postingengine.history import Step, TransferEvent, TransferHistory
-from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id
+from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id, parse_named_id
 from postingengine.metadata import Metadata
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
@@ -144,6 +144,7 @@ __all__ = [
     "minor_units",
     "new_id",
     "original_of",
+    "parse_named_id",
     "read_key",
     "read_pem",
     "refund_in_proportion",

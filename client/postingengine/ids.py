@@ -10,7 +10,7 @@ import threading
 import time
 import unicodedata
 import uuid
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 from postingengine.faults import invalid, wrong_type
 from postingengine.shared import ID_BYTES as ID_BYTES  # noqa: PLC0414
@@ -23,6 +23,12 @@ NO_ID: Final = bytes(ID_BYTES)
 
 NAME_PREFIX: Final = "name:"
 """The prefix that marks a command-line argument as a name rather than an id, as in name:alice."""
+KEY_PREFIX: Final = "key:"
+"""The prefix of a name with a placement key, as in key:alice~savings."""
+NAMED_PREFIXES: Final = (NAME_PREFIX, KEY_PREFIX)
+KEY_SEPARATOR: Final = "~"
+KEY_MARKER: Final = bytes.fromhex("2aceb1")
+"""Bytes 6 to 8 of an id that has a placement key. Bytes 4 and 5 then come from the key."""
 UUID_VERSION_CUSTOM: Final = 8
 _EMPTY_NAME_HASH: Final = hashlib.blake2b(digest_size=ID_BYTES, person=b"posting-engine")
 _SAFETY_UNKNOWN: Final = uuid.SafeUUID.unknown
@@ -122,13 +128,16 @@ class NameId(uuid.UUID):
         return NameId, (self.bytes, self.name)
 
 
-def id_of_name(name: str) -> uuid.UUID:
+def id_of_name(name: str, *, key: str | None = None) -> uuid.UUID:
     """Return the id for a name, the same id as name:NAME on the command line. An account created with it gets that
     name.
 
     The id depends only on the name and never changes. It is a BLAKE2b-128 hash, marked as a version 8 UUID (RFC 9562).
     Names that differ only in Unicode normalization have the same id. Raises `ValueError` if the name is empty, has
     surrounding whitespace or starts with "name:".
+
+    Accounts whose ids have the same placement `key`, such as a customer's number, are in the same group. The key is
+    part of the id, which the command line writes as key:KEY~NAME. It must be a valid name without "~".
     """
     if not name.strip():
         raise ValueError("an id cannot be made from an empty name: pass a name such as alice")
@@ -140,9 +149,33 @@ def id_of_name(name: str) -> uuid.UUID:
             f"{name.removeprefix(NAME_PREFIX)!r}"
         )
     name = unicodedata.normalize("NFC", name)
+    if key is not None:
+        return NameId(_derive_keyed_id(name, key), name)
     name_hash = _EMPTY_NAME_HASH.copy()
     name_hash.update(name.encode())
     return NameId(custom(name_hash.digest()), name)
+
+
+def _derive_keyed_id(name: str, key: str) -> bytes:
+    if not isinstance(key, str):
+        raise wrong_type(f"key must be text, such as 'customer:7'; got {key!r}", "key")
+    if not key or key != key.strip() or KEY_SEPARATOR in key or key.startswith(NAME_PREFIX):
+        raise ValueError(
+            f"a placement key must not be empty, contain `~`, begin with `name:`, or begin or end with whitespace; "
+            f"got {key!r}"
+        )
+    unmarked = id_of_name(key + KEY_SEPARATOR + name).bytes
+    return unmarked[:4] + id_of_name(key).bytes[4:6] + KEY_MARKER + unmarked[9:]
+
+
+def parse_named_id(text: str) -> NameId:
+    """Return the id of `name:NAME` or `key:KEY~NAME`. Raises `ValueError` for any other text."""
+    if text.startswith(NAME_PREFIX):
+        return cast(NameId, id_of_name(text.removeprefix(NAME_PREFIX)))
+    key, separator, name = text.removeprefix(KEY_PREFIX).partition(KEY_SEPARATOR)
+    if not (separator and text.startswith(KEY_PREFIX)):
+        raise ValueError(f"{text!r} is not a named id: write name:NAME or key:KEY~NAME")
+    return cast(NameId, id_of_name(name, key=key))
 
 
 def custom(digest: bytes) -> bytes:

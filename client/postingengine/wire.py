@@ -48,6 +48,8 @@ ROUTES_KEY: Final = "postingengine-routes"
 The value holds the cluster id, the placement epoch, the hash seed, the hash version and one entry per group, separated
 by spaces. An entry such as `1/2048-3071,4000-4095/a:7301,b:7301` holds the group, its slots and its replicas.
 """
+PLACEMENT_KEYS_KEY: Final = "postingengine-placement-keys"
+"""Key of the response header which says that ids with a placement key are an exception to the hash in `ROUTES_KEY`."""
 ACCEPTS_KEY: Final = "postingengine-stream"
 ACCEPTS: Final = "timeout_ms"
 """Initial metadata with which a server announces per-batch timeouts on its streams (see posting_service.proto)."""

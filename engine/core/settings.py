@@ -20,7 +20,7 @@ UNKEYED_HASH_VERSION: Final = 2
 """The version that places every account by `engine.core.placement.hash_id` of its whole id."""
 KEYED_HASH_VERSION: Final = 3
 """The version that places an id with a placement key by that key, and every other id as version 2 does."""
-NEWEST_HASH_VERSION: Final = UNKEYED_HASH_VERSION
+NEWEST_HASH_VERSION: Final = KEYED_HASH_VERSION
 """The version that new clusters use."""
 
 

@@ -8,14 +8,17 @@
 A direct post therefore reaches the group to which a router with the same placement would have sent it, so all attempts
 with one id meet in one log. Split accounts do not change that, because a transfer whose accounts have the same home
 group always runs in that group. The client's side is in `postingengine.sending.routes`.
+
+A client of release 0.2.0 or earlier does not know placement keys. It receives the hash without keys, which is right for
+all other ids. A leader rejects a transfer that such a client has misrouted, and the client then uses a router.
 """
 
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from engine.core.settings import Settings
+from engine.core.settings import KEYED_HASH_VERSION, UNKEYED_HASH_VERSION, Settings
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.wire import ROUTES_KEY
+from postingengine.wire import PLACEMENT_KEYS_KEY, ROUTES_KEY
 
 HEADER_BYTES_MAX: Final = 6000
 """Larger routes are not advertised, because gRPC clients may reject a response with more than 8 KiB of headers."""
@@ -29,9 +32,13 @@ def build_routes_metadata(settings: Settings, addresses: Mapping[int, Sequence[s
     groups = sorted({slot_range.group for slot_range in settings.slots})
     if len(groups) == 1 or not any(addresses.get(group) for group in groups):
         return ()
-    fields = [settings.cluster_id, str(settings.placement_epoch), str(settings.hash_seed), str(settings.placement_hash)]
+    has_keys = settings.placement_hash == KEYED_HASH_VERSION
+    hash_version = UNKEYED_HASH_VERSION if has_keys else settings.placement_hash
+    fields = [settings.cluster_id, str(settings.placement_epoch), str(settings.hash_seed), str(hash_version)]
     for group in groups:
         slots = ",".join(f"{owned.first}-{owned.last}" for owned in settings.slots if owned.group == group)
         fields.append(f"{group}/{slots}/{','.join(addresses.get(group, ()))}")
     header = " ".join(fields)
-    return ((ROUTES_KEY, header),) if len(header) <= HEADER_BYTES_MAX and header.isascii() else ()
+    if len(header) > HEADER_BYTES_MAX or not header.isascii():
+        return ()
+    return ((ROUTES_KEY, header), (PLACEMENT_KEYS_KEY, "1")) if has_keys else ((ROUTES_KEY, header),)

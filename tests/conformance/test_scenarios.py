@@ -87,6 +87,12 @@ def test_every_client_derives_the_same_id_from_a_name(driver: Driver, accounts: 
         check(response, result(expected, replayed=replayed))
 
 
+def test_every_client_derives_the_same_id_from_a_placement_key(driver: Driver, accounts: Accounts) -> None:
+    name = f"savings~{accounts.bank}"
+    payment = transfer(accounts.bank, accounts.shop, "1.00", id=f"key:Zoe\u0308~{name}")
+    check(driver.call("post", transfer=payment), result({"id": str(id_of_name(name, key="Zo\u00eb"))}))
+
+
 @pytest.mark.parametrize(
     ("amount", "minor", "shown"),
     [

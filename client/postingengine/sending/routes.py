@@ -15,12 +15,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Self
 
-from postingengine.ids import ID_BYTES
+from postingengine.ids import ID_BYTES, KEY_MARKER
 from postingengine.results import PACKED_RESULT
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY, encode_greeting
 from postingengine.transfers import FLAGS_AT, RECORD_BYTES, Flag, Kind
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import DIRECT_POST, ROUTES_KEY, direct_posts_field, leader_greeting_number
+from postingengine.wire import DIRECT_POST, PLACEMENT_KEYS_KEY, ROUTES_KEY, direct_posts_field, leader_greeting_number
 
 ONLY_GROUP: Final = 0
 """The key of the single entry in the routes of a cluster of one group."""
@@ -31,6 +31,7 @@ _MIX_1: Final = 0x9E3779B97F4A7C15
 _MIX_2: Final = 0xC2B2AE3D27D4EB4F
 _MIX_3: Final = 0xA0761D6478BD642F
 _MIX_4: Final = 0xE7037ED1A0B428DB
+_KEY_MARKER_LOW, _KEY_MARKER_HIGH = struct.unpack("<HB", KEY_MARKER)
 _ACCOUNT_WORDS: Final = struct.Struct("<16x4Q")
 _KIND_AT: Final = FLAGS_AT - 1
 _DIRECT_KINDS: Final = frozenset(map(int, (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE)))
@@ -48,6 +49,12 @@ def _slot_by_second_hash(low: int, high: int, seed: int) -> int:
     product = (low ^ seed ^ _MIX_3) * (high ^ seed * _MIX_1 & _MASK ^ _MIX_4)
     product = (product & _MASK ^ product >> 64 ^ seed) * _MIX_2
     return (product & _MASK ^ product >> 64) >> _SLOT_SHIFT
+
+
+def _slot_by_key(low: int, high: int, seed: int) -> int:
+    if low >> 48 == _KEY_MARKER_LOW and high & 0xFF == _KEY_MARKER_HIGH:
+        low, high = low >> 32, _KEY_MARKER_HIGH
+    return _slot_by_second_hash(low, high, seed)
 
 
 _SLOT_FUNCTIONS: Final = {1: _slot_by_first_hash, 2: _slot_by_second_hash}
@@ -70,7 +77,7 @@ class Routes:
     def from_headers(cls, get_header: Callable[[str], str]) -> Self | None:
         """Return the routes that a posting stream announces, or None. `get_header` returns "" for a missing key."""
         if header := get_header(ROUTES_KEY):
-            return cls.parse(header)
+            return cls.parse(header, has_keys=bool(get_header(PLACEMENT_KEYS_KEY)))
         try:
             addresses = _parse_addresses(get_header(LEADERS_KEY))
         except ValueError:
@@ -79,7 +86,7 @@ class Routes:
         return cls(cluster_id, {ONLY_GROUP: addresses}) if addresses and has_cluster_id else None
 
     @classmethod
-    def parse(cls, header: str) -> Self | None:
+    def parse(cls, header: str, *, has_keys: bool = False) -> Self | None:
         """Parse the value of the `ROUTES_KEY` header. Return None if it is missing or this client cannot use it."""
         try:
             cluster_id, epoch, seed, hash_version, *entries = header.split()
@@ -91,7 +98,7 @@ class Routes:
                     for slot in range(first, last + 1):
                         group_of_slot[slot] = int(group)
                 addresses[int(group)] = _parse_addresses(replicas)
-            slot_of = _SLOT_FUNCTIONS[int(hash_version)]
+            slot_of = _slot_by_key if has_keys else _SLOT_FUNCTIONS[int(hash_version)]
             routes = cls(cluster_id, addresses, int(epoch), int(seed), slot_of, group_of_slot)
         except (ValueError, LookupError):
             return None

@@ -6,6 +6,7 @@ import { blake2b } from "@noble/hashes/blake2b";
 
 const UUID = /^[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}$/i;
 const NAME_PERSON = Buffer.from("posting-engine\0\0");
+const KEY_MARKER = "2ace-b1";
 const ZERO_UUID = "00000000-0000-0000-0000-000000000000";
 
 /** Returns a new time-ordered UUID (version 7). Store it before you post, so that you can retry with the same id. */
@@ -24,6 +25,19 @@ export function idOfName(name: string): string {
     throw new TypeError(`the name is ${JSON.stringify(name)}; it must be ${what}, such as alice`);
   }
   return idOf(markAsVersion8(blake2b(name.normalize("NFC"), { dkLen: 16, personalization: NAME_PERSON })));
+}
+
+/**
+ * Returns the id that the command line calls key:KEY~NAME. Accounts whose ids have the same placement key, such as a
+ * customer's number, are in the same group.
+ */
+export function idOfKeyedName(key: string, name: string): string {
+  if (typeof key !== "string" || key === "" || key !== key.trim() || key.includes("~")) {
+    throw new TypeError(`a placement key must be text without "~" or blanks around it; got ${JSON.stringify(key)}`);
+  }
+  idOfName(name); // Throws if the name is invalid.
+  const unmarked = idOfName(`${key}~${name}`);
+  return `${unmarked.slice(0, 9)}${idOfName(key).slice(9, 14)}${KEY_MARKER}${unmarked.slice(21)}`;
 }
 
 /** Returns the id of the leg of an order that `label` names, such as "fee". Every client derives the same id. */

@@ -11,7 +11,7 @@ export type { Event, EventKind, Following } from "./events.js";
 export { Fault } from "./faults.js";
 export type { AccountSearch, AccountStatus, Found, ReservationState, Search } from "./finding.js";
 export type { History, Step } from "./history.js";
-export { idOfName, legId, newId } from "./ids.js";
+export { idOfKeyedName, idOfName, legId, newId } from "./ids.js";
 export { refundInProportion } from "./refunds.js";
 export type { Refund } from "./refunds.js";
 export { splitByPercentages, splitByShares } from "./shares.js";

@@ -5,6 +5,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
+from engine.core.formats.records import CREDIT, DEBIT, as_words
 from engine.core.settings import owns_all_slots
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.group_client import (
@@ -20,6 +21,7 @@ from engine.rpc.grpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
+from postingengine.ids import KEY_MARKER
 
 AT_LEADER_KEY: Final = "at-leader"
 """The metadata key that marks a client as posting directly to a leader, without a router.
@@ -108,6 +110,17 @@ def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None
     if not owns_all_slots(settings, replica.identity.group):
         raise CallFailed(stale_placement("this group has only some of the accounts: post through a router"))
     return settings.placement_epoch
+
+
+def check_direct_route(replica: Replica, rows: bytes) -> None:
+    """Raise `CallFailed` if a client that does not know placement keys has sent packed transfers to the wrong leader.
+
+    A transfer between two split accounts would otherwise be posted here, and by a retry again in its own group.
+    """
+    if KEY_MARKER in rows:
+        ledger_state, accounts = replica.machine.ledger_state, as_words(bytearray(rows))[:, DEBIT : CREDIT + 2]
+        if not ledger_state.tables.slot_is_ours[ledger_state.compute_slots(accounts.reshape(-1, 2))].all():
+            raise CallFailed(stale_placement("an account's placement key names another group: post through a router"))
 
 
 def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:

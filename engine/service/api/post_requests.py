@@ -33,6 +33,7 @@ from engine.rpc.texts import NO_TEXTS, Texts
 from engine.service.api.buckets import defer_cross_group_retries, missing_buckets
 from engine.service.api.callers import (
     RequestMetadata,
+    check_direct_route,
     check_routing_epoch,
     parse_request_metadata,
     peer_address,
@@ -64,6 +65,8 @@ def read_post_request(replica: Replica, data: bytes, context: Context, priority:
     epoch = check_routing_epoch(sender, replica)
     batch = read_batch(data)
     refuse_commands(batch.words)
+    if sender.client_epoch is not None:
+        check_direct_route(replica, batch.words.tobytes())
     faults = batch.faults
     ledger_state = replica.machine.ledger_state
     bucket_faults = (

@@ -31,7 +31,13 @@ from engine.rpc.responses import serialize_single_result
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.texts import NO_TEXTS, select_referenced_texts
-from engine.service.api.callers import RequestMetadata, check_routing_epoch, parse_request_metadata, peer_address
+from engine.service.api.callers import (
+    RequestMetadata,
+    check_direct_route,
+    check_routing_epoch,
+    parse_request_metadata,
+    peer_address,
+)
 from engine.service.api.post_requests import (
     CountResults,
     PostRequest,
@@ -188,6 +194,8 @@ class SinglePost(SingleSubmission, _AcceptedCall):
             and may_post_anything(self._context)
             and handler.validator.is_valid(self.row)
         ):
+            if self._metadata.client_epoch is not None:
+                check_direct_route(handler.replica, self.row)
             handler.replica.batcher.post_single(self, NO_TEXTS)
         else:
             self._start_after_parsing()

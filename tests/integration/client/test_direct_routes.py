@@ -10,8 +10,10 @@ import msgspec
 import pytest
 
 from engine.config import ClusterConfig
+from engine.core.placement import compute_account_slot
+from engine.core.settings import KEYED_HASH_VERSION, UNKEYED_HASH_VERSION
 from engine.service.api import callers
-from postingengine import Account, AccountFlag, AsyncClient, Client, Flag, Outcome, Result, Transfer, new_id
+from postingengine import Account, AccountFlag, AsyncClient, Client, Flag, Outcome, Result, Transfer, id_of_name, new_id
 from postingengine.sending import direct, leader_links, routes, stream
 from router.direct_post_metrics import DirectPostMetrics
 from tests.support.clusters.running_cluster import GROUPS, Running, routing, two_groups
@@ -191,3 +193,28 @@ async def test_client_with_load_spreading_disabled_always_posts_through_the_rout
         for _ in range(30):
             assert (await current.post(debit, credit))[0].posted
         assert current.leaders.count == 0
+
+
+@pytest.mark.long
+@both_clients
+@pytest.mark.parametrize("knows_keys", [True, False])
+async def test_direct_post_between_keyed_split_accounts_runs_in_their_group_even_from_an_earlier_client(
+    tmp_path: Path, client_type: Any, knows_keys: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not knows_keys:
+        monkeypatch.setattr(routes, "PLACEMENT_KEYS_KEY", "unknown")
+    async with session(tmp_path, client_type) as current:
+
+        def locate(account: bytes, version: int) -> int:
+            return compute_account_slot(account, current.cluster.config.hash_seed, version) // 2048
+
+        ids = [id_of_name(str(number), key="shop").bytes for number in range(40)]
+        home = locate(ids[0], KEYED_HASH_VERSION)
+        accounts = [account for account in ids if locate(account, UNKEYED_HASH_VERSION) != home][:2]
+        await current.cluster.node.make_accounts(*accounts)
+        for account in accounts:
+            await current.cluster.split(account)
+        for description in ("", "a text takes the leader's other path"):
+            await current.reach_leaders()
+            result, is_direct = await current.post(*accounts, description=description)
+            assert (result.posted, result.group, is_direct) == (True, home, knows_keys)

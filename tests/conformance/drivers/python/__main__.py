@@ -27,20 +27,20 @@ from postingengine import (
     StoredTransfer,
     Total,
     Transfer,
-    id_of_name,
     leg_id,
     refund_in_proportion,
     split_by_percentages,
     split_by_shares,
     whole_units,
 )
+from postingengine.ids import NAMED_PREFIXES, parse_named_id
 
 Json = dict[str, Any]
 SCALE = 2
 
 
 def parse_id(text: str) -> uuid.UUID:
-    return id_of_name(text.removeprefix("name:")) if text.startswith("name:") else uuid.UUID(text)
+    return parse_named_id(text) if text.startswith(NAMED_PREFIXES) else uuid.UUID(text)
 
 
 def parse_transfer(fields: Json) -> Json:

@@ -3,7 +3,7 @@
 import { createInterface } from "node:readline";
 
 import { status } from "@grpc/grpc-js";
-import { Fault, formatAmount, idOfName, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
+import { Fault, formatAmount, idOfKeyedName, idOfName, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
 import { refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
@@ -11,7 +11,11 @@ const SCALE = 2;
 
 let client;
 
-const parseId = (text) => (text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text);
+const parseId = (text) => {
+  const keyed = /^key:([^~]*)~(.*)$/s.exec(text);
+  if (keyed) return idOfKeyedName(keyed[1], keyed[2]);
+  return text.startsWith("name:") ? idOfName(text.slice("name:".length)) : text;
+};
 const format = (minor) => formatAmount(minor, SCALE);
 const formatTime = (date) => date?.toISOString().replace(/\.\d+/, "");
 const parseBalance = (text) => text && (text.startsWith("-") ? -minorUnits(text.slice(1), SCALE) : minorUnits(text, SCALE));

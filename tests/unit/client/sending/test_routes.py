@@ -9,6 +9,7 @@ import pytest
 from engine.core.placement import compute_account_slot
 from engine.core.settings import LEGACY_HASH_VERSION, NEWEST_HASH_VERSION, Settings, SlotRange, list_slot_owners
 from engine.rpc.direct_routes import build_routes_metadata
+from postingengine import id_of_name
 from postingengine.sending.leader_links import LEADERS_PAUSE_FIRST_S, LeaderLinks
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY, POSTS_BEFORE_UPGRADE
 from postingengine.sending.routes import REMEMBERED_IDS_MIN, RecentPosts, Routes
@@ -20,8 +21,8 @@ ACCOUNT = bytes(range(16))
 
 
 def routes_for(settings: Settings) -> Routes:
-    ((_, header),) = build_routes_metadata(settings, ADDRESSES)
-    routes = Routes.parse(str(header))
+    headers = dict(build_routes_metadata(settings, ADDRESSES))
+    routes = Routes.from_headers(lambda key: headers.get(key, ""))
     assert routes is not None
     return routes
 
@@ -39,7 +40,7 @@ def test_the_client_chooses_the_group_that_a_router_would_choose(version: int) -
         routes, owners = routes_for(settings), list_slot_owners(settings)
         assert routes.addresses == {0: [("a", 1), ("::1", 2)], 2: []}
         for _ in range(200):
-            accounts = rng.randbytes(16), rng.randbytes(16)
+            accounts = rng.randbytes(16), id_of_name("cash", key=str(rng.random())).bytes
             debit_group, credit_group = (owners[compute_account_slot(account, seed, version)] for account in accounts)
             expected = debit_group if debit_group == credit_group else None
             assert routes.group_of(pack(Kind.POST, ACCOUNT, *accounts, 1, 1)) == expected

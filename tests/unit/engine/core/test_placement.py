@@ -15,8 +15,10 @@ from engine.core.ledger_state import LedgerState
 from engine.core.model.rules import LedgerRules
 from engine.core.placement import compute_account_slot, compute_account_slots, hash_id, legacy_hash
 from engine.core.settings import (
+    KEYED_HASH_VERSION,
     LEGACY_HASH_VERSION,
     NEWEST_HASH_VERSION,
+    UNKEYED_HASH_VERSION,
     Settings,
     SlotRange,
     check_change,
@@ -24,6 +26,7 @@ from engine.core.settings import (
     encode_settings,
 )
 from engine.storage.ids.entries import fingerprint_ids
+from postingengine import id_of_name
 from router.directory import Placement
 
 U64 = st.integers(0, (1 << 64) - 1)
@@ -131,6 +134,24 @@ def test_encoded_settings_omit_the_legacy_hash_version_for_compatibility() -> No
     newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH_VERSION)
     assert b"placement_hash" not in encode_settings(TWO_GROUPS)
     assert [decode_settings(encode_settings(one)) for one in (TWO_GROUPS, newer)] == [TWO_GROUPS, newer]
-    unknown = encode_settings(newer).replace(b"placement_hash\x02", b"placement_hash\x03")
+    unknown = encode_settings(newer).replace(b"placement_hash\x03", b"placement_hash\x04")
     with pytest.raises(msgspec.ValidationError):
         decode_settings(unknown)
+
+
+def compute_slots(ids, version=KEYED_HASH_VERSION):
+    return compute_account_slots(np.frombuffer(b"".join(ids), np.uint64).reshape(-1, 2), 0, 7, version)
+
+
+def test_ids_with_one_placement_key_share_a_slot_and_keys_spread_evenly() -> None:
+    cash, promo = ([id_of_name(name, key=str(key)).bytes for key in range(4000)] for name in ("cash", "promo"))
+    assert len({*cash, *promo}) == 8000
+    assert (compute_slots(cash) == compute_slots(promo)).all()
+    assert np.bincount(compute_slots(cash) // 1024).min() > 900
+    assert (compute_slots(cash, UNKEYED_HASH_VERSION) != compute_slots(promo, UNKEYED_HASH_VERSION)).sum() > 3990
+
+
+def test_ids_without_the_whole_key_marker_keep_their_slots() -> None:
+    keyed = id_of_name("cash", key="alice").int
+    ids = [(keyed ^ 1 << bit).to_bytes(16) for bit in range(56, 80)] + [id_of_name(str(n)).bytes for n in range(100)]
+    assert (compute_slots(ids) == compute_slots(ids, UNKEYED_HASH_VERSION)).all()

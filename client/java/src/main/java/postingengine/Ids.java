@@ -11,6 +11,9 @@ import java.util.regex.Pattern;
 /** Creates the ids of accounts and transfers. Any other UUID except all zeros is a valid id too. */
 public final class Ids {
   private static final String NAME_PREFIX = "name:";
+  private static final String KEY_PREFIX = "key:";
+  private static final String KEY_SEPARATOR = "~";
+  private static final String KEY_MARKER = "2ace-b1";
   private static final Pattern HEX_ID =
       Pattern.compile("\\p{XDigit}{32}|\\p{XDigit}{8}(-\\p{XDigit}{4}){3}-\\p{XDigit}{12}");
   private static final SecureRandom RANDOM = new SecureRandom();
@@ -52,6 +55,22 @@ public final class Ids {
   }
 
   /**
+   * Returns the permanent id that the command line writes as key:KEY~NAME. Accounts whose ids have the same placement
+   * key, such as a customer's number, are in the same group.
+   *
+   * @throws InvalidRequestException if the key or the name is not a valid name, or if the key contains "~"
+   */
+  public static UUID ofKeyedName(String key, String name) {
+    if (requireTrimmed("key", key).contains(KEY_SEPARATOR)) {
+      throw Fields.invalid("key", "must not contain " + KEY_SEPARATOR, key);
+    }
+    ofName(name); // Throws if the name is invalid.
+    String keyDigits = ofName(key).toString().substring(9, 14);
+    String unmarked = ofName(key + KEY_SEPARATOR + name).toString();
+    return UUID.fromString(unmarked.substring(0, 9) + keyDigits + KEY_MARKER + unmarked.substring(21));
+  }
+
+  /**
    * Returns the id of the leg of an order that a label names, such as "fee". Every client derives the same id.
    *
    * @throws InvalidRequestException if the label is empty, or begins or ends with white space
@@ -62,7 +81,7 @@ public final class Ids {
   }
 
   /**
-   * Parses a UUID, 32 hexadecimal digits, or "name:" followed by a name.
+   * Parses a UUID, 32 hexadecimal digits, name:NAME or key:KEY~NAME.
    *
    * @throws InvalidRequestException if the text has none of these forms
    */
@@ -70,8 +89,12 @@ public final class Ids {
     if (Fields.required("id", text).startsWith(NAME_PREFIX)) {
       return ofName(text.substring(NAME_PREFIX.length()));
     }
+    int separator = text.indexOf(KEY_SEPARATOR);
+    if (text.startsWith(KEY_PREFIX) && separator >= 0) {
+      return ofKeyedName(text.substring(KEY_PREFIX.length(), separator), text.substring(separator + 1));
+    }
     if (!HEX_ID.matcher(text).matches()) {
-      throw Fields.invalid("id", "must be a UUID, 32 hexadecimal digits or name:TEXT", text);
+      throw Fields.invalid("id", "must be a UUID, 32 hexadecimal digits, name:TEXT or key:KEY~TEXT", text);
     }
     return ofBytes(HexFormat.of().parseHex(text.replace("-", "")));
   }
