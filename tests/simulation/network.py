@@ -1,6 +1,7 @@
 """A simulated replica network that drops, delays, duplicates, reorders and partitions real encoded frames."""
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -86,6 +87,8 @@ class Network:
         self._hoard: dict[tuple[str, str], tuple[int, int, bytes]] = {}
         """The highest acknowledgment on each connection, kept so that it can be redelivered much later."""
         self._last_arrival_s: dict[tuple[str, str], float] = {}
+        self.poll_interval_s = 0.0
+        """If set, frames arrive together at multiples of this time, as they do at a busy process."""
         self._epoch = 0
         self.failed: Callable[[str, BaseException], None] = lambda _, error: None
         self.voted: Callable[[str, str], None] = lambda voter, candidate: None
@@ -100,6 +103,8 @@ class Network:
         for _ in range(2 if rng.random() < weather.duplicate else 1):
             at = self.loop.time() + rng.uniform(0.0001, weather.delay_s * (20 if receiver in self.slow else 1))
             at += self.distance_s
+            if self.poll_interval_s:
+                at = math.ceil(at / self.poll_interval_s) * self.poll_interval_s
             if rng.random() < weather.long_delay:
                 at += rng.uniform(0.0, weather.long_delay_s)
             elif rng.random() >= weather.reorder:

@@ -42,6 +42,7 @@ It injects no other faults, because they keep the group too busy for the short p
 """
 REGIONS = "regions"
 """The name of the focus in which the replicas have priorities, and are far apart until the faults end."""
+LAST_BURSTS = 30
 CALM_S_MAX = 20.0
 """After healing, all must agree within this much virtual time."""
 
@@ -483,6 +484,7 @@ class Scenario:
         leader.read()
         await self._until(lambda: self.history.answered >= answered + 2, 2.0, "the last record has no answer")
         self.history.require(len(self.history.acknowledged) == acknowledged + 1, "LIVENESS: the last record failed")
+        await self._send_last_bursts(leader)
         await self._until(self._converged, 2.0, "the last record does not reach everyone")
         self._check()
         held = {name: [record.identity for record in replica.store.records] for name, replica in self.replicas.items()}
@@ -493,6 +495,23 @@ class Scenario:
         )
         pending = self.history.proposed - self.history.answered - self.history.died_waiting
         self.history.require(pending <= 0, f"FORGOTTEN: {pending} proposals never got an answer")
+
+    async def _send_last_bursts(self, leader: Replica) -> None:
+        """Check that overlapping reads and writes on a healthy group all finish without any later traffic."""
+        history = self.history
+        for _ in range(LAST_BURSTS):
+            self.network.poll_interval_s = self.rng.choice((0.0, 0.002, 0.002))
+            for _ in range(self.rng.randint(2, 5)):
+                if self.rng.random() < 0.3:
+                    self._propose(leader)
+                else:
+                    leader.read()
+                await asyncio.sleep(self.rng.choice((0.0, 0.0001, 0.0001)))
+            await self._until(
+                lambda: history.answered + history.died_waiting >= history.proposed,
+                1.0,
+                "a request on a quiet group has no response",
+            )
 
     async def _until(self, condition: Any, seconds: float, sentence: str) -> None:
         deadline = self.loop.time() + seconds

@@ -112,9 +112,13 @@ class PendingProposals:
         """Whether any read barrier is still waiting to be attached to a log record or to a Raft ReadIndex round."""
         return bool(self._barriers)
 
-    def barriers_need_record(self, last_index: int) -> bool:
-        """Return whether no log record has been appended since the latest read barrier was requested."""
-        return last_index <= self._last_barrier_index
+    def can_attach_barriers(self, last_index: int, delivered_index: int) -> bool:
+        """Return whether the newest log record was appended after all waiting barriers, and is not delivered yet.
+
+        The short path can deliver a record while barriers wait for their round. Barriers that were attached to that
+        record would then hang until the next write (the simulation's planted fault `reads-on-delivered-record`).
+        """
+        return bool(self._barriers) and last_index > max(self._last_barrier_index, delivered_index)
 
     def attach_barriers(self, last_index: int, term: int) -> None:
         """Make all waiting read barriers complete when the newest log record commits.
@@ -786,14 +790,14 @@ class RaftLog:
     def _serve_barriers(self) -> None:
         """Confirm this replica's leadership for the waiting linearizable reads.
 
-        The reads wait for the commit of a log record that was appended after them, if there is one. Otherwise they use
-        a ReadIndex round. If that is not possible, a no-op record is appended for them.
+        The reads wait for the commit of an undelivered log record that was appended after them, if there is one.
+        Otherwise they use a ReadIndex round. If that is not possible, a no-op record is appended for them.
         """
         pending_requests, read_index, wal, term = self._pending, self._read_index, self._wal, self._core.term
         self._end_confirmed_rounds()
         if not (pending_requests.has_barriers or read_index.rounds):
             return
-        if pending_requests.has_barriers and not pending_requests.barriers_need_record(wal.last_index):
+        if pending_requests.can_attach_barriers(wal.last_index, self._core.applied_index):
             pending_requests.attach_barriers(wal.last_index, term)
         elif not read_index.can_confirm():
             for callback in read_index.cancel_rounds():
