@@ -289,6 +289,9 @@ def after_unknown(fault: Fault) -> Fault:
             "some accounts are moving to another group, and an earlier attempt may have taken effect; retry with the "
             "same ids"
         )
+    if fault.reason == Reason.OVERLOADED:  # This reason itself promises that nothing was logged.
+        message = f"{fault.message} (an earlier attempt may have taken effect; retry with the same ids)"
+        return fault._replace(code=UNAVAILABLE, reason=Reason.FATE_UNKNOWN, message=message, logged=Logged.UNKNOWN)
     return fault._replace(logged=Logged.UNKNOWN)
 
 

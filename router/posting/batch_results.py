@@ -213,6 +213,8 @@ class BatchResults:
         """Store faults, each paired with an index into `rows`. A transfer that may be logged gets "outcome unknown"."""
         for index, fault in faults:
             row = int(rows[index])
+            if fault.logged is Logged.UNKNOWN:  # The transfer may be deferred or sent again, which drops this fault.
+                self.recorded.add(row)
             self.faults[row] = with_item_index(after_unknown(fault) if row in self.recorded else fault, row)
 
     def note_log_index(self, group: int, log_index: int) -> None:

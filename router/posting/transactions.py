@@ -249,6 +249,7 @@ class TransactionPoster:
             self._end(transaction)
 
     async def _refuse_chain(self, transaction: _Transaction, own: PlannedTransaction, owner: TransactionState) -> None:
+        self._results.recorded.update(transaction.rows)  # Other groups may have prepared and released the chain.
         await refuse_conflicting_chain(self._context, self._results, transaction.rows.start, own, owner)
         self._end(transaction)
 

@@ -318,6 +318,7 @@ class TransactionDriver:
             self.record_reply(command.group, reply, log_index)
 
     def _on_reply(self, item: StepItem, reply: StepReply | Fault) -> None:
+        self.has_lost_response |= item.may_be_logged and item.command.step is not Step.ASK
         self.handle_response(item.command, reply, item.log_index)
         self._pending_steps -= 1
         if self._pending_steps:

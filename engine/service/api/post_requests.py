@@ -43,6 +43,7 @@ from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Priority, Submission, words_of_results
+from engine.service.writing.write_scope import WriteScope
 from engine.storage.stored_outcomes import read_stored_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
@@ -112,17 +113,19 @@ def build_caller(
 async def serve_post(replica: Replica, request: PostRequest, deadline_s: float, count: CountResults | None) -> bytes:
     """Post a request's transfers, and return the serialized `PostTransfersResponse`. Raises `CallFailed`."""
     batch = request.batch
-    response = await post(replica, batch.words, request.faults, request.caller, deadline_s, batch.texts)
-    return await _serialize_response(replica, request, response, deadline_s, count)
+    with WriteScope():
+        response = await post(replica, batch.words, request.faults, request.caller, deadline_s, batch.texts)
+        return await _serialize_response(replica, request, response, deadline_s, count)
 
 
 async def finish_post(
     replica: Replica, request: PostRequest, submission: Submission, deadline_s: float, count: CountResults | None
 ) -> bytes:
     """Do the rest of `serve_post` for a request of valid transfers whose submission has ended. Raises `CallFailed`."""
-    if not submission.has_no_flags:
-        await replica.resolve_flags(submission, request.batch.words, deadline_s)
-    return await _serialize_response(replica, request, _build_response(replica, submission), deadline_s, count)
+    with WriteScope(submission):
+        if not submission.has_no_flags:
+            await replica.resolve_flags(submission, request.batch.words, deadline_s)
+        return await _serialize_response(replica, request, _build_response(replica, submission), deadline_s, count)
 
 
 async def _serialize_response(

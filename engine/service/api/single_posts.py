@@ -55,6 +55,7 @@ from engine.service.replica import Replica
 from engine.service.writing.single_step import SingleStep, parse_single_step
 from engine.service.writing.step_queue import SingleStepSubmission
 from engine.service.writing.submission import RESULT_FLAGS_OFFSET, Caller, SingleSubmission
+from engine.service.writing.write_scope import WriteScope
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -274,6 +275,7 @@ class SingleStepCall(_AcceptedCall):
 
     async def _resolve_flags(self, submission: SingleStepSubmission) -> bytes:
         result = StepBatchResult(submission.answers[0], submission.log_index)
-        result = await resolve_step_flags(self._replica, submission.record, result, self._caller, self.deadline_s)
+        with WriteScope(submission):
+            result = await resolve_step_flags(self._replica, submission.record, result, self._caller, self.deadline_s)
         answers = encode_step_responses(result.answers)
         return StepResponse(answers=answers, log_index=result.log_index).SerializeToString()

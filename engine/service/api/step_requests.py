@@ -68,6 +68,7 @@ from engine.service.api.transaction_steps import handle_steps
 from engine.service.replica import Replica
 from engine.service.writing.single_step import parse_single_step
 from engine.service.writing.submission import Caller, MustWait, Priority, ends_in_open_chain
+from engine.service.writing.write_scope import WriteScope
 
 PARTS_MAX: Final = 1024
 PART_CALLERS_MAX: Final = 1024
@@ -197,13 +198,14 @@ class StepRequestHandler:
         """Log and apply ordinary steps or runs, and return the encoded answers with their log index."""
         replica = self._replica
         check_step_routing(replica, rows, payload, caller, sender)
-        if is_run_payload(payload):
-            submission = await handle_runs(replica, rows, payload, caller, deadline_s)
-            return encode_results(submission.results), submission.log_index
-        is_retry, rows, group = caller.attempt > 1, bytes(rows), replica.identity.group
-        single_step = None if is_retry else parse_single_step(rows, payload, group, self._validator)
-        steps = single_step or read_valid_steps(rows, payload, group)
-        result = await handle_steps(replica, steps, caller, deadline_s, check_stored_first=is_retry)
+        with WriteScope():
+            if is_run_payload(payload):
+                submission = await handle_runs(replica, rows, payload, caller, deadline_s)
+                return encode_results(submission.results), submission.log_index
+            is_retry, rows, group = caller.attempt > 1, bytes(rows), replica.identity.group
+            single_step = None if is_retry else parse_single_step(rows, payload, group, self._validator)
+            steps = single_step or read_valid_steps(rows, payload, group)
+            result = await handle_steps(replica, steps, caller, deadline_s, check_stored_first=is_retry)
         return encode_step_responses(result.answers), result.log_index
 
     async def _post_transfers(

@@ -30,7 +30,7 @@ from engine.core.cross_group.step_responses import (
     split_step_responses,
 )
 from engine.core.split.buckets import is_share_id
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, Reason
 from engine.service.recall.needs import BucketUse
 from engine.service.recall.recalls import EXTENSION_S
 from engine.service.recall.waits import RecallWait
@@ -214,9 +214,15 @@ class _RecalledSteps:
         self._record, self._caller = select_callers_steps(self._record, self._caller, is_open)
 
     def _finish(self, error: CallFailed | None) -> None:
-        """Give the remaining steps the error, or else report them as underfunded."""
+        """Give the remaining steps the error, or else report them as underfunded.
+
+        Under overload they are reported as in doubt, because an error would fail the other steps of their request too.
+        """
+        flag = SHORT
+        if error is not None and error.fault.reason == Reason.OVERLOADED:
+            error, flag = None, IN_DOUBT
         for key in build_step_keys(self._record):
-            self._resolve(key, error or StepBatchResult(build_provisional_responses(1, SHORT), 0))
+            self._resolve(key, error or StepBatchResult(build_provisional_responses(1, flag), 0))
 
     def _resolve(self, key: bytes, result: StepBatchResult | CallFailed) -> None:
         future = self._replica.recalls.pending_steps[key]

@@ -22,6 +22,7 @@ from engine.service.recall.turns import SEAL_S_MAX, Turns
 from engine.service.recall.waits import RecallWait
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.bucket_scanner import BucketScanner
+from engine.service.writing.write_scope import BackgroundWrite, add_to_scope
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -169,6 +170,8 @@ class Recalls:
                     exc_info=error,
                 )
 
+        if row_count:
+            add_to_scope(BackgroundWrite())
         self._extended_rows += row_count
         self._extensions.add(task := asyncio.create_task(work))
         task.add_done_callback(end)

@@ -18,6 +18,7 @@ from engine.rpc.faults import CallFailed, Fault, deadline_passed, overloaded
 from engine.service.writing.clock import TimestampSource
 from engine.service.writing.pipeline_pacer import PipelinePacer
 from engine.service.writing.submission import DuplicateTally, Proposal, QueuedRequest, Results
+from engine.service.writing.write_scope import add_to_scope
 
 Request = TypeVar("Request", bound=QueuedRequest)
 Part = TypeVar("Part")
@@ -119,6 +120,7 @@ class RequestQueue(ABC, Generic[Request, Part]):
             raise CallFailed(overloaded(f"{problem}; slow down"))
         request.arrived_s = now_s
         queue.append(request)
+        add_to_scope(request)
         self.waiting_bytes += size_bytes
 
     def next_record(self) -> Proposal | None:

@@ -202,6 +202,10 @@ class StepSubmission(QueuedRequest):
         self.next_step = self.count
         super().fail(fault)
 
+    def may_be_stored(self) -> bool:
+        """Return whether any step is in a log record, or can still enter one."""
+        return bool(self.records) or not self.has_ended()
+
     def _bytes_before(self, step: int) -> int:
         return int(self._ends[step - 1]) if step else 0
 

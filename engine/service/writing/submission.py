@@ -26,7 +26,7 @@ from engine.core.id_claims import ClaimResults
 from engine.core.outcomes import ResultFlag
 from engine.core.runs.results import RunResults
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown
 from engine.rpc.texts import Texts
 
 LOG: Final = logging.getLogger(__name__)
@@ -150,6 +150,11 @@ class QueuedRequest:
         """Return whether the caller has received its results or a fault, or has stopped waiting."""
         return self.done.done()
 
+    def may_be_stored(self) -> bool:
+        """Return whether any part of the request has been stored, or can still be stored."""
+        error = self.done.exception() if self.done.done() and not self.done.cancelled() else None
+        return not isinstance(error, CallFailed) or error.fault.logged is not Logged.NO
+
     def complete(self) -> None:
         """Wake the caller, unless the request has ended."""
         if not self.done.done():
@@ -262,6 +267,12 @@ class Submission(QueuedRequest):
         if self.count == 1 or self.caller.is_shared:
             return False
         return int(self._rows[0, LAST_WORD] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
+
+    def may_be_stored(self) -> bool:
+        """Return whether any row has an outcome or can still get one. A transfer in doubt leaves nothing stored."""
+        is_pending = self.in_flight or (self.waiting_rows and not self.has_ended())
+        is_lost = any(missing.fault.logged is not Logged.NO for missing in self.missing)
+        return bool(is_pending or is_lost or self.results["outcome"].any())
 
     def take(self, rows_max: int) -> tuple[int, int]:
         """Dequeue up to `rows_max` of this call's transfers for a log record, without splitting a chain of linked
