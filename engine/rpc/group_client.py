@@ -876,6 +876,8 @@ def _is_retryable(fault: Fault) -> bool:
 
 CALLER_KEY: Final = "postingengine-caller"
 """The metadata key with which a router identifies its caller to a node. Nodes trust it only from peers."""
+ROUTER_CALLER: Final = (CALLER_KEY, "router/buckets")
+"""The metadata of the requests that a router of any release makes for its own planning."""
 EPOCH_KEY: Final = "postingengine-placement-epoch"
 """gRPC metadata key for the version (epoch) of the account placement with which a router routed a request.
 

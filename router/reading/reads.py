@@ -40,7 +40,7 @@ from router.reading.fan_out import (
     separate_faults,
 )
 from router.reading.read_batches import BatchRouter, GroupRequest
-from router.reading.transfer_batches import GroupResults, TransferBatch, merge_transfers
+from router.reading.transfer_batches import GroupResults, TransferBatch, is_from_one_instant, merge_transfers
 from router.request_context import (
     Handler,
     MessageHandler,
@@ -264,6 +264,8 @@ class ReadHandlers:
         """Look up transfers in every group, starting from `first_results` if the groups have already been queried.
 
         An undecided transfer is polled for up to `UNDECIDED_S_MAX`, because decisions normally take milliseconds.
+        Within the same time, transfers of several groups are read until two consecutive results are equal. All of those
+        results were then true between the two reads (`test_lookup_of_several_ids_shows_one_instant`).
         """
         call_group = self.bind_caller(caller)
         _check_item_count(query.ids)
@@ -271,13 +273,20 @@ class ReadHandlers:
         until_s = min(caller.deadline_s, loop.time() + UNDECIDED_S_MAX)
         if query.consistency.WhichOneof("level") == "stale":
             until_s = 0.0
+        previous: api.GetTransfersResponse | None = None
         while True:
+            started_s = loop.time()
             response, first_results = await self.read_transfers(query, call_group, results=first_results), None
             is_open = any(item.HasField("stored") and not item.stored.outcome for item in response.transfers)
-            if not is_open or loop.time() + pause_s >= until_s:
+            is_atomic = is_from_one_instant(response) or (
+                previous is not None and previous.transfers == response.transfers
+            )
+            if (is_atomic and not is_open) or 2 * loop.time() - started_s + pause_s >= until_s:
                 return response
-            await asyncio.sleep(pause_s)
-            pause_s *= 2
+            if is_open or previous is not None:
+                await asyncio.sleep(pause_s)
+                pause_s *= 2
+            previous = response
 
     async def read_transfers(
         self,

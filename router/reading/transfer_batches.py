@@ -67,8 +67,9 @@ class TransferBatch:
         if isinstance(result, Fault) and result.reason in MOVED_REASONS:
             self._continue_alone(read, query, None)
         elif len(results) == len(self._groups):
-            if response := _merge_settled([results[group] for group in self._groups]):
-                read.finish(response)
+            response = _merge_settled([results[group] for group in self._groups])
+            if response is not None and is_from_one_instant(response):
+                read.finish(response.SerializeToString())
             else:
                 self._continue_alone(read, query, self._parse(results))
         elif not self._is_slow or not self._continue_if_known(read):
@@ -112,7 +113,7 @@ class TransferBatch:
         }
 
 
-def _merge_settled(results: list[ReadResult]) -> bytes | None:
+def _merge_settled(results: list[ReadResult]) -> GetTransfersResponse | None:
     """Return the merged response if all groups have responded and every id is settled, and otherwise None."""
     responses = [result for result in results if not isinstance(result, Fault)]
     if len(responses) < len(results):
@@ -126,7 +127,17 @@ def _merge_settled(results: list[ReadResult]) -> bytes | None:
         if settled is not records[item]:
             records[item].CopyFrom(settled)
     del transfers[count:]
-    return merged.SerializeToString()
+    return merged
+
+
+def is_from_one_instant(response: GetTransfersResponse) -> bool:
+    """Return whether a merged response is certain to show all of its transfers as they were at one instant.
+
+    The groups are read at different times. A response with records of two groups could therefore show a chain's fee,
+    but not yet the capture of the same chain. "Not found" combined with any record could likewise be outdated.
+    """
+    transfers = response.transfers
+    return len(transfers) == 1 or len({item.stored.group if item.HasField("stored") else -1 for item in transfers}) <= 1
 
 
 def merge_transfers(

@@ -38,7 +38,7 @@ from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
 from router.directory import ClusterDirectory
 from router.posting.network import SplitAccountServices
 from router.reading.fan_out import gather_responses, require_all
-from router.request_context import CALLER_KEY
+from router.request_context import ROUTER_CALLER
 from router.split_map import SplitEntry, SplitMap
 
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
@@ -59,7 +59,7 @@ The read itself continues.
 READ_S_MAX: Final = 60.0
 FIRST_READ_RETRY_S: Final = 0.1
 """The retry interval until the directory of split accounts has been read for the first time."""
-CALLER: Final[Metadata] = ((CALLER_KEY, "router/buckets"),)
+CALLER: Final[Metadata] = (ROUTER_CALLER,)
 
 _DIRECTORY_TIMEOUT_MESSAGE: Final = (
     f"group {DIRECTORY_GROUP} did not return the list of split accounts in time; try again shortly"

@@ -4,7 +4,7 @@ from collections.abc import Awaitable
 
 from google.protobuf.message import Message
 
-from engine.rpc.group_client import SNAPSHOT_TIME_KEY
+from engine.rpc.group_client import ROUTER_CALLER, SNAPSHOT_TIME_KEY
 from engine.rpc.grpc.server import Context, deadline_s, with_message_parsing
 from engine.rpc.reads.queue import LOOKUPS, PAGES, SCANS, BatchHandler, QueueLimits, ReadQueue, serve_each
 from engine.rpc.tcp_transport.frames import Metadata
@@ -49,5 +49,7 @@ def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str
 
 
 def _select_metadata(context: Context) -> Metadata:
-    snapshot_ns = parse_request_metadata(context).snapshot_ns
-    return ((SNAPSHOT_TIME_KEY, str(snapshot_ns)),) if snapshot_ns else ()
+    sender = parse_request_metadata(context)
+    if sender.snapshot_ns:
+        return ((SNAPSHOT_TIME_KEY, str(sender.snapshot_ns)),)
+    return (ROUTER_CALLER,) if sender.identity == ROUTER_CALLER[1] else ()

@@ -1,9 +1,12 @@
 """Serves a batch of GetAccounts requests with one leadership confirmation and one job."""
 
+import asyncio
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Final
 
+from engine.core.formats.records import AccountFlag
+from engine.host.shared_tasks import join_shared_task
 from engine.rpc.reads.queue import LOOKUPS, DivideBatch, Read, ReadQueue
 from engine.service.reading.account_encoding import AccountSnapshot, encode_accounts
 from engine.service.reading.accounts import (
@@ -16,7 +19,7 @@ from engine.service.reading.accounts import (
 )
 from engine.service.reading.atomic_reads import CURRENT_STATE, find_undecided_by_read
 from engine.service.reading.batches import get_snapshot_ns, parse_batches, run_shared_job
-from engine.service.reading.snapshot_reads import accounts_at
+from engine.service.reading.snapshot_reads import accounts_at, read_latest_snapshot
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
@@ -29,7 +32,11 @@ class AccountBatchReader:
     """Reads the accounts of many requests together. Use it only on the event loop.
 
     A read whose accounts have open transactions waits for them alone. It then joins a batch of other reads that have
-    finished waiting. That batch waits for nothing, because newer transactions could otherwise starve a hot account.
+    finished waiting.
+
+    Newer transactions may be open by then, and their callers may have received POSTED. The current balance could
+    then omit such a payment and include a later one (`test_balance_never_shows_a_payment_without_an_earlier_one`).
+    Waiting again could starve a hot account, so the read instead returns a snapshot as of that time.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -41,7 +48,7 @@ class AccountBatchReader:
     async def _serve(self, reads: list[Read], requests: list[GetAccountsRequest], *, has_waited: bool) -> None:
         replica, snapshot_ns = self._replica, get_snapshot_ns(reads[0])
         batch, ids, item_numbers, counts, bucket_items = (
-            list[Read](),
+            list[tuple[Read, GetAccountsRequest]](),
             list[bytes](),
             list[int](),
             list[int](),
@@ -54,7 +61,7 @@ class AccountBatchReader:
                 continue
             if request.with_buckets:
                 bucket_items += range(len(ids), len(ids) + len(own_ids))
-            batch.append(read)
+            batch.append((read, request))
             counts.append(len(own_ids))
             ids += own_ids
             item_numbers += range(len(own_ids))
@@ -68,16 +75,30 @@ class AccountBatchReader:
 
         def copy() -> tuple[dict[int, OpenReferences], AccountSnapshot]:
             rows = locate_accounts(replica, ids, bucket_items)
-            undecided = {} if is_stale or has_waited else find_undecided_by_read(replica, rows, bounds)
+            undecided = {} if is_stale else find_undecided_by_read(replica, rows, bounds)
             return undecided, copy_accounts(replica, rows, is_stale=is_stale, with_texts=with_texts)
 
-        undecided, snapshot = await run_shared_job(replica, batch, consistency, copy)
+        undecided, snapshot = await run_shared_job(replica, [read for read, _ in batch], consistency, copy)
         results = encode_accounts(snapshot, 0, item_numbers)
+        busy_reads = dict[bytes, list[Read]]()
         for index, (start, end) in enumerate(pairwise(bounds)):
-            if index in undecided:
-                batch[index].continue_with(self._read_after(batch[index], undecided[index]))
+            read, request = batch[index]
+            if index in undecided and not has_waited:
+                read.continue_with(self._read_after(read, undecided[index]))
+            elif index in undecided and _needs_snapshot(request, snapshot, slice(start, end)):
+                busy_reads.setdefault(bytes(read.request), []).append(read)
             else:
-                batch[index].finish(b"".join(results[start:end]))
+                read.finish(b"".join(results[start:end]))
+        for equal_reads in busy_reads.values():
+            self._share_snapshot(equal_reads)
+
+    def _share_snapshot(self, reads: list[Read]) -> None:
+        """Serve equal requests with one snapshot, because many callers read the same hot account."""
+        request, deadline_s = GetAccountsRequest.FromString(reads[0].request), max(read.deadline_s for read in reads)
+        task = asyncio.create_task(read_latest_snapshot(self._replica, request, deadline_s))
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # All callers may have left.
+        for read in reads:
+            read.continue_with(join_shared_task(task))
 
     async def _read_after(self, read: Read, transactions: OpenReferences) -> bytes:
         await self._replica.transaction_waiter.require_finished(transactions, read.deadline_s)
@@ -87,7 +108,17 @@ class AccountBatchReader:
         """Serve a request that needs several jobs, because it is large or names a point in time."""
         if snapshot_ns:
             return (await accounts_at(self._replica, request, snapshot_ns, deadline_s)).SerializeToString()
-        return await encode_response(self._replica, await read_accounts(self._replica, request, deadline_s), deadline_s)
+        snapshot = await read_accounts(self._replica, request, deadline_s)
+        if snapshot.has_open_transactions and _needs_snapshot(request, snapshot, slice(None)):
+            return await read_latest_snapshot(self._replica, request, deadline_s)
+        return await encode_response(self._replica, snapshot, deadline_s)
+
+
+def _needs_snapshot(request: GetAccountsRequest, copied: AccountSnapshot, items: slice) -> bool:
+    """Return whether a read of busy accounts needs a snapshot. The router takes its own if any account is split."""
+    row_indexes = copied.row_indexes[items]
+    has_bucket = (copied.rows["flags"][row_indexes[row_indexes >= 0]] & AccountFlag.BUCKET).any()
+    return request.consistency.WhichOneof("level") in (None, "linearizable") and not has_bucket
 
 
 def _check(request: GetAccountsRequest) -> None:

@@ -70,6 +70,8 @@ class AccountSnapshot(NamedTuple):
     """The maximum balance of each account that has one, by index in `rows`."""
     redacted_rows: set[int]
     """The indexes in `rows` of the redacted accounts among those that `texts` covers."""
+    has_open_transactions: bool = False
+    """Whether `read_accounts` found a cross-group transaction open on one of the accounts when it copied them."""
 
 
 def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: list[int]) -> list[bytes]:

@@ -60,7 +60,9 @@ async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_
     locate = partial(locate_accounts, replica, ids, range(len(ids) if request.with_buckets else 0))
 
     def job() -> AccountSnapshot:
-        return copy_accounts(replica, locate(), is_stale=is_stale)
+        rows = locate()
+        is_busy = len(replica.machine.open_queries.find_transactions_on(rows)) > 0
+        return copy_accounts(replica, rows, is_stale=is_stale)._replace(has_open_transactions=is_busy)
 
     return await read_atomically(
         replica, request.consistency, deadline_s, locate, job, is_short=len(ids) <= SHORT_IDS_MAX

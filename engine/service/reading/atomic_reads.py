@@ -11,7 +11,8 @@ For example:
 2. The caller reads its balance in group B.
 3. The read waits for group B's commit, and then shows the money.
 
-A read does not wait for transactions that start later. A stale read waits for nothing.
+The functions here do not wait for transactions that start later, but `account_batches` accounts for them.
+A stale read waits for nothing.
 """
 
 import asyncio
@@ -37,6 +38,11 @@ Use it for follow-up reads after a first read has established freshness.
 """
 EXPIRY_WAIT_S_MAX: Final = 1.0
 """Maximum time that a read waits for overdue reservations to expire in this group."""
+
+
+def relax_after_barrier(consistency: Consistency) -> Consistency:
+    """Return the consistency level for the later jobs of a read whose first job has established freshness."""
+    return consistency if consistency.HasField("stale") else CURRENT_STATE
 
 
 async def read_atomically(

@@ -15,7 +15,7 @@ from engine.rpc.message_codec import ids_to_words
 from engine.rpc.read_checks import require_transfer_id
 from engine.rpc.reads.queue import BatchHandler, Read
 from engine.service.reading.accounts import SHORT_IDS_MAX
-from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.atomic_reads import relax_after_barrier
 from engine.service.reading.batches import parse_batches, serve_together
 from engine.service.reading.transfers import read_transfers
 from engine.service.replica import Replica
@@ -49,7 +49,7 @@ async def _read_chains(replica: Replica, requests: list[GetChainRequest], deadli
     if len(chains) > 1:  # A long chain would delay the others, so it is left for a read of its own.
         chains = [ids if len(ids) <= SHORT_IDS_MAX else ids[:0] for ids in chains]
     transfers, read_at = await read_transfers(
-        replica, np.concatenate(chains), consistency if consistency.HasField("stale") else CURRENT_STATE, deadline_s
+        replica, np.concatenate(chains), relax_after_barrier(consistency), deadline_s
     )
     remaining = iter(transfers)
     return {

@@ -131,7 +131,7 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
         messages, columns = list[bytes](), (listed.rows, listed.positions)
         if len(listed.rows):
             encoded = await self._replica.read(CURRENT_STATE, deadline_s, partial(self._encode, listed), is_short=True)
-            if encoded is None or len(encoded.overdue):
+            if encoded is None or encoded.may_be_outdated:
                 return {}
             messages = await select_listed_messages(
                 self._replica, encoded, columns, kind.criteria, kind.moment_ns, deadline_s

@@ -29,12 +29,12 @@ from engine.rpc.read_checks import require_search_filter
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
 from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX
-from engine.service.reading.atomic_reads import CURRENT_STATE, wait_for_expiry
+from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier
 from engine.service.reading.final_accounts import read_account_labels
 from engine.service.reading.inherited_references import find_chains_with_own_originals, read_inherited_references
 from engine.service.reading.listed_transfers import select_listed_messages
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import encode_transfers_at
+from engine.service.reading.transfers import encode_current_transfers, encode_transfers_at
 from engine.service.replica import Replica
 from engine.storage.views.query_types import TIME_MAX
 from engine.storage.views.transfer_search import (
@@ -52,6 +52,7 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersResponse,
 )
 from postingengine.v1.statement_pb2 import EntrySide
+from postingengine.v1.types_pb2 import Consistency
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
@@ -106,7 +107,10 @@ async def list_transfers(
         is_split=None if account is None else read_account_labels(replica.machine.ledger_state, account)[1],
         has_only_refusals=request.only_refusals,
     )
-    await _add_transfers(replica, response, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s)
+    consistency = relax_after_barrier(request.consistency)
+    await _add_transfers(
+        replica, response, matches, criteria, until_ns if is_now else TIME_MAX, consistency, deadline_s
+    )
     return response
 
 
@@ -285,6 +289,7 @@ async def _add_transfers(
     matches: TransferSearchPage,
     criteria: TransferSearchQuery,
     moment_ns: int,
+    consistency: Consistency,
     deadline_s: float,
 ) -> None:
     """Add the transfers that a search found to `response`, as they stood at `moment_ns`, with their booking times."""
@@ -293,10 +298,8 @@ async def _add_transfers(
         part = slice(first, first + IDS_PER_JOB_MAX)
         rows, positions = matches.rows[part], matches.positions[part]
         job = partial(encode_transfers_at, replica, positions, rows[:, TIMESTAMP])
-        encoded = await replica.read(CURRENT_STATE, deadline_s, job, is_short=len(rows) <= SHORT_IDS_MAX)
-        if len(encoded.overdue):
-            await wait_for_expiry(replica, encoded.overdue, deadline_s)
-            encoded = await replica.read(CURRENT_STATE, deadline_s, job)
+        is_short = len(rows) <= SHORT_IDS_MAX
+        encoded = await encode_current_transfers(replica, job, consistency, deadline_s, is_short=is_short)
         messages = await select_listed_messages(replica, encoded, (rows, positions), criteria, moment_ns, deadline_s)
         if criteria.substituted_groups:
             is_reported = np.isin(encoded.coordinators, [replica.identity.group, *criteria.substituted_groups])

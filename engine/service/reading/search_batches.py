@@ -101,7 +101,7 @@ class SearchBatchReader:
             found = rows, positions = matches.rows[listed], matches.positions[listed]
             job = partial(encode_transfers_at, replica, positions, rows[:, TIMESTAMP])
             encoded = await replica.read(CURRENT_STATE, deadline_s, job, is_short=len(listed) <= JOB_ROWS_MAX)
-            if len(encoded.overdue):
+            if encoded.may_be_outdated:
                 return {}
             selected = await select_listed_messages(replica, encoded, found, criteria, moment_ns, deadline_s)
             messages = dict(zip(listed, selected, strict=True))

@@ -55,6 +55,7 @@ A larger gap fails the read, because the snapshot time may come from a group who
 group's time. That group would book its side of a cross-group transfer earlier than this group does. If the snapshot
 time is merely old, a retry with a newer time succeeds.
 """
+SNAPSHOT_ATTEMPTS_MAX: Final = 8
 _CLOCK_BEHIND: Final = (
     "this group's clock is behind another group's: retry with a longer deadline, and synchronize the clocks"
 )
@@ -140,6 +141,21 @@ async def accounts_at(
             _undo_change(snapshot, row_index, change, change.delta)
     point.as_of = moment_ns
     return await build_accounts_response(replica, snapshot, deadline_s)
+
+
+async def read_latest_snapshot(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> bytes:
+    """Return a serialized response as of the group's current time, however busy the accounts are.
+
+    The caller must have established freshness. Raises `CallFailed`.
+    """
+    attempts_left = SNAPSHOT_ATTEMPTS_MAX
+    while True:
+        try:
+            now_ns = replica.machine.ledger_state.last_timestamp_ns
+            return (await accounts_at(replica, request, now_ns, deadline_s)).SerializeToString()
+        except CallFailed as error:
+            if error.fault.reason != Reason.MOMENT_UNKNOWN or not (attempts_left := attempts_left - 1):
+                raise
 
 
 async def transfers_at(

@@ -1,9 +1,9 @@
 """GetTransfers: reads stored transfers and their outcomes from the journal."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -24,11 +24,11 @@ from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.message_parts import encode_field_header
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
-from engine.service.reading.atomic_reads import CURRENT_STATE, wait_for_expiry
+from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier, wait_for_expiry
 from engine.service.reading.packed_transfers import encode_records
 from engine.service.replica import Replica
 from engine.storage import transfer_status as status
-from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences
+from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_prepared_until
 from engine.storage.journal.row_reader import COORDINATOR
 from engine.storage.transfer_lookup import TransferRecords, look_up_ids, look_up_positions
 from postingengine.amounts import unsigned
@@ -57,7 +57,17 @@ class EncodedTransfers(NamedTuple):
 
     Their coordinator has expired them or is about to.
     """
+    locks: dict[int, OpenReferences]
+    """For the index of each locked original, the prepared transaction that commits, releases or reverses it.
+
+    Another group decides that transaction, and may already have shown its other legs as posted.
+    """
     read_at: ReadPoint
+
+    @property
+    def may_be_outdated(self) -> bool:
+        """Whether another group may have decided to change one of the transfers. See `encode_current_transfers`."""
+        return bool(len(self.overdue) or self.locks)
 
     @property
     def positions(self) -> npt.NDArray[np.int64]:
@@ -95,9 +105,17 @@ class EncodedTransfers(NamedTuple):
         return arranged
 
 
+Encode: TypeAlias = Callable[[Replica, Words], EncodedTransfers]
+
+
 def encode_transfers(replica: Replica, ids: Words) -> EncodedTransfers:
     """Look up and encode the transfers with `ids`, shape (n, 2). Runs on the apply thread."""
     return _encode(replica, look_up_ids(replica.machine, np.array(ids, order="C")), len(ids))
+
+
+def encode_ignoring_locks(replica: Replica, ids: Words) -> EncodedTransfers:
+    """Do the work of `encode_transfers` for a router that plans a chain, which may itself hold the locks."""
+    return encode_transfers(replica, ids)._replace(locks={})
 
 
 def encode_transfers_at(
@@ -118,7 +136,21 @@ def _encode(replica: Replica, records: TransferRecords, item_count: int) -> Enco
     text_keys = list_text_keys(records.rows) if stored_texts.has_any else []
     texts = stored_texts.read_stored_values(text_keys) if text_keys else {}
     messages = encode_records(records, item_count, replica.identity.group, texts)
-    return EncodedTransfers(messages, records, _find_overdue(replica, records), replica.read_point())
+    return EncodedTransfers(
+        messages, records, _find_overdue(replica, records), _find_locks(replica, records), replica.read_point()
+    )
+
+
+def _find_locks(replica: Replica, records: TransferRecords) -> dict[int, OpenReferences]:
+    machine = replica.machine
+    if not (holders := machine.loader.locked_originals.find_holders()):
+        return {}
+    prepared = find_prepared_until(machine.ledger_state, machine.ledger_state.last_timestamp_ns)
+    return {
+        item: prepared[prepared[:, 0] == holder]
+        for item, transfer_id in zip(records.items.tolist(), records.rows[:, ID : ID + 2], strict=True)
+        if (holder := holders.get(transfer_id.tobytes())) is not None
+    }
 
 
 def _mask_remote_reservations(records: TransferRecords, group: int) -> npt.NDArray[np.bool_]:
@@ -165,13 +197,15 @@ async def get_transfers(replica: Replica, request: GetTransfersRequest, deadline
     return GetTransfersResponse.FromString(await read_in_steps(replica, request, deadline_s))
 
 
-async def read_in_steps(replica: Replica, request: GetTransfersRequest, deadline_s: float) -> bytes:
+async def read_in_steps(
+    replica: Replica, request: GetTransfersRequest, deadline_s: float, encode: Encode = encode_transfers
+) -> bytes:
     """Return the response to a valid GetTransfers request that may need several jobs. Raises `CallFailed`."""
     ids = ids_to_words(request.ids)
     if len(ids) > IDS_PER_JOB_MAX:
-        messages, read_at = await _read_many(replica, ids, request.consistency, deadline_s)
+        messages, read_at = await _read_many(replica, ids, request.consistency, deadline_s, encode)
     else:
-        ((messages, *_, read_at),) = await _read_chunks(replica, ids, request.consistency, deadline_s)
+        ((messages, *_, read_at),) = await _read_chunks(replica, ids, request.consistency, deadline_s, encode)
     parts = []
     for start in range(0, len(messages), MESSAGES_PER_YIELD):
         if start:
@@ -188,31 +222,46 @@ async def read_transfers(
     The ids are read in chunks of `IDS_PER_JOB_MAX`, and the second list has one `ReadPoint` per chunk. A transfer that
     this group does not store is None. Raises `CallFailed` if this replica cannot provide the requested consistency.
     """
-    chunks = await _read_chunks(replica, ids, consistency, deadline_s)
+    chunks = await _read_chunks(replica, ids, consistency, deadline_s, encode_transfers)
     return [transfer for chunk in chunks for transfer in chunk.parse()], [chunk.read_at for chunk in chunks]
 
 
 async def _read_chunks(
-    replica: Replica, ids: Words, consistency: Consistency, deadline_s: float
+    replica: Replica, ids: Words, consistency: Consistency, deadline_s: float, encode: Encode
 ) -> list[EncodedTransfers]:
-    return [
-        await _read_chunk(replica, ids[start : start + IDS_PER_JOB_MAX], consistency, deadline_s)
-        for start in range(0, len(ids), IDS_PER_JOB_MAX)
-    ]
+    jobs = (
+        partial(encode, replica, ids[start : start + IDS_PER_JOB_MAX]) for start in range(0, len(ids), IDS_PER_JOB_MAX)
+    )
+    is_short = len(ids) <= SHORT_IDS_MAX
+    return [await encode_current_transfers(replica, job, consistency, deadline_s, is_short=is_short) for job in jobs]
 
 
-async def _read_chunk(replica: Replica, ids: Words, consistency: Consistency, deadline_s: float) -> EncodedTransfers:
-    """Look up transfers in one job, and repeat the job once if it finds overdue reservations."""
-    job = partial(encode_transfers, replica, ids)
-    transfers = await replica.read(consistency, deadline_s, job, is_short=len(ids) <= SHORT_IDS_MAX)
-    if not len(transfers.overdue) or consistency.HasField("stale"):
+async def encode_current_transfers(
+    replica: Replica,
+    job: Callable[[], EncodedTransfers],
+    consistency: Consistency,
+    deadline_s: float,
+    *,
+    is_short: bool,
+) -> EncodedTransfers:
+    """Run a lookup, and repeat it after overdue reservations have expired and locks have ended. Raises `CallFailed`.
+
+    A stale read waits for nothing.
+    """
+    transfers = await replica.read(consistency, deadline_s, job, is_short=is_short)
+    if consistency.HasField("stale"):
         return transfers
-    await wait_for_expiry(replica, transfers.overdue, deadline_s)
-    return await replica.read(CURRENT_STATE, deadline_s, job)
+    if len(transfers.overdue):
+        await wait_for_expiry(replica, transfers.overdue, deadline_s)
+        transfers = await replica.read(CURRENT_STATE, deadline_s, job)
+    while transfers.locks:
+        await replica.transaction_waiter.require_finished(np.concatenate([*transfers.locks.values()]), deadline_s)
+        transfers = await replica.read(CURRENT_STATE, deadline_s, job, is_short=is_short)
+    return transfers
 
 
 async def _read_many(
-    replica: Replica, ids: Words, consistency: Consistency, deadline_s: float
+    replica: Replica, ids: Words, consistency: Consistency, deadline_s: float, encode: Encode
 ) -> tuple[list[bytes], ReadPoint]:
     """Read a large set of transfers in several apply-thread jobs, and return them all as of one log index.
 
@@ -228,18 +277,20 @@ async def _read_many(
         if len(touched_ids):
             is_touched[np.isin(ids[:, 0], touched_ids)] = True
 
-    def again(is_open: npt.NDArray[np.bool_]) -> tuple[list[int], EncodedTransfers]:
+    stale_indexes = list[int]()
+
+    def again(is_open: npt.NDArray[np.bool_]) -> EncodedTransfers:
         # Reread undecided transfers too, because the step that ends a transaction may not mention every leg.
-        stale_indexes = np.flatnonzero(is_touched | is_open)
-        return stale_indexes.tolist(), encode_transfers(replica, ids[stale_indexes])
+        stale_indexes[:] = np.flatnonzero(is_touched | is_open).tolist()
+        return encode(replica, ids[stale_indexes])
 
     # Replace the list instead of changing it, because the apply thread may be iterating over it.
     machine.on_rows = [*machine.on_rows, note]
     try:
-        chunks = await _read_chunks(replica, ids, consistency, deadline_s)
+        chunks = await _read_chunks(replica, ids, consistency, deadline_s, encode)
         job = partial(again, np.concatenate([chunk.is_undecided for chunk in chunks]))
-        is_stale = consistency.WhichOneof("level") == "stale"
-        stale_indexes, snapshot = await replica.read(consistency if is_stale else CURRENT_STATE, deadline_s, job)
+        consistency = relax_after_barrier(consistency)
+        snapshot = await encode_current_transfers(replica, job, consistency, deadline_s, is_short=False)
     finally:
         machine.on_rows = [listener for listener in machine.on_rows if listener is not note]
     messages = [message for chunk in chunks for message in chunk.messages]

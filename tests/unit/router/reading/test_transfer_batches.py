@@ -55,16 +55,19 @@ class StartedBatch:
 
 
 async def test_batched_lookups_of_decided_transfers_do_not_wait_for_an_undecided_one():
-    batch = StartedBatch(1, 3)
-    batch.respond(1, 1, build_record(1, 1), NOT_FOUND, NOT_FOUND)
-    batch.respond(0, 1, build_record(0, 1), NOT_FOUND, build_record(0, 0))
+    batch = StartedBatch(1, 2, 3)
+    batch.respond(1, 1, build_record(1, 1), build_record(1, 1))
+    batch.respond(0, 1, build_record(0, 1), NOT_FOUND)
     assert batch.responses[1].result() == GetTransfersResponse(
-        transfers=[build_record(1, 1), NOT_FOUND, build_record(0, 0)], read_at=[{"group": 0}, {"group": 1}]
+        transfers=[build_record(1, 1)] * 2, read_at=[{"group": 0}, {"group": 1}]
     )
     batch.respond(0, 0, build_record(0, 1, outcome=0))
     batch.respond(1, 0, NOT_FOUND)
     assert await batch.responses[0] == CONTINUED
     assert batch.first_results[0][0].transfers == [build_record(0, 1, outcome=0)]
+    batch.respond(1, 2, build_record(1, 1), NOT_FOUND, NOT_FOUND)
+    batch.respond(0, 2, build_record(0, 1), NOT_FOUND, build_record(0, 0))
+    assert await batch.responses[2] == CONTINUED  # The records of two groups need a second read.
 
 
 async def test_batched_lookup_keeps_waiting_for_a_slow_group_only_for_transfers_that_need_it(monkeypatch):
