@@ -32,6 +32,7 @@ markdown_extensions:
 nav:
   - Start: [index.md, tutorial.md, clients.md, http.md, testing.md, glossary.md]
   - Concepts:
+      - concepts/guarantees.md
       - concepts/accounts.md
       - concepts/transfers.md
       - concepts/idempotency.md
