@@ -30,7 +30,7 @@ from engine.peer.v1.peer_service_pb2 import (
 )
 from engine.rpc.driver.transaction import RECALL_UNAVAILABLE
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
-from engine.rpc.group_client import epoch_metadata
+from engine.rpc.group_client import ROUTER_CALLER, epoch_metadata
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
@@ -38,7 +38,6 @@ from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
 from router.directory import ClusterDirectory
 from router.posting.network import SplitAccountServices
 from router.reading.fan_out import gather_responses, require_all
-from router.request_context import ROUTER_CALLER
 from router.split_map import SplitEntry, SplitMap
 
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
