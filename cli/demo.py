@@ -39,6 +39,7 @@ from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription, ReplicaRole
 
 REQUEST_TIMEOUT_S: Final = 15.0
@@ -275,7 +276,7 @@ def generate_example_ledger(path: Path) -> None:
     process = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXAMPLE_S_MAX, check=False, text=True
     )
-    if process.returncode != 0 or not path.exists():
+    if process.returncode != 0 or not exists(path):
         hint = f"is Beancount installed? {install_command('beancount')} installs it"
         last_line = (process.stderr.strip().splitlines() or [""])[-1]
         raise EngineStopped(ExitCode.USAGE, f"bean-example wrote no ledger ({last_line}): {hint}")

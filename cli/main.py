@@ -223,4 +223,10 @@ def _run_command() -> int:
     except EngineStopped as error:
         click.echo(f"posting-engine: {escape_for_terminal(str(error))}", err=True)
         return error.code
+    except PermissionError as error:
+        if error.filename is None:
+            raise
+        advice = "run the command as the owner of that path, or correct the permissions of the path and its folders"
+        click.echo(f"posting-engine: access to {str(error.filename)!r} is denied: {advice}", err=True)
+        return ExitCode.FAILED
     return ExitCode.OK

@@ -17,6 +17,7 @@ from apps.common.cluster_file import (
 )
 from engine.config import ClusterConfig, SecurityConfig, parse_config, resolve_config_folder, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists, is_dir
 from engine.service import restore
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, is_archive, newest_archive, read_manifest
 from engine.storage.archive.rebuild import StoreProgress
@@ -65,7 +66,7 @@ def require_folders_here(config: ClusterConfig) -> None:
     An operator who promoted each machine separately would get as many different clusters.
     """
     replicas = [replica for group in config.groups for replica in group.replicas]
-    local_folders = {replica.folder for replica in replicas if Path(replica.folder).is_dir()}
+    local_folders = {replica.folder for replica in replicas if is_dir(Path(replica.folder))}
     if len({split_address(replica.peer)[0] for replica in replicas}) > 1 and len(local_folders) < len(replicas):
         problem = f"only {len(local_folders)} of the standby's {len(replicas)} data folders are on this machine"
         remedy = "pass --new-plan FILE here, and --plan FILE on the other machines"
@@ -173,7 +174,7 @@ def _begin_promotion(folder: Path, until_ns: int, group_states: Mapping[int, Sto
     `until_ns`, because the standby may have applied more of the archive in the meantime.
     """
     path, cluster_id = folder / PROMOTING_FILE, secrets.token_hex(16)
-    if path.exists():
+    if exists(path):
         previous_marker = msgspec.json.decode(path.read_bytes(), type=PromotionMarker)
         if any(state.settings.cluster_id == previous_marker.cluster_id for state in group_states.values()):
             return previous_marker

@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists, is_dir
 
 LOCK_FILE: Final = "lock"
 
@@ -20,7 +21,7 @@ def open_lockable_view(folder: Path) -> Iterator[Path]:
     The path is the folder itself if it is writable, and otherwise a temporary folder of symlinks. Raises
     `EngineStopped` if another process has the folder open. Error messages name the original folder.
     """
-    if not folder.is_dir() or _is_writable(folder):
+    if not is_dir(folder) or _is_writable(folder):
         yield folder
         return
     with TemporaryDirectory(prefix="posting-engine-") as links, _hold_folder_lock(folder):
@@ -35,14 +36,14 @@ def open_lockable_view(folder: Path) -> Iterator[Path]:
 
 def _is_writable(folder: Path) -> bool:
     lock = folder / LOCK_FILE
-    return os.access(lock if lock.exists() else folder, os.W_OK, effective_ids=os.access in os.supports_effective_ids)
+    return os.access(lock if exists(lock) else folder, os.W_OK, effective_ids=os.access in os.supports_effective_ids)
 
 
 @contextlib.contextmanager
 def _hold_folder_lock(folder: Path) -> Iterator[None]:
     """Hold the folder's lock through a read-only file descriptor, if the folder has a lock file."""
     with contextlib.ExitStack() as stack:
-        if (folder / LOCK_FILE).exists():
+        if exists(folder / LOCK_FILE):
             file = stack.enter_context((folder / LOCK_FILE).open("rb"))
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

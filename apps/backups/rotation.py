@@ -7,6 +7,7 @@ from typing import Final
 
 from apps.common.values import NS_PER_S
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists
 from engine.storage.archive.manifest import (
     ARCHIVE_NAME_FORMAT,
     is_archive,
@@ -45,7 +46,7 @@ def fall_back_to_previous_archive(folder: Path, archive: Path) -> Path | None:
     if complete_archive in (folder, archive):
         return None
     with translate_archive_errors(folder):
-        if archive.exists():
+        if exists(archive):
             shutil.rmtree(archive.rename(archive.with_name(archive.name + DELETING_SUFFIX)))
     return complete_archive
 

@@ -23,6 +23,7 @@ from typing import Final
 
 from apps.common.cluster_file import FILE_NAME
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists, is_dir
 from engine.storage.archive.writer import translate_archive_errors
 from engine.storage.files import folder_contents, sync_folder, sync_parent, write_durably
 
@@ -45,7 +46,7 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
     )
     with translate_archive_errors(target):
         _require_empty(target)
-        target_existed = target.exists()
+        target_existed = exists(target)
         try:
             with _locked_staging_folder(target) as staging_folder:
                 _require_empty(target)  # Another run may have finished before this one took the lock.
@@ -103,8 +104,8 @@ def _list_uncommitted_entries(target: Path) -> list[Path]:
     cluster.yml there.
     """
     staging_folder = target / STAGING_FOLDER
-    is_uncommitted = (staging_folder / CLUSTER_FOLDER / FILE_NAME).exists() and not (target / FILE_NAME).exists()
-    if not is_uncommitted or not (staging_folder / MOVED_NAMES_FILE).exists():
+    is_uncommitted = exists(staging_folder / CLUSTER_FOLDER / FILE_NAME) and not exists(target / FILE_NAME)
+    if not is_uncommitted or not exists(staging_folder / MOVED_NAMES_FILE):
         return []
     names = json.loads((staging_folder / MOVED_NAMES_FILE).read_bytes())
     return [entry for entry in folder_contents(target) if entry.name in names]
@@ -117,7 +118,7 @@ def _discard_uncommitted(target: Path) -> None:
         staging_folder / MOVED_NAMES_FILE,
         staging_folder / CLUSTER_FOLDER,
     ):
-        if entry.is_dir():
+        if is_dir(entry):
             shutil.rmtree(entry)
         else:
             entry.unlink(missing_ok=True)

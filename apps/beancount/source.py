@@ -15,6 +15,7 @@ from apps.common.extras import install_command
 from apps.matching.decoding import detect_bom
 from apps.matching.formats import START_BYTES, explain_wrong_format
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import is_file
 
 EXPORT_SCRIPT: Final = Path(__file__).parent / "scripts" / "beancount_export.py"
 EXPORT_TIMEOUT_S: Final = 600
@@ -142,7 +143,7 @@ def _refuse_known_format(path: Path) -> None:
 
 def _read_start(path: Path) -> bytes:
     """Return the first bytes of a regular file, or no bytes if it cannot be read."""
-    if not path.is_file():
+    if not is_file(path):
         return b""
     try:
         with path.open("rb") as file:
@@ -153,7 +154,7 @@ def _read_start(path: Path) -> bytes:
 
 def _run_export(path: Path) -> list[ExportRecord]:
     """Run the export script on a file and decode its JSON lines."""
-    if not path.is_file():
+    if not is_file(path):
         raise EngineStopped(ExitCode.USAGE, f"{path} is not a file: name the Beancount ledger to import")
     try:
         process = subprocess.run(

@@ -13,6 +13,7 @@ from engine.config import DEFAULT_SHARE, ClusterConfig, format_ledger_entry, loa
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.clock_offset import TEST_CLUSTER_PREFIX
+from engine.host.paths import exists
 from engine.storage.files import sync_descriptor, sync_folder, sync_parent
 
 FILE_NAME: Final = "cluster.yml"
@@ -67,7 +68,7 @@ routers:
 def load_folder_config(folder: Path) -> ClusterConfig:
     """Load a folder's cluster.yml. Raises `EngineStopped` if the file is missing or invalid."""
     path = folder / FILE_NAME
-    if not path.exists():
+    if not exists(path):
         raise EngineStopped(
             ExitCode.USAGE,
             f"{path} does not exist: pass the cluster's address with --server, or its folder with --folder",
@@ -158,7 +159,7 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: ClusterSha
 def load_or_create_config(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape) -> ClusterConfig:
     """Load the folder's `cluster.yml`, creating it first if it does not exist."""
     path = folder / FILE_NAME
-    return load_config(path) if path.exists() else write_new_cluster(folder, ledgers, shape)
+    return load_config(path) if exists(path) else write_new_cluster(folder, ledgers, shape)
 
 
 def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:

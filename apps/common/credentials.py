@@ -10,6 +10,7 @@ import grpc
 from apps.common.cluster_file import FILE_NAME
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name
 from postingengine.certificates import Shown, chosen, token_credentials
 
@@ -67,7 +68,7 @@ def select_credentials(
 def _load_target_config(server: str | None, folder: Path) -> ClusterConfig | None:
     """Return the folder's cluster.yml, or None if there is none or `server` belongs to another cluster."""
     path = folder / FILE_NAME
-    if not path.exists():
+    if not exists(path):
         return None
     config = load_config(path) if server is None else _load_config_if_valid(path)
     return None if config is None or (server is not None and server not in _addresses(config)) else config
@@ -78,7 +79,7 @@ def _find_ca_file(config: ClusterConfig | None) -> Path | None:
     if config is None or not isinstance(config.security, SecurityConfig):
         return None
     authority = Path(config.security.folder) / AUTHORITY_FILE
-    return authority if authority.exists() else None
+    return authority if exists(authority) else None
 
 
 def speaks_tls(address: str) -> bool:

@@ -23,6 +23,7 @@ from apps.console.queries import PageQueries
 from apps.console.visitors import VISITOR_SCOPE_KEY, VisitorAuthenticator
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.rpc.faults import CallFailed
 from engine.rpc.process.process import ProcessLifetime
 from engine.rpc.security.callers import AUTHORIZATION
@@ -169,7 +170,7 @@ async def serve(
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
-            tokens = load_tokens(secure, security) if (security.folder / KEYS_FILE).exists() else None
+            tokens = load_tokens(secure, security) if exists(security.folder / KEYS_FILE) else None
             visitors = VisitorAuthenticator(secure.cluster_id, security, tokens)
             background += [visitors.reload_roles_forever(poller.reader), security.watch_files()]
             application = AuthenticationMiddleware(application, visitors)
@@ -202,7 +203,7 @@ def secure_config(target: ClusterTarget) -> ClusterConfig | None:
     """Return the cluster's configuration if the cluster authenticates callers, and otherwise None."""
     if target.server is not None and target.load_identity() is None:
         return None
-    if target.server is not None and not (target.folder / FILE_NAME).exists():
+    if target.server is not None and not exists(target.folder / FILE_NAME):
         message = "the console of a secure cluster needs its own certificate: pass the --folder of the cluster"
         raise EngineStopped(ExitCode.USAGE, message)
     config = load_folder_config(target.folder)

@@ -12,6 +12,7 @@ from apps.matching.ordering import StatementGap
 from apps.matching_session.reconciliation import Reconciliation
 from apps.matching_session.session import MatchingSession
 from engine.exit_codes import EngineStopped
+from engine.host.paths import is_file
 from postingengine import Fault
 
 POLL_INTERVAL_S: Final = 1.0
@@ -77,7 +78,7 @@ class FolderWatcher:
                 status = path.stat()
             except FileNotFoundError:  # The file was moved away after the listing.
                 continue
-            if path.is_file() and not path.name.startswith("."):
+            if is_file(path) and not path.name.startswith("."):
                 yield path, (status.st_mtime_ns, status.st_size)
 
 

@@ -37,6 +37,7 @@ from apps.relay.runner import Sink, SinkUnavailable
 from apps.relay.state import acquire_file_lock
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import sync_file
+from engine.host.paths import exists
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Ledger
 
 BUFFERED_ROWS_MAX: Final = 500_000
@@ -181,12 +182,12 @@ class ParquetSink(Sink):
         try:
             (self._folder / STAGING_FOLDER).mkdir(parents=True, exist_ok=True)
             self._lock = acquire_file_lock(self._folder / ".lock", self._folder)
-            if not state_path.exists() and any(any(self._folder.glob(f"{table}/**/*.parquet")) for table in TABLES):
+            if not exists(state_path) and any(any(self._folder.glob(f"{table}/**/*.parquet")) for table in TABLES):
                 message = f"{self._folder} has Parquet files but no saved cursor, so every event would be written again"
                 raise SinkUnavailable(f"{message}: restore {STATE_FILE_NAME}, or use a new folder")
             self._state = (
                 msgspec.json.decode(state_path.read_bytes(), type=ParquetState)
-                if state_path.exists()
+                if exists(state_path)
                 else ParquetState(
                     ids=self._id_format or ID_FORMATS[0],
                     names_group_number=True,
@@ -282,7 +283,7 @@ class ParquetSink(Sink):
         changed_folders = set[Path]()
         for staging_name, name in self._state.files.items():
             staged_path, path = self._folder / STAGING_FOLDER / staging_name, self._folder / name
-            if staged_path.exists():
+            if exists(staged_path):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 staged_path.replace(path)
                 changed_folders |= {parent for parent in path.parents if parent.is_relative_to(self._folder)}

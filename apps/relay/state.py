@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, TextIO
 
 from apps.relay.runner import SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.redaction import redact_urls
 
 BUSY_TIMEOUT_S: Final = 10.0
@@ -133,7 +134,7 @@ def open_dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
 
     Raises `EngineStopped` if the file is missing or unusable.
     """
-    if not path.exists():
+    if not exists(path):
         raise EngineStopped(ExitCode.USAGE, f"{path} does not exist: pass the relay's state file as --state")
     try:
         with closing(connect(path)) as database:

@@ -20,6 +20,7 @@ from apps.relay.envelope import CONTENT_TYPE, encode_envelope, format_event_id
 from apps.relay.runner import EventRejected, Sink, SinkUnavailable, print_relay_status
 from apps.relay.state import RelayStateFile, build_dead_letter
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.redaction import HIDDEN, redact_address
 from postingengine import EventBatch
 
@@ -203,7 +204,7 @@ def load_or_create_secret(path: Path) -> tuple[str, bool]:
     A missing file is created with a new secret, readable only by the current user.
     """
     try:
-        if path.exists():
+        if exists(path):
             return _read_secret(path), False
         secret = f"whsec_{base64.b64encode(os.urandom(SECRET_BYTES)).decode()}"
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:

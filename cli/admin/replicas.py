@@ -22,6 +22,7 @@ from cli.options import folder_option, process_config_option, with_server
 from engine.config import ClusterConfig, group_config, load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
+from engine.host.paths import exists, is_dir, is_file
 from engine.rpc.sockets import open_blocking_channel
 from engine.storage.files import folder_contents
 from postingengine.v1.admin_service_pb2 import (
@@ -214,7 +215,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"{problem}, name an empty folder in {config_path}, then run this again")
     _require_electable_majority(group, replica, _fetch_peer_statuses(config, group, replica))
     for entry in contents:
-        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+        shutil.rmtree(entry) if is_dir(entry) else entry.unlink()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.replication.raft.boot import ReplicaPlacement, prepare_replacement
     from engine.service.group_log import LOG_FOLDER
@@ -280,8 +281,8 @@ def _choose_config_path(folder: Path, config_path: Path) -> Path:
     if context.get_parameter_source("config_path") is not ParameterSource.DEFAULT:
         return config_path
     is_folder_explicit = context.get_parameter_source("folder") is not ParameterSource.DEFAULT
-    prefers_folder = (folder / FILE_NAME).exists() and (
-        not config_path.exists() or find_supervisor_pid(folder / LOGS_FOLDER)
+    prefers_folder = exists(folder / FILE_NAME) and (
+        not exists(config_path) or find_supervisor_pid(folder / LOGS_FOLDER)
     )
     return folder / FILE_NAME if is_folder_explicit or prefers_folder else config_path
 
@@ -307,10 +308,10 @@ def _is_unused(folder: Path) -> bool:
     from engine.storage.folder import IDENTITY_FILE, open_existing
     from engine.storage.store import Store
 
-    if not (folder / IDENTITY_FILE).is_file() or not (folder / LOG_FOLDER).is_dir():
+    if not is_file(folder / IDENTITY_FILE) or not is_dir(folder / LOG_FOLDER):
         return False
     with open_existing(folder) as data_folder:
-        if data_folder.store.is_dir():
+        if is_dir(data_folder.store):
             store = Store(data_folder.store, readonly=True)
             try:
                 if store.head().log_index:

@@ -31,6 +31,7 @@ from cli.options import (
 from cli.security.certs import certify_new_groups, print_start_instructions
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 
 STOP_SLACK_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.1
@@ -58,7 +59,7 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
     from apps.backups.new_cluster import add_standby_groups, create_standby
 
     path = folder / FILE_NAME
-    if path.exists() and (config := load_config(path)).standby is not None:
+    if exists(path) and (config := load_config(path)).standby is not None:
         for group, until_ns in add_standby_groups(archive, folder, config, _print_progress):
             print_line(f"group {group} is in {path}, and has all up to {format_timestamp(until_ns)}")
         certify_new_groups(config, folder)
@@ -114,7 +115,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
     """
     if sum(map(bool, (is_alone, new_plan, plan))) > 1:
         raise click.UsageError("pass only one of --without-archive, --new-plan and --plan")
-    if new_plan and new_plan.exists():
+    if new_plan and exists(new_plan):
         raise click.UsageError(f"{new_plan} exists: continue that promotion with --plan, or name a new file")
     config, plan_path = load_folder_config(folder), new_plan or plan
     compile_with_progress()

@@ -10,6 +10,7 @@ from apps.common.output import json_option, print_json
 from cli.cluster.kernels import compile_with_progress
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists
 
 if TYPE_CHECKING:
     from engine.replication.inspection import LogReport
@@ -78,7 +79,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, 
                 raise
             advice = "first check that --head has no typing error and was recorded for this replica's group"
             raise EngineStopped(error.code, f"{error}, but {advice}") from error
-        has_log = not (lockable_folder / STANDBY_FILE).exists()
+        has_log = not exists(lockable_folder / STANDBY_FILE)
         log = inspect_log(lockable_folder / LOG_FOLDER, report.own_log_index) if has_log else None
     if as_json:
         print_json(_report_to_json(report) | {"log": None if log is None else log._asdict()})

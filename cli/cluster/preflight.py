@@ -23,6 +23,7 @@ from engine.config import (
     split_address,
 )
 from engine.exit_codes import EngineStopped
+from engine.host.paths import exists
 from engine.rpc.grpc.server import NEEDS_REPLICA_PREFIX
 from engine.rpc.security.certificates import load_security, node_name, router_name
 from engine.service.data_marker import has_data
@@ -167,7 +168,7 @@ def _check_disk_space(config: ClusterConfig, groups: Iterable[GroupConfig]) -> I
         for replica in group.replicas:
             folder = Path(replica.folder).absolute()
             with contextlib.suppress(OSError):  # The replica reports an unusable folder when it starts.
-                free_bytes = disk_bytes_free(next(path for path in (folder, *folder.parents) if path.exists()))
+                free_bytes = disk_bytes_free(next(path for path in (folder, *folder.parents) if exists(path)))
                 if free_bytes < config.limits.disk_free_bytes_min:
                     problem = (
                         f"replica {replica.id} of group {group.group} has {free_bytes >> 20} MiB left for {folder}"

@@ -61,6 +61,7 @@ from engine.config import (
     split_address,
 )
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
 from engine.rpc.grpc.server import CAUGHT_UP, LEADS
 from engine.rpc.process.new_groups import RELOAD_SIGNAL, groups_health_name, only_adds_groups
@@ -418,7 +419,7 @@ class Supervisor:
             ):
                 await asyncio.wait({catch_up_task}, timeout=POLL_INTERVAL_S)
                 # Its peers may reject it only after it has started serving.
-                if child.gave_up is not None or (self._logs / HALT_FILE).exists():
+                if child.gave_up is not None or exists(self._logs / HALT_FILE):
                     return
                 if not child.is_frozen and any(
                     await asyncio.gather(*(self._check_health(node, LEADS) for node in peers))
@@ -583,7 +584,7 @@ class Supervisor:
                 ". Fix the cause, and run this command again to continue",
             )
         message = f"interrupted before {child.name}: the remaining processes were not restarted"
-        require(not (self._logs / HALT_FILE).exists(), ExitCode.INCOMPLETE, message)
+        require(not exists(self._logs / HALT_FILE), ExitCode.INCOMPLETE, message)
         self._update_reload_state(doing=f"{child.name} is being restarted")
 
     async def _announce_new_groups(self, config: ClusterConfig) -> set[str]:

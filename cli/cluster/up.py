@@ -70,6 +70,7 @@ from engine.config import ROUTER_PROCESSES_MAX, ClusterConfig, SecurityConfig, l
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.host.clock_offset import create_offset_file, has_test_clock
+from engine.host.paths import exists
 from engine.rpc.process.logs import format_utc_time
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
@@ -218,7 +219,7 @@ def _prepare_test_clock(config_path: Path, config: ClusterConfig) -> None:
 
 def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
     """Refuse to start a standby if an interrupted promotion has already given any data folder the new cluster id."""
-    if config.standby is not None and (folder / PROMOTING_FILE).exists():
+    if config.standby is not None and exists(folder / PROMOTING_FILE):
         from engine.storage.folder import read_identity  # Imported late because it loads the kernels.
 
         identities = (read_identity(Path(replica.folder)) for group in config.groups for replica in group.replicas)

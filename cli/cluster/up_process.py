@@ -12,6 +12,7 @@ from typing import Any, Final, Self
 from cli.cluster.kernels import compile_with_progress
 from cli.cluster.supervisor import READY_S_MAX
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 
 STOP_S_MAX: Final = 60
 POLL_PAUSE_S: Final = 0.05
@@ -69,7 +70,7 @@ class UpProcess:
 
     def _wait_until_ready(self) -> dict[str, Any]:
         deadline_s = time.monotonic() + READY_S_MAX
-        while not self._ready_file.exists():
+        while not exists(self._ready_file):
             has_exited = self._process is None or self._process.poll() is not None
             if has_exited or time.monotonic() > deadline_s:
                 lines = self._output.read_text(errors="replace").strip().splitlines() or ["it printed nothing"]

@@ -25,6 +25,7 @@ from cli.jobs.output import print_preview
 from cli.ledger.submit import CODE_MAX
 from cli.options import ID, with_router
 from cli.texts import description_option
+from engine.host.paths import exists
 
 
 @click.command(name="payroll")
@@ -106,7 +107,7 @@ def command(
             encoding,
             lambda text: read_payroll(text, account_currency, parse_id, decimal, description, repeated=repeated),
         )
-    if payroll.refused_ids is None and chosen.unserved and chosen.unserved.exists() and chosen.unserved.samefile(file):
+    if payroll.refused_ids is None and chosen.unserved and exists(chosen.unserved) and chosen.unserved.samefile(file):
         raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")
     _report_ignored(file, payroll)
     job = Job("payroll", day, ledger, name)

@@ -25,6 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from engine.config import ClusterConfig, metrics_address, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists, is_dir, list_matching
 from engine.rpc.security.certificates import (
     AUTHORITY_FILE,
     CONSOLE,
@@ -152,7 +153,7 @@ def _try_lock(descriptor: int) -> bool:
 def list_clients(folder: Path) -> list[str]:
     """Return the names of the clients that have a certificate in the folder, in the form that `--client` takes."""
     stem = client_name("").replace("/", "-")
-    return sorted(path.stem.removeprefix(stem) for path in folder.glob(f"{stem}*.pem"))
+    return sorted(path.stem.removeprefix(stem) for path in list_matching(folder, f"{stem}*.pem"))
 
 
 def write_signing_requests(
@@ -169,13 +170,13 @@ def write_signing_requests(
         for spec in specs:
             cert, key_file = certificate_paths(folder, spec.name)
             is_current = _has_identity(cert, cluster_id, spec) and not _expires_soon(cert)
-            if is_current and key_file.exists() and not renew:
+            if is_current and exists(key_file) and not renew:
                 continue
-            key = _load_private_key(key_file) if key_file.exists() else ec.generate_private_key(ec.SECP256R1())
+            key = _load_private_key(key_file) if exists(key_file) else ec.generate_private_key(ec.SECP256R1())
             builder = x509.CertificateSigningRequestBuilder().subject_name(_build_subject(spec.name))
             for extension, critical in _build_extensions(cluster_id, spec):
                 builder = builder.add_extension(extension, critical)
-            if not key_file.exists():
+            if not exists(key_file):
                 write_pem_file(key_file, _encode_private_key(key), SECRET_MODE)
             paths.append(
                 write_pem_file(cert.with_suffix(".csr"), builder.sign(key, SHA256()).public_bytes(Encoding.PEM))
@@ -206,9 +207,9 @@ def _needs_certificate(folder: Path, cluster_id: str, spec: CertificateSpec) -> 
     An existing one is renewed only if the authority's key is present.
     """
     cert, key = certificate_paths(folder, spec.name)
-    if not cert.exists() or not key.exists():
+    if not exists(cert) or not exists(key):
         return True
-    return (folder / AUTHORITY_KEY).exists() and find_problem(folder, cluster_id, spec) is not None
+    return exists(folder / AUTHORITY_KEY) and find_problem(folder, cluster_id, spec) is not None
 
 
 def find_problem(folder: Path, cluster_id: str, spec: CertificateSpec) -> CertificateProblem | None:
@@ -309,7 +310,7 @@ def _collect_hosts(addresses: Iterable[str | None], extra_hosts: Sequence[str]) 
 def load_or_create_authority(folder: Path, cluster_id: str) -> CertificateAuthority:
     """Load the folder's certificate authority, or create one if there is none. Raises `EngineStopped`."""
     cert_file, key_file = folder / AUTHORITY_FILE, folder / AUTHORITY_KEY
-    if cert_file.exists():
+    if exists(cert_file):
         try:
             key = load_pem_private_key(key_file.read_bytes(), None)
             certificate = x509.load_pem_x509_certificate(cert_file.read_bytes())
@@ -332,12 +333,12 @@ def load_or_create_authority(folder: Path, cluster_id: str) -> CertificateAuthor
                 f"{problem}: move the matching certificate to the top of the file, or use --requests",
             )
         return CertificateAuthority(certificate, key)
-    if key_file.exists():
+    if exists(key_file):
         problem = f"{key_file} exists, but its certificate {cert_file} is missing: restore the certificate"
         raise EngineStopped(
             ExitCode.CONFIG_INVALID, f"{problem}, or remove the key to create a new certificate authority"
         )
-    if any(folder.glob("*.csr")):
+    if list_matching(folder, "*.csr"):
         problem = (
             f"{folder} has signing requests for your own certificate authority, but its {AUTHORITY_FILE} is missing"
         )
@@ -455,7 +456,7 @@ def revoke(folder: Path, cluster_id: str, names: Iterable[str]) -> Path:
 
     Their files are renamed so that new certificates can be issued. Raises `EngineStopped`.
     """
-    require(folder.is_dir(), ExitCode.USAGE, f"there are no certificates in {folder}: name the --folder that has them")
+    require(is_dir(folder), ExitCode.USAGE, f"there are no certificates in {folder}: name the --folder that has them")
     with _lock_folder(folder):
         return _revoke(folder, cluster_id, [certificate_paths(folder, name)[0] for name in dict.fromkeys(names)])
 
@@ -466,12 +467,12 @@ def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
     # Revoking a name again uses its renamed file, for example to rebuild a lost list.
     files = [
         revoked_file
-        if not cert_file.exists() and (revoked_file := cert_file.with_suffix(REVOKED_SUFFIX)).exists()
+        if not exists(cert_file) and exists(revoked_file := cert_file.with_suffix(REVOKED_SUFFIX))
         else cert_file
         for cert_file in files
     ]
     try:
-        entries = list(x509.load_pem_x509_crl(path.read_bytes())) if path.exists() else []
+        entries = list(x509.load_pem_x509_crl(path.read_bytes())) if exists(path) else []
         serials = {x509.load_pem_x509_certificate(cert_file.read_bytes()).serial_number for cert_file in files}
         serials |= {
             certificate.serial_number for cert_file in files for certificate in iter_unexpired_certificates(cert_file)

@@ -13,6 +13,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from engine.host.paths import exists
+
 TEST_CLUSTER_PREFIX: Final = "7e57c10c7e57c10c"
 OFFSET_FILE: Final = "test-clock"
 """The file that holds the offset in nanoseconds, as a native unsigned 64-bit integer. `postingengine.testing` sets it.
@@ -37,7 +39,7 @@ def follow_test_clock(cluster_id: str, folder: Path) -> None:
     Replacing that function keeps the offset out of the code that production clusters run. All ledger times come from
     it. Certificates, tokens and log lines use `time.time`, and timeouts use monotonic clocks, so they keep real time.
     """
-    if not has_test_clock(cluster_id) or not (folder / OFFSET_FILE).exists():
+    if not has_test_clock(cluster_id) or not exists(folder / OFFSET_FILE):
         return
     with (folder / OFFSET_FILE).open("rb") as file:
         offset_ns = memoryview(mmap.mmap(file.fileno(), OFFSET_BYTES, access=mmap.ACCESS_READ)).cast("Q")

@@ -10,6 +10,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import is_dir, is_file, list_matching
 from engine.replication.raft.boot import LOG_FOLDER, require_log_covers_store
 from engine.replication.raft.identity import (
     FEATURE_TAGS,
@@ -76,7 +77,7 @@ def inspect_log(folder: Path, applied_index: int) -> LogReport:
     `applied_index`.
     """
     records = records_folder(folder)
-    segments = sorted(records.glob(SEGMENT_FILES))
+    segments = list_matching(records, SEGMENT_FILES)
     require(
         bool(segments) or applied_index == 0,
         ExitCode.DATA_MISSING,
@@ -97,7 +98,7 @@ def is_unused(folder: Path) -> bool:
     Raises `EngineStopped` if the folder is damaged.
     """
     path = folder / IDENTITY_FILE
-    if not path.is_file():
+    if not is_file(path):
         return not any(folder.rglob(SEGMENT_FILES))
     identity = decode_identity(path.read_bytes())
     return not (identity.voter or identity.installing) and inspect_log(folder, 0).last_index == 0
@@ -108,7 +109,7 @@ def records_folder(folder: Path) -> Path:
 
     A single-replica log keeps them directly in its `log` folder.
     """
-    return folder / LOG_FOLDER if (folder / LOG_FOLDER).is_dir() else folder
+    return folder / LOG_FOLDER if is_dir(folder / LOG_FOLDER) else folder
 
 
 def _inspect_segments(records: Path, newest: Path) -> LogReport:
@@ -132,7 +133,7 @@ def _inspect_segments(records: Path, newest: Path) -> LogReport:
 def _is_installing(folder: Path) -> bool:
     """Return whether a snapshot installation was interrupted, in which case the log and the store may disagree."""
     path = folder / IDENTITY_FILE
-    return path.is_file() and decode_identity(path.read_bytes()).installing is not None
+    return is_file(path) and decode_identity(path.read_bytes()).installing is not None
 
 
 # Creating the logs of a restored group. Each log is empty and starts after the store's last applied record.

@@ -13,6 +13,7 @@ import msgspec
 
 from engine.config import group_config
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.storage.files import write_durably
 from engine.storage.folder import IDENTITY_FILE, STORE_FOLDER, FolderIdentity
 
@@ -87,6 +88,6 @@ def has_data(folder: Path) -> bool:
     An unreadable folder counts too, so that opening it reports the real error.
     """
     try:
-        return any((folder / name).exists() for name in _DATA_ENTRIES)
+        return any(exists(folder / name) for name in _DATA_ENTRIES)
     except OSError:
         return True

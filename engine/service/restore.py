@@ -13,6 +13,7 @@ from engine.core.formats.log_record import Caller
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp
+from engine.host.paths import exists
 from engine.replication.inspection import create_restored_logs
 from engine.service.group_log import LOG_FOLDER
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder
@@ -301,7 +302,7 @@ def _copy_store(source: DataFolder, cluster_id: str, group: int, folders: Mappin
             shutil.rmtree(folder, ignore_errors=True)
             with open_folder(folder, FolderIdentity(cluster_id, group, name)) as target_folder:
                 _copy_durably(source.store / DATA_FILE, target_folder.store / DATA_FILE)
-                if (source.views / DATA_FILE).exists():
+                if exists(source.views / DATA_FILE):
                     _copy_durably(source.views / DATA_FILE, target_folder.views / DATA_FILE)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists
 from engine.replication.raft.snapshot import Snapshot
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
@@ -129,7 +130,7 @@ class StoreSnapshots:
         The file of an earlier incoming snapshot counts as free space.
         """
         partial_file = self.incoming_path()
-        return self._format_space_needed(size - (partial_file.stat().st_size if partial_file.exists() else 0))
+        return self._format_space_needed(size - (partial_file.stat().st_size if exists(partial_file) else 0))
 
     def explain_required_cleanup(self) -> str:
         """Describe the space to free if the disk is too full to keep a snapshot. Otherwise return an empty string."""

@@ -15,6 +15,7 @@ from typing import IO, Final
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists, is_dir
 from engine.storage.environment import check_pages, translate_storage_errors
 from engine.storage.files import sync_parent, write_durably
 
@@ -91,7 +92,7 @@ def open_folder(path: Path, identity: FolderIdentity) -> DataFolder:
 
 def open_existing(path: Path) -> DataFolder:
     """Lock an existing data folder without checking its owner, for offline tools. Its `identity` may be None."""
-    if not path.is_dir():
+    if not is_dir(path):
         raise EngineStopped(ExitCode.DATA_MISSING, f"there is no data folder {path}: check the path")
     lock_file = _lock_folder(path)
     try:
@@ -110,7 +111,7 @@ def reassign_folder(path: Path, identity: FolderIdentity) -> None:
 def read_identity(path: Path) -> FolderIdentity | None:
     """Return the identity stored in a data folder, or None if it has none yet."""
     file = path / IDENTITY_FILE
-    if not file.exists():
+    if not exists(file):
         return None
     try:
         return msgspec.json.decode(file.read_bytes(), type=FolderIdentity)
@@ -124,7 +125,7 @@ def _claim_folder(path: Path, identity: FolderIdentity) -> None:
     """Write `identity` to a new folder, or check that an existing folder has that identity."""
     stored_identity = read_identity(path)
     if stored_identity is None:
-        if (path / STORE_FOLDER).exists():
+        if exists(path / STORE_FOLDER):
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED, f"{path} holds a store but no {IDENTITY_FILE} file: restore the complete folder"
             )
@@ -171,7 +172,7 @@ def record_fatal_errors(folder: DataFolder) -> Iterator[None]:
     path = folder.path / FATAL_ERROR_FILE
     if _is_nonempty_file(path):
         LOG.warning("the previous process ended with a fatal error (see %s), so the store is checked first", path)
-        if folder.store.is_dir():
+        if is_dir(folder.store):
             check_pages(folder.store)
         path.replace(path.with_suffix(".before.txt"))
     with ExitStack() as stack:

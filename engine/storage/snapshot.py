@@ -23,6 +23,7 @@ from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host import threads
+from engine.host.paths import exists
 from engine.storage.cold.catalog import delete_thawed_chunks
 from engine.storage.environment import (
     DATA_FILE,
@@ -236,7 +237,7 @@ def shrink_store(path: Path) -> tuple[int, int]:
     Raises `EngineStopped`.
     """
     with open_existing(path) as folder:
-        if folder.identity is None or not (folder.store / DATA_FILE).exists():
+        if folder.identity is None or not exists(folder.store / DATA_FILE):
             raise EngineStopped(ExitCode.DATA_MISSING, f"{path} holds no store: name the data folder of one replica")
         old_file, copy = (folder.store / DATA_FILE).stat(), path / SNAPSHOT_FOLDER / "shrunk"
         with Store(folder.store, readonly=True) as store, _open_views_copy(folder.views) as copy_views:

@@ -29,6 +29,7 @@ from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import Words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
+from engine.host.paths import is_dir
 from engine.storage.account_metadata import AccountMetadataStore
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import (
@@ -148,9 +149,7 @@ class Store:
         cold_storage: ColdStorage | None = None,
     ) -> None:
         """Open or create the store in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
-        require(
-            not readonly or folder.is_dir(), ExitCode.DATA_MISSING, f"there is no store at {folder}: check the path"
-        )
+        require(not readonly or is_dir(folder), ExitCode.DATA_MISSING, f"there is no store at {folder}: check the path")
         self.folder, self.cold_storage = folder, cold_storage
         self.map_bytes_max = map_bytes_max
         self.environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly, reads_ahead=False)

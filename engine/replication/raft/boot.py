@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists, list_matching
 from engine.replication.interface import ComparedClock, KnownAddresses
 from engine.replication.raft.identity import (
     IDENTITY_FILE,
@@ -241,7 +242,7 @@ After a crash, the next start resumes the conversion from this folder.
 
 def has_peers(folder: Path) -> bool:
     """Return whether the folder holds a Raft log, or a single-replica log that is being converted to one."""
-    return (folder / IDENTITY_FILE).exists() or folder.with_name(CONVERSION_FOLDER).exists()
+    return exists(folder / IDENTITY_FILE) or exists(folder.with_name(CONVERSION_FOLDER))
 
 
 def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -> None:
@@ -250,13 +251,13 @@ def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -
     The replica remains the only voter until a membership change adds others.
     """
     staging_folder = folder.with_name(CONVERSION_FOLDER)
-    if not staging_folder.exists():
-        if has_peers(folder) or not (folder.exists() and any(folder.glob("segment-*"))):
+    if not exists(staging_folder):
+        if has_peers(folder) or not list_matching(folder, "segment-*"):
             return
         disk.rename(folder, staging_folder)
         disk.sync_folder(folder.parent)
     disk.make_folder(folder)
-    if not (folder / IDENTITY_FILE).exists():
+    if not exists(folder / IDENTITY_FILE):
         identity = make_identity(placement.cluster, placement.group, placement.replica, now_ns=time.time_ns())
         identity_bytes = encode_identity(msgspec.structs.replace(identity, voter=True))
         DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, identity_bytes)

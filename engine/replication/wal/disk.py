@@ -15,6 +15,7 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import preallocate, sync_data, sync_file
+from engine.host.paths import is_dir
 
 BytesLike = bytes | bytearray | memoryview
 
@@ -28,7 +29,7 @@ class Disk:
 
     def make_folder(self, folder: Path) -> None:
         """Create the folder and any missing parents, and sync them so that they survive a power failure."""
-        if folder.is_dir():
+        if is_dir(folder):
             return
         self.make_folder(folder.parent)
         try:

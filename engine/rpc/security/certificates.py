@@ -22,6 +22,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from postingengine.certificates import REVOKED, context_of, read_key, read_pem, tried, why
 
@@ -233,7 +234,7 @@ class Security:
                 f"{', '.join(certificate_uris(certificate)) or 'no URI'}, not {self.name}"
             )
         revoked_serials = frozenset[int]()
-        if self._is_crl_required or self._crl_path.exists():
+        if self._is_crl_required or exists(self._crl_path):
             try:
                 revoked_serials = read_revoked(self._crl_path, authority)
             except OutdatedCrlError as error:

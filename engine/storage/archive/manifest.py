@@ -27,6 +27,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import exists, is_dir, is_file
 from engine.storage.files import write_durably
 from engine.storage.journal.block import GENESIS_HASH
 
@@ -147,18 +148,18 @@ class _SealedManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 def is_archive(folder: Path) -> bool:
     """Return whether a folder contains an archive manifest."""
-    return (folder / MANIFEST_FILE).is_file()
+    return is_file(folder / MANIFEST_FILE)
 
 
 def is_secure(folder: Path) -> bool:
     """Return whether the archived cluster used TLS."""
-    return (folder / SECURE_FILE).exists()
+    return exists(folder / SECURE_FILE)
 
 
 def read_manifest(folder: Path) -> ArchiveManifest:
     """Read and verify an archive's manifest. Raises `EngineStopped`."""
     path = folder / MANIFEST_FILE
-    require(path.is_file(), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
+    require(is_file(path), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
     try:
         sealed_manifest = msgspec.json.decode(path.read_bytes(), type=_SealedManifest)
         if sealed_manifest.blake3 == blake3(sealed_manifest.archive).hexdigest():
@@ -208,7 +209,7 @@ ARCHIVE_NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
 def list_archives(folder: Path) -> dict[Path, int]:
     """Return the archives inside a folder, oldest first, each with its start time in ns UTC."""
     archives = {}
-    for path in sorted(folder.iterdir()) if folder.is_dir() else ():
+    for path in sorted(folder.iterdir()) if is_dir(folder) else ():
         try:
             started_at = time.strptime(path.name, ARCHIVE_NAME_FORMAT)
         except ValueError:

@@ -28,6 +28,7 @@ from engine.core.runs.request import decode_runs, describe_as_steps, is_run_payl
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, append_span, group_folder, read_manifest
 from engine.storage.files import write_durably
 from engine.storage.journal.step_rows import read_remote_times
@@ -106,7 +107,7 @@ def read_tails(archive: Path, manifest: ArchiveManifest) -> Tails:
 
 def _read_tail_file(archive: Path, group: ArchivedGroup) -> tuple[TailRecord, ...] | None:
     path = group_folder(archive, group.group) / TAIL_FILE
-    if not path.exists():
+    if not exists(path):
         return None
     data = path.read_bytes()
     try:

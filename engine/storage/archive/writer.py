@@ -20,6 +20,7 @@ from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.files import set_direct_io
+from engine.host.paths import is_file
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
 from engine.storage.archive.manifest import (
     MANIFEST_FILE,
@@ -433,7 +434,7 @@ def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
         read_prefix(folder, group)
         for block_file in group.parts:
             path = group_folder(folder, group.group) / block_file.name
-            is_complete = path.is_file() and path.stat().st_size >= block_file.bytes
+            is_complete = is_file(path) and path.stat().st_size >= block_file.bytes
             require(
                 is_complete,
                 ExitCode.DATA_DAMAGED,

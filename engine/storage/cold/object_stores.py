@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from engine.config import S3_SCHEME, ColdHistoryConfig
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.host.paths import is_dir
 from engine.storage.files import sync_folder, write_durably
 
 LOG: Final = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ class FolderStore:
             return file.read(size)
 
     def _require_root(self) -> None:
-        if not self._root.is_dir():
+        if not is_dir(self._root):
             raise NotADirectoryError("the folder does not exist: create or mount it")
 
 

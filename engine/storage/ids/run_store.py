@@ -20,6 +20,7 @@ import numpy as np
 
 from engine.core.formats.records import Words
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.storage.environment import seal, translate_storage_errors, unseal, write_transaction
 from engine.storage.ids.entries import ENTRY_WORDS
 from engine.storage.ids.parts import BUCKET_WORDS, HEADER_WORDS, EncodedPart, decode_part
@@ -131,7 +132,7 @@ class IdRunStore:
 
     def require_no_reported_damage(self) -> None:
         """Raise `DerivedDataDamaged` if an earlier process or an operator requested a rebuild."""
-        if (self._folder / REBUILD_FILE).exists():
+        if exists(self._folder / REBUILD_FILE):
             raise DerivedDataDamaged(f"the id index in {self._folder} was reported as damaged before the last restart")
 
     def write_transaction(self) -> AbstractContextManager[lmdb.Transaction]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.paths import exists
 from engine.storage.account_metadata import MetadataByAccount, apply_metadata_change
 from engine.storage.account_texts import AccountTexts, compute_account_texts
 from engine.storage.block_replay import replay_block
@@ -106,7 +107,7 @@ def verify(
     """
     started_s = time.monotonic()
     with open_existing(path) as folder:
-        if not (folder.store / DATA_FILE).exists():
+        if not exists(folder.store / DATA_FILE):
             raise EngineStopped(
                 ExitCode.DATA_MISSING,
                 f"{path} holds no store: check the path, which must be the data folder of one replica",
@@ -227,7 +228,7 @@ def _check_trial_balances(ledger_state: LedgerState, open_transactions: list[Ope
 
 
 def _check_views(folder: DataFolder, store: Store, ledger_state: LedgerState) -> int | None:
-    if not (folder.views / DATA_FILE).exists():
+    if not exists(folder.views / DATA_FILE):
         return None
     check_pages(folder.views)
     views = ViewStore(folder.views, map_bytes_max=_map_bytes(folder.views), readonly=True)
