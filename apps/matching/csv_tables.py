@@ -76,8 +76,11 @@ def list_header_candidates(text: FileText) -> Iterator[HeaderRow]:
             )
 
 
-def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> None:
-    """Raise `MatchingError` if the text above the header row names currencies, but not this one."""
+def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> bool:
+    """Return whether the text above the header row names this currency.
+
+    Raise `MatchingError` if it names only others.
+    """
     named_currencies = CURRENCIES.intersection(
         HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number)))
     )
@@ -86,6 +89,7 @@ def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -
             f"the file's heading says {min(named_currencies)}, but the accounts are in {currency}: "
             "check the file and the account"
         )
+    return bool(named_currencies)
 
 
 def read_data_rows(

@@ -192,6 +192,16 @@ class ParsedStatement(NamedTuple):
     """
     day_balances: tuple[DayBalances, ...] = ()
     """The daily balances taken from the file's running balance column."""
+    skipped_checks: tuple[str, ...] | None = None
+    """The checks that a CSV file has no data for, each with its reason. It is None for the other formats."""
+
+    def list_skipped_checks(self) -> tuple[str, ...]:
+        """Return a description, for the user, of each check that could not run on this statement."""
+        if self.skipped_checks is not None:
+            return self.skipped_checks
+        missing = [name for name, balance in (("opening", self.opening), ("closing", self.closing)) if balance is None]
+        checks = [f"the sum of the lines (no {' or '.join(missing)} balance)"] if missing else []
+        return (*checks, *([] if self.account_number else ["the account number (none stated)"]))
 
 
 def build_skipped_statement(name: str, number: str, mismatch: CurrencyMismatch) -> ParsedStatement:

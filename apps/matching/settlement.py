@@ -4,17 +4,27 @@ import re
 import sys
 import tomllib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import date
 from heapq import merge
-from itertools import chain, pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from apps.matching import paypal
 from apps.matching.amounts import CURRENCIES, CURRENCIES_BY_SYMBOL, SCIENTIFIC_NOTATION, AmountParser
 from apps.matching.balances import BalanceStep, count_consistent_steps, derive_day_balances
+from apps.matching.column_contents import (
+    FAILED_STATUS,
+    choose_currency_column,
+    has_amounts,
+    has_currencies,
+    has_statuses,
+    names_currency,
+)
 from apps.matching.csv_tables import (
+    HEADER_ROWS_MAX,
     CsvRow,
     HeaderRow,
     SplitAmountDetector,
@@ -61,7 +71,7 @@ depth of keys.
 REQUIRED_FIELDS: Final = frozenset({"date"})
 """The keys that every CSV column mapping must define.
 
-Without `currency`, a file is assumed to be in the account's currency.
+Without `currency`, a column of currencies is recognized by its title or its contents.
 """
 
 
@@ -94,6 +104,8 @@ class ColumnMapping(NamedTuple):
     """The currency of all amounts in the CSV file, if the column mapping names a fixed one. Otherwise empty."""
     has_no_account_column: bool = False
     """Whether the column mapping declares that no CSV column holds our bank account number."""
+    has_currency_heading: bool = False
+    """Whether the text above this file's header row names the account's currency."""
 
     def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
         """Return a copy of the column mapping that uses the column titles found in this file's header.
@@ -135,6 +147,11 @@ class ColumnMapping(NamedTuple):
     def amount_titles(self) -> list[str]:
         """The titles of all columns that hold amounts."""
         return [*(self.column[field] for field in AMOUNT_FIELDS if field in self.column), *self.columns.get("fees", ())]
+
+    @property
+    def mapped_titles(self) -> set[str]:
+        """The lower-case titles of all columns that the mapping gives a meaning."""
+        return {title.lower() for title in chain(self.column.values(), *self.columns.values())}
 
     @property
     def required_titles(self) -> set[str]:
@@ -243,17 +260,15 @@ RUNNING_BALANCE_TITLE: Final = re.compile(
     r"(?:(?:running |account |ledger )?balance|running bal\.|saldo(?: nach buchung| na mutatie)?|kontostand|solde)"
     r"(?: \(?[a-z]{3}\)?)?"
 )
-"""Matches the title of a running balance column."""
+"""Matches a title that marks a running balance column even in a file with too few rows to show that."""
+BALANCE_SAMPLE_ROWS: Final = 200
+"""Number of leading rows in which a column with another title must once change by a row's amount."""
+CURRENCY_IN_AMOUNT: Final = re.compile(f"[A-Z]{{3}}|[{''.join(CURRENCIES_BY_SYMBOL)}]")
 PENDING_LABELS: Final = frozenset(
     {"umsatz vorgemerkt", "vorgemerkt", "pending", "en attente", "pendiente", "in afwachting"}
 )
 """Labels of a row that is not booked yet, and that will reappear with another date or text."""
 STATUS_TITLE: Final = re.compile(r"(?:(?:transaction|payment|buchungs) ?)?(?:status|state|statut|état|estado|stato)")
-FAILED_STATUS: Final = re.compile(
-    r"revert|declin|fail|cancel|reject|denied|void|storn|abgelehnt|fehlgeschl|annul|refus|rejet|rechaz|rifiut",
-    re.IGNORECASE,
-)
-"""Matches the values of a status column that mean that the payment failed."""
 ACCOUNT_TITLE: Final = re.compile(
     r"(?:iban |own |my |bank |source )?(?:account|(?:auftrags)?konto|rekening|compte|cuenta|conto)"
     r"(?:[ _]?(?:number|no\.?|id|name|iban))?|iban/bban"
@@ -369,13 +384,60 @@ def _build_statements(
         rows = CompressedList(row for row in rows if row.line_number not in unmoved_lines)
     if not (rows or (is_paypal and all_rows)):
         raise MatchingError("no row of the file moved money" if all_rows else "the file has no rows below its header")
+    detected_title = _detect_currency_column(rows, mapping, account_currency.currency)
+    batches, rows_by_currency = _group_into_batches(rows, mapping, account_currency, detected_title)
+    counts = {f"in {other_currency}": count for other_currency, count in rows_by_currency.items()}
+    counts |= {f"marked {word!r}": count for word, count in Counter(unbooked_labels.values()).items()}
+    counts["held, pending or without effect on the balance"] = (len(all_rows) - len(rows)) * is_paypal
+    titles = mapping.amount_titles
+    if mapping.name not in BUILT_IN_MAPPINGS and (
+        empty_lines := [row.line_number for row in rows if not any(map(row.cell, titles))]
+    ):
+        counts[f"without an amount, first in line {empty_lines[0]}"] = len(empty_lines)
+    skipped_note = ", ".join(
+        f"{count} {'row' if count == 1 else 'rows'} {reason}" for reason, count in counts.items() if count
+    )
+    skipped_checks = tuple(_list_skipped_checks(rows, mapping, has_currency_column=bool(detected_title)))
+    for batch, members in batches.items():
+        lines = _build_batch_lines(batch, members, mapping, formats)
+        name = f"batch {batch}" if batch else "the file"
+        if batch and (remainder := sum(line.amount for line in lines)):
+            raise MatchingError(
+                f"{name} does not add up to its payout: {account_currency.format_amount(remainder)} is left, so rows "
+                "are missing; export the complete report"
+            )
+        day_balances = () if batch else _read_day_balances(members, balance_only_rows, mapping, formats)
+        is_summed = day_balances or gap or (batch and mapping.has_payout)
+        yield ParsedStatement(
+            name,
+            "",
+            None,
+            None,
+            lines,
+            skipped_note=skipped_note,
+            gap_note=gap,
+            is_plain_csv=mapping.is_plain,
+            day_balances=day_balances,
+            skipped_checks=skipped_checks + (() if is_summed else ("missing rows (no usable running balance)",)),
+        )
+
+
+def _group_into_batches(
+    rows: CompressedList[CsvRow], mapping: ColumnMapping, account_currency: AccountCurrency, detected_title: str | None
+) -> tuple[dict[str, CompressedList[CsvRow]], Counter[str]]:
+    """Return the rows in the account's currency by settlement batch, and the number of rows per other currency.
+
+    `detected_title` names a currency column that the mapping omits. Raise `MatchingError` for an unexpected currency.
+    """
     batches: dict[str, CompressedList[CsvRow]] = defaultdict(CompressedList, {} if rows else {"": rows})
     currency_error: MatchingError | None = None
     rows_by_currency = Counter[str]()
     default_currency = _find_fixed_currency(mapping) or account_currency.currency
     for row in rows:
         currency = row.cell(mapping.column["currency"]) if "currency" in mapping.column else default_currency
-        if account_currency.currency.upper() in CURRENCIES_BY_SYMBOL.get(currency, ()):
+        if detected_title:
+            currency = row.cell(detected_title) or default_currency
+        if names_currency(currency, account_currency.currency):
             currency = account_currency.currency
         rows_by_currency[currency.upper()] += 1
         if currency.upper() == account_currency.currency.upper():
@@ -395,39 +457,61 @@ def _build_statements(
             "; in the mapping, set several_currencies = true or, if all amounts are in the account's currency, "
             f'currency = "{default_currency}"'
         )
+        if detected_title:
+            raise MatchingError(
+                f"{currency_error}; the column {detected_title!r} was read as the currency of the amounts"
+                f"{advice if batches else ': check the account, or set `currency` in the mapping'}"
+            )
         raise MatchingError(f"{currency_error}{advice if batches and mapping.name not in BUILT_IN_MAPPINGS else ''}")
     del rows_by_currency[account_currency.currency.upper()]
-    counts = {f"in {other_currency}": count for other_currency, count in rows_by_currency.items()}
-    counts |= {f"marked {word!r}": count for word, count in Counter(unbooked_labels.values()).items()}
-    counts["held, pending or without effect on the balance"] = (len(all_rows) - len(rows)) * is_paypal
-    titles = mapping.amount_titles
-    if mapping.name not in BUILT_IN_MAPPINGS and (
-        empty_lines := [row.line_number for row in rows if not any(map(row.cell, titles))]
+    return batches, rows_by_currency
+
+
+def _find_columns(rows: Sequence[CsvRow], has_contents: Callable[[Iterable[str]], bool]) -> list[str]:
+    """Return the titles of the columns whose first cells pass a test of `column_contents`."""
+    sample = list(islice(rows, HEADER_ROWS_MAX))
+    titles = sample[0].index_by_title if sample else ()
+    return [title for title in titles if has_contents(row.cell(title) for row in sample)]
+
+
+def _detect_currency_column(rows: Sequence[CsvRow], mapping: ColumnMapping, currency: str) -> str | None:
+    """Return the title of the column that gives each amount's currency, unless the mapping or a title settles that."""
+    if "currency" in mapping.column or _find_fixed_currency(mapping):
+        return None
+    amount_titles = mapping.amount_titles
+    rows_with_amounts = (row for row in rows if any(map(row.cell, amount_titles)))
+    return choose_currency_column(rows_with_amounts, _find_columns(rows, has_currencies), currency)
+
+
+def _find_status_columns(rows: Sequence[CsvRow]) -> set[str]:
+    """Return the titles of the columns that say whether a payment succeeded."""
+    return {*filter(STATUS_TITLE.fullmatch, rows[0].index_by_title if rows else ()), *_find_columns(rows, has_statuses)}
+
+
+def _list_skipped_checks(rows: Sequence[CsvRow], mapping: ColumnMapping, *, has_currency_column: bool) -> Iterator[str]:
+    """Yield each check that a file with the user's own column mapping has no column for, with the reason."""
+    if mapping.name in BUILT_IN_MAPPINGS:
+        return
+    amounts = (cell for row in rows for cell in map(row.cell, mapping.amount_titles) if cell)
+    if not (
+        has_currency_column
+        or "currency" in mapping.column
+        or mapping.has_currency_heading
+        or _find_fixed_currency(mapping._replace(currency=""))
+        or all(map(CURRENCY_IN_AMOUNT.search, amounts))
     ):
-        counts[f"without an amount, first in line {empty_lines[0]}"] = len(empty_lines)
-    skipped_note = ", ".join(
-        f"{count} {'row' if count == 1 else 'rows'} {reason}" for reason, count in counts.items() if count
-    )
-    for batch, members in batches.items():
-        lines = _build_batch_lines(batch, members, mapping, formats)
-        name = f"batch {batch}" if batch else "the file"
-        if batch and (remainder := sum(line.amount for line in lines)):
-            raise MatchingError(
-                f"{name} does not add up to its payout: {account_currency.format_amount(remainder)} is left, so rows "
-                "are missing; export the complete report"
-            )
-        day_balances = () if batch else _read_day_balances(members, balance_only_rows, mapping, formats)
-        yield ParsedStatement(
-            name,
-            "",
-            None,
-            None,
-            lines,
-            skipped_note=skipped_note,
-            gap_note=gap,
-            is_plain_csv=mapping.is_plain,
-            day_balances=day_balances,
-        )
+        titles = _find_columns(rows, has_currencies)
+        if mapping.currency:
+            yield "the currency (set by the mapping)"
+        elif titles:
+            cells = sorted({row.cell(title) for row in islice(rows, HEADER_ROWS_MAX) for title in titles} - {""})
+            yield f"the currency ({', '.join(map(repr, titles))} gives {', '.join(cells)} only in some rows)"
+        else:
+            yield "the currency (no column found)"
+    if not (mapping.skipped or _find_status_columns(rows) - mapping.mapped_titles):
+        yield "failed payments (no status column)"
+    if "account" not in mapping.column:
+        yield "the account number (no column mapped)"
 
 
 def _read_day_balances(
@@ -438,15 +522,41 @@ def _read_day_balances(
     The result is empty unless every row that moves money has a balance. `balance_only_rows` change the balance but are
     not statement lines. Raise `MatchingError` if the balances contradict the column mapping.
     """
-    title = next(
-        filter(
-            RUNNING_BALANCE_TITLE.fullmatch,
-            (rows or balance_only_rows)[0].index_by_title if rows or balance_only_rows else (),
-        ),
-        None,
-    )
-    if title is None:
-        return ()
+    for title in _list_balance_columns(rows or balance_only_rows, mapping, formats):
+        if day_balances := _read_balance_column(title, rows, balance_only_rows, mapping, formats):
+            return day_balances
+    return ()
+
+
+def _list_balance_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> Iterator[str]:
+    """Yield the titles of the columns that may be a running balance, the most likely first."""
+    known_titles = list(filter(RUNNING_BALANCE_TITLE.fullmatch, rows[0].index_by_title if rows else ()))
+    yield from known_titles
+    if mapping.name in BUILT_IN_MAPPINGS:
+        return
+    excluded_titles = {*known_titles, *map(str.lower, mapping.required_titles)}
+    sample = [(row, _parse_row_amounts(row, mapping, formats)) for row in islice(rows, BALANCE_SAMPLE_ROWS)]
+    fits_by_title = Counter[str]()
+    for title in _find_columns(rows, has_amounts):
+        # Subtracting the fee a second time recognizes the column even if gross amounts were mapped as net.
+        for fee_count in () if title in excluded_titles else (1, 2):
+            with suppress(MatchingError):
+                fits_by_title[title] += count_consistent_steps(
+                    BalanceStep(date.min, amount, _parse_amount_cell(row, title, formats))
+                    for row, money in sample
+                    if (amount := money.gross - fee_count * money.fee)
+                )
+    yield from (title for title, fits in fits_by_title.most_common() if fits)
+
+
+def _read_balance_column(
+    title: str,
+    rows: Sequence[CsvRow],
+    balance_only_rows: Sequence[CsvRow],
+    mapping: ColumnMapping,
+    formats: _FileFormats,
+) -> tuple[DayBalances, ...]:
+    """Return the result of `_read_day_balances` for one column, which is empty if it is not a running balance."""
     steps, balance_only_lines = CompressedList[BalanceStep](), {row.line_number for row in balance_only_rows}
     fees = list[int]()
     try:
@@ -487,7 +597,8 @@ def _read_table(
             if not missing_titles:
                 completed_mapping = _add_currency_column(mapping, titles, header.sample_rows)
                 if "currency" not in completed_mapping.column and not _find_fixed_currency(completed_mapping):
-                    require_heading_currency(text, header, account_currency.currency)
+                    has_heading = require_heading_currency(text, header, account_currency.currency)
+                    completed_mapping = completed_mapping._replace(has_currency_heading=has_heading)
                 return completed_mapping, _read_rows(text, header, titles, completed_mapping)
             if 3 * len(missing_titles) <= 2 * len(mapping.required_titles) or len(mappings) == 1:
                 nearest_miss = min(nearest_miss, _NearMiss(len(missing_titles), mapping.name, missing_titles))
@@ -544,7 +655,12 @@ def _read_translated_paypal(
 
 def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: ColumnMapping) -> CompressedList[CsvRow]:
     """Return the CSV file's data rows, keeping only the columns that the column mapping and the safety checks need."""
-    needed_titles = {*mapping.column.values(), *chain(*mapping.columns.values()), *mapping.skipped}
+    needed_titles = {*mapping.mapped_titles, *mapping.skipped}
+    if mapping.name not in BUILT_IN_MAPPINGS:  # The checks must also see untitled columns and those with equal titles.
+        titled_indexes = set(
+            {title: index for index, title in enumerate(titles) if title or "" in needed_titles}.values()
+        )
+        titles = [title if index in titled_indexes else f"column {index + 1}" for index, title in enumerate(titles)]
     needed_titles.update(filter(RUNNING_BALANCE_TITLE.fullmatch, titles))
     needed_titles.update(_find_significant_columns(header, titles, mapping))
     if mapping.name == paypal.MAPPING_NAME:
@@ -576,13 +692,18 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
 
 
 def _find_significant_columns(header: HeaderRow, titles: Sequence[str], mapping: ColumnMapping) -> Iterator[str]:
-    """Yield the titles of CSV columns that could mark a row as failed, as outgoing or as another account's.
+    """Yield the titles of CSV columns that could hold a status, a side, an account, a currency or a balance.
 
     They are checked even if the user's column mapping ignores them.
     """
     for index, title in enumerate(titles if mapping.name not in BUILT_IN_MAPPINGS else ()):
-        cells = {row[index].lower() for row in header.sample_rows if index < len(row)}
-        if STATUS_TITLE.fullmatch(title) or ACCOUNT_TITLE.fullmatch(title) or (title and cells <= SIGN_BY_SIDE.keys()):
+        cells = [row[index].lower() for row in header.sample_rows if index < len(row)]
+        if (
+            STATUS_TITLE.fullmatch(title)
+            or ACCOUNT_TITLE.fullmatch(title)
+            or set(cells) <= SIGN_BY_SIDE.keys()
+            or any(has_contents(cells) for has_contents in (has_currencies, has_amounts, has_statuses))
+        ):
             yield title
 
 
@@ -590,7 +711,8 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
     """Raise `MatchingError` if a CSV column that the column mapping ignores shows that a row would be misread, for
     example because the payment failed.
     """
-    mapped_titles = {name.lower() for name in (*mapping.column.values(), *chain(*mapping.columns.values()))}
+    mapped_titles, status_titles = mapping.mapped_titles, _find_status_columns(rows)
+    number_titles = set(_find_columns(rows, has_amounts)) - status_titles
     titles = (
         [
             name
@@ -607,8 +729,8 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
     for title in titles:
         if ACCOUNT_TITLE.fullmatch(title) and not (title in skip_titles or "account" in mapping.column):
             _require_one_account(rows, title, mapping)
-        is_status = STATUS_TITLE.fullmatch(title) and title not in skip_titles
-        for row in rows:
+        is_status = title in status_titles and title not in skip_titles
+        for row in () if title in number_titles else rows:
             reason = (
                 f"line {row.line_number} has {row.cell(title)!r} under {title!r}, a column that the mapping ignores"
             )

@@ -245,6 +245,9 @@ class MatchingSession:
                         else ""
                     )
                     print_note(f"{path}: {summary}{left_out}")
+                    checks = (check for statement in statements for check in statement.list_skipped_checks())
+                    if skipped_checks := ", ".join(dict.fromkeys(checks)):
+                        print_note(f"{path}: not checked: {skipped_checks}")
             if len(deferred_errors) == len(pending_paths):
                 return errors_by_path | deferred_errors
             pending_paths = list(deferred_errors)
