@@ -361,8 +361,8 @@ class AccountQuery(PageQuery, kw_only=True):
     """Only accounts with one of these codes."""
     status: list[StatusName] = []
     """Only accounts with at least one of these statuses. An `active` account is not frozen, closed or blocked."""
-    overdrawn: bool = False
-    """Only accounts whose balance is past zero on the side that their `limit` restricts."""
+    overdrawn: bool | None = None
+    """With `true`, only accounts past zero on the side that their `limit` restricts. With `false`, only the others."""
     balance_min: SignedAmount | None = None
     """Lowest `balance`, inclusive. It needs `ledger`."""
     balance_max: SignedAmount | None = None

@@ -1,5 +1,6 @@
 """Operations on accounts: creation, updates, balances, statements and search."""
 
+from itertools import filterfalse
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -191,7 +192,8 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
         search["metadata"] = parse_metadata_filter(query.metadata)
     if query.reference:
         search["reference"] = parse_reference(query.reference)
-    search["statuses"], search["overdrawn"] = [AccountStatus[name.upper()] for name in query.status], query.overdrawn
+    search["statuses"] = [AccountStatus[name.upper()] for name in query.status]
+    search["overdrawn"] = query.overdrawn is True
     if query.ledger is not None:
         ledger = await call.session.ledger_by_code(query.ledger)
         search["ledger"] = ledger.ledger
@@ -202,8 +204,14 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
     elif query.balance_min is not None or query.balance_max is not None:
         raise invalid_field("ledger", "is required in a search by balance", "FIELD_MISSING")
     page = await read_first_page(call.session.client.account_pages(cursor=query.cursor, **search))
-    accounts = [await _render_account(call.session, state) for state in page]
+    states = filterfalse(_is_overdrawn, page) if query.overdrawn is False else page
+    accounts = [await _render_account(call.session, state) for state in states]
     return outputs.AccountList(bool(page.next_cursor), page.next_cursor or None, accounts)
+
+
+def _is_overdrawn(state: AccountState) -> bool:
+    limit, balance = name_balance_limit(state.flags), state.balance.posted
+    return (limit == "debits" and balance < 0) or (limit == "credits" and balance > 0)
 
 
 async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> outputs.AccountHistory:

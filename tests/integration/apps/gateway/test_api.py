@@ -576,6 +576,22 @@ def test_an_update_keeps_omitted_controls_and_null_removes_them(books: Books) ->
     assert books.get("/v1/accounts", 400, balance_min="1")["field"] == "ledger"
 
 
+def test_overdrawn_true_and_false_divide_the_accounts_between_them(books: Books) -> None:
+    for name, limit in (("debtor", "debits"), ("overpaid", "credits"), ("saver", "debits"), ("unlimited", None)):
+        limits = {"limit": limit, "overdraft_limit": "50"} if limit else {}
+        books.post("/v1/accounts", {"id": books.id(name), "name": name, "ledger": "EUR", "code": 917} | limits)
+    for payer, payee in (("debtor", "overpaid"), ("unlimited", "saver")):
+        sides = {"debit": books.id(payer), "credit": books.id(payee)}
+        books.post("/v1/transfers", {"id": books.id(f"from-{payer}"), "amount": "20", "ledger": "EUR"} | sides)
+
+    def find(**filters: str) -> set[str]:
+        return {account["name"] for account in books.read_all("/v1/accounts", code=917, **filters)}
+
+    assert find(overdrawn="true") == {"debtor", "overpaid"}
+    assert find(overdrawn="false") == {"saver", "unlimited"}
+    assert len(find()) == 4
+
+
 def test_days_are_closed_in_order_and_then_have_a_report(books: Books) -> None:
     # The days lie before the value dates of all other tests, which share this cluster.
     assert books.get("/v1/days/2001-03-01/report", 400)["code"] == "DAY_NOT_CLOSED"
