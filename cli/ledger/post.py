@@ -78,8 +78,9 @@ class _AmountCommand(click.Command):
 @click.option(
     "--force",
     is_flag=True,
-    help="Skip the balance limit and the payment, day and month limits. The account can be overdrawn without "
-    "bound, so use it only for a payment that has already happened elsewhere.",
+    help="Skip blocks, balance limits, maximum balances and the payment, day and month limits. The transfer can "
+    "overdraw an account without bound or break a court order, so use it only for a "
+    "payment that has already happened elsewhere.",
 )
 @click.option(
     "--limit-exempt",
