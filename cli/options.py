@@ -16,7 +16,7 @@ from apps.common.conflicts import format_conflict_warning
 from apps.common.connection import STALE
 from apps.common.output import explain_outcome
 from apps.common.target import ClusterTarget
-from apps.common.values import id_text, parse_id, parse_time
+from apps.common.values import id_text, parse_id, parse_point_in_time, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
@@ -80,6 +80,7 @@ def _validate_ledger_spec(text: str) -> str:
 ID: Final = ParsedParamType("id", _parse_id_argument)
 TIME: Final = ParsedParamType("time", parse_time)
 """Parameter type for a date or time, which it converts to nanoseconds since the Unix epoch."""
+POINT_IN_TIME: Final = ParsedParamType("time", parse_point_in_time)
 NEW_LEDGER: Final = ParsedParamType("code:scale", _validate_ledger_spec)
 
 folder_option = click.option(

@@ -83,6 +83,8 @@ def _choose_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int | 
         ExitCode.DATA_MISSING,
         f"{archive} is empty, because its first backup did not finish: run `backup` again",
     )
+    if at_ns is not None and at_ns // NS_PER_US == last_ns // NS_PER_US:  # The archive's end, as commands print it.
+        at_ns = min(at_ns, last_ns)
     until_ns = manifest.last_consistent_time(last_ns if at_ns is None else at_ns)
     if not first_ns <= until_ns <= last_ns:
         earliest_time = format_timestamp(

@@ -4,7 +4,7 @@ import re
 import uuid
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
-from typing import Final
+from typing import Final, NamedTuple
 
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_S, NS_PER_US, format_amount, format_timestamp
@@ -171,6 +171,30 @@ def parse_time(text: str) -> int:
     if not 0 < time_ns <= TIME_NS_MAX:
         raise ValueError(f"the time {text} is not between 1970 and 2262")
     return time_ns
+
+
+class PointInTime(NamedTuple):
+    """The value of an `--at` option, in nanoseconds since 1970."""
+
+    written_ns: int
+    """The time as the user wrote it, for output."""
+    last_ns: int
+    """The latest time that counts."""
+
+
+def parse_point_in_time(text: str) -> PointInTime:
+    """Parse the time up to which transfers count. Raises ValueError if the text is invalid.
+
+    A date means the start of its day, before the transfers with that value date. A time is inclusive. Without digits
+    for nanoseconds it covers its entire microsecond, because commands print booking times without those digits.
+    """
+    time_ns = parse_time(text)
+    try:
+        date.fromisoformat(text)
+    except ValueError:
+        is_exact = time_ns <= EARLY_DATE_ORDINAL_MAX or _NANOSECOND_DIGITS.search(text)
+        return PointInTime(time_ns, time_ns if is_exact else min(time_ns + NS_PER_US - 1, TIME_NS_MAX))
+    return PointInTime(time_ns, time_ns - 1)
 
 
 def describe_restored_data(until_ns: int, *, beyond: bool) -> str:

@@ -9,10 +9,10 @@ from apps.common.cluster_file import (
     ClusterShape,
 )
 from apps.common.output import print_line
-from apps.common.values import describe_restored_data
+from apps.common.values import PointInTime, describe_restored_data
 from cli.cluster.kernels import compile_with_progress
 from cli.options import (
-    TIME,
+    POINT_IN_TIME,
     archive_argument,
     new_folder_option,
     plain_option,
@@ -26,13 +26,13 @@ from cli.security.certs import print_start_instructions
 @click.command()
 @archive_argument
 @new_folder_option
-@click.option("--at", "at_ns", type=TIME, help="Restore as of this time (UTC). Defaults to the end of the archive.")
+@click.option("--at", type=POINT_IN_TIME, help="Restore as of this time (UTC). Defaults to the end of the archive.")
 @replicas_option
 @routers_option
 @port_option
 @plain_option
 def restore(
-    archive: Path, folder: Path, at_ns: int | None, replicas: int, routers: int, port: int | None, plain: bool
+    archive: Path, folder: Path, at: PointInTime | None, replicas: int, routers: int, port: int | None, plain: bool
 ) -> None:
     """Create a new cluster from a backup archive.
 
@@ -50,6 +50,7 @@ def restore(
     from apps.backups.new_cluster import restore_cluster
 
     shape, report = ClusterShape(0, replicas, routers, port), partial(click.echo, err=True)
+    at_ns = max(at.written_ns, at.last_ns) if at else None  # Value dates do not matter, so a date stays midnight.
     until_ns, beyond, secure = restore_cluster(archive, folder, at_ns, shape, report, plain=plain)
     print_line(f"Restored a new cluster in {folder}, with {describe_restored_data(until_ns, beyond=beyond)}.")
     print_line(

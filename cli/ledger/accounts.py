@@ -37,13 +37,13 @@ from apps.common.connection import (
 )
 from apps.common.output import json_option, print_json, print_json_list, print_line, print_table
 from apps.common.references import Reference, format_reference
-from apps.common.values import format_amount, format_timestamp, id_text, parse_amount, parse_balance
+from apps.common.values import PointInTime, format_amount, format_timestamp, id_text, parse_amount, parse_balance
 from cli.ledger.account_controls import add_control_options, choose_block, controls_to_json, list_blocks, list_controls
 from cli.ledger.account_history import history
 from cli.options import (
     BASIS_BY_NAME,
     ID,
-    TIME,
+    POINT_IN_TIME,
     basis_option,
     build_account_refusal,
     stale_option,
@@ -800,8 +800,7 @@ def _report_outcome(
 @click.argument("accounts", type=ID, nargs=-1, required=True)
 @click.option(
     "--at",
-    "time_ns",
-    type=TIME,
+    type=POINT_IN_TIME,
     help="Show balances as of this time, or the start of this date (UTC). Defaults to now.",
 )
 @basis_option
@@ -812,7 +811,7 @@ def _report_outcome(
 def balance(
     server: Server,
     accounts: tuple[bytes, ...],
-    time_ns: int | None,
+    at: PointInTime | None,
     basis: str,
     consistency: Consistency | None,
     buckets: bool,
@@ -829,16 +828,17 @@ def balance(
 
     Example: `posting-engine balance name:alice --at 2026-12-01`
     """
-    if time_ns is None:
+    if at is None:
         print_accounts(
             server, accounts, read_accounts(server, accounts, consistency=consistency, buckets=buckets), as_json=as_json
         )
         return
+    time_ns = at.written_ns
     rows = [
         (
             account,
             fetch_account_ledger(server, account),
-            _fetch_balance_at(server, account, time_ns, basis, consistency),
+            _fetch_balance_at(server, account, at.last_ns, basis, consistency),
         )
         for account in accounts
     ]
@@ -874,11 +874,10 @@ def balance(
 def _fetch_balance_at(
     server: Server, account: bytes, time_ns: int, basis: str, consistency: Consistency | None
 ) -> GetBalanceAtResponse:
-    # The API includes the given instant. Subtract 1 ns so that a date means the balance at the start of that day.
     request = GetBalanceAtRequest(
         account=account,
         basis=BASIS_BY_NAME[basis],
-        time=time_ns - 1,
+        time=time_ns,
         consistency=consistency,
         with_reserved=True,
     )

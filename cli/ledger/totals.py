@@ -26,8 +26,8 @@ from apps.common.totals_report import (
     render_totals_csv,
     reporting_faults,
 )
-from apps.common.values import format_timestamp, id_text
-from cli.options import TIME, basis_option, chart_option, server_options
+from apps.common.values import PointInTime, format_timestamp, id_text
+from cli.options import POINT_IN_TIME, TIME, basis_option, chart_option, server_options
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient, Basis, Totals
 from postingengine.total_lines import LEVELS_MAX, Grouping
@@ -40,7 +40,7 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
     "--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only this account code. May be repeated."
 )
 @click.option("--ledger", help="Only this ledger, by code or number.")
-@click.option("--at", "at_ns", type=TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
+@click.option("--at", type=POINT_IN_TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
 @click.option(
     "--from",
     "from_ns",
@@ -73,7 +73,7 @@ def totals(
     name: str,
     codes: tuple[int, ...],
     ledger: str | None,
-    at_ns: int | None,
+    at: PointInTime | None,
     from_ns: int,
     basis: str,
     grouping: Grouping,
@@ -106,8 +106,8 @@ def totals(
                 name=name,
                 codes=codes,
                 ledger=ledger_number,
-                at=at_ns,
-                from_time=from_ns,
+                at=at.last_ns if at else None,
+                from_time=min(from_ns, at.last_ns) if at and from_ns == at.written_ns else from_ns,
                 basis=Basis[basis.upper()],
                 accounts_max=accounts_max,
             )
@@ -120,14 +120,15 @@ def totals(
     if not reports:
         advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
         click.echo(f"no such account existed at that time{advice}", err=True)
+    at_ns = at.written_ns if at and result.at == at.last_ns else result.at
     if as_csv:
-        click.echo(render_totals_csv(reports, grouping, from_ns, result.at, basis), nl=False)
+        click.echo(render_totals_csv(reports, grouping, from_ns, at_ns, basis), nl=False)
     elif as_json:
-        period = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(result.at)}
+        period = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(at_ns)}
         print_json(period | {"basis": basis, "ledgers": [_report_to_json(report, grouping) for report in reports]})
     elif reports:
         _print_reports(reports, grouping, has_period=bool(from_ns))
-        print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(result.at)}")
+        print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(at_ns)}")
 
 
 def _require_all_lines(result: Totals, accounts_max: int) -> None:

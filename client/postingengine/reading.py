@@ -22,7 +22,7 @@ from postingengine.sending.balancer import Endpoints
 from postingengine.sending.load_shedding import LoadShedder
 from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
 from postingengine.statements import Basis
-from postingengine.transfers import Time, time_ns
+from postingengine.transfers import Time, inclusive_time_ns
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1 import types_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
@@ -178,7 +178,7 @@ class Reader(ABC):
         request = messages.GetBalanceAtRequest(
             account=as_id(account, "account"),
             basis=f"BASIS_{Basis(basis).name}",
-            time=time_ns(time, "time", is_of_old=True),
+            time=inclusive_time_ns(time, "time", is_of_old=True),
             consistency=self.consistency(freshness),
         )
         return await self.read(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)

@@ -371,6 +371,15 @@ def time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
     return value
 
 
+def inclusive_time_ns(value: Time, field_name: str, *, is_of_old: bool = False) -> int:
+    """Convert the time up to which entries count, like `time_ns`.
+
+    A datetime covers its entire microsecond, so that an entry's `booked_at` includes that entry.
+    """
+    first_ns = time_ns(value, field_name, is_of_old=is_of_old)
+    return min(first_ns + 999, _TIME_NS_MAX) if first_ns and isinstance(value, datetime) else first_ns
+
+
 def _out_of_range(
     amount: int, ledger: int, expires_after_s: int, code: int, flags: int, effective_at: Time
 ) -> InvalidItem:

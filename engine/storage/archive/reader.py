@@ -15,7 +15,7 @@ from engine.core.formats.log_record import read_encoded_marks, read_record_kind
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.formatting import format_timestamp
+from engine.formatting import NS_PER_US, format_timestamp
 from engine.storage.archive.cold_prefix import fetch_cold_blocks, read_prefix
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
 from engine.storage.archive.partial_commits import OpenPartialCommits, mask_partial_commits
@@ -106,7 +106,7 @@ def _require_consistent_at(data: bytes, header: BlockHeader, time_ns: int) -> No
         raise EngineStopped(
             ExitCode.REFUSED,
             f"the groups' clocks were too far apart at {format_timestamp(time_ns)} to restore that time: "
-            f"use `restore --at {format_timestamp(span[0] - 1)}` or earlier",
+            f"use `restore --at {format_timestamp(span[0] - NS_PER_US)}` or earlier",
         )
 
 
@@ -166,8 +166,8 @@ def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped
         return error
     return EngineStopped(
         error.code,
-        f"{error}, or restore only the intact part with `restore --at {format_timestamp(last_intact_ns - 1)}` or "
-        "earlier",
+        f"{error}, or restore only the intact part with `restore --at {format_timestamp(last_intact_ns - NS_PER_US)}` "
+        "or earlier",
     )
 
 

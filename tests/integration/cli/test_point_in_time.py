@@ -1,0 +1,43 @@
+"""Tests that all readers of a past balance agree on the transfers that a point in time includes."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from apps.gateway.values import format_time
+from postingengine import AsyncClient
+from tests.support.clusters.running_cluster import running, two_groups
+
+
+@pytest.mark.long
+async def test_booking_time_includes_its_transfer_and_a_date_means_the_start_of_its_day(tmp_path: Path) -> None:
+    async def read_balances(*options: str) -> list[int]:
+        (account,) = json.loads(await cluster.command("balance", payee.hex(), "--json", *options))
+        totals = json.loads(await cluster.command("totals", "--code", "7", "--json", *options))
+        assert account["at"] == totals["at"]
+        return [account["balance"], totals["ledgers"][0]["balance"]]
+
+    config = two_groups(tmp_path)
+    async with running(config) as cluster, AsyncClient(config.routers[0].grpc) as client:
+        (payer,), (payee,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(payer)
+        await cluster.node.make_accounts(payee, code=7)
+        await cluster.command("post", payer.hex(), payee.hex(), "5.00", "--id", "1", "--effective", "2025-03-07")
+        (receipt,) = json.loads(await cluster.command("transfer", "1", "--json"))
+        (entry,) = [entry async for entry in client.statement(payee)]
+
+        for basis, at, expected in (
+            ("booked", receipt["timestamp"], 500),
+            ("booked", format_time(entry.timestamp), 500),
+            ("booked", format_time(entry.timestamp - 1), 0),
+            ("value", "2025-03-07", 0),
+            ("value", "2025-03-07T00:00:00Z", 500),
+            ("value", "2025-03-08", 500),
+        ):
+            assert await read_balances("--basis", basis, "--at", at) == [expected] * 2, at
+        assert "up to 2025-03-07" in await cluster.command(
+            "totals", "--basis=value", "--from=2025-03-07", "--at=2025-03-07"
+        )
+        assert (await client.balance_at(payee, entry.booked_at)).posted == 500
+        assert (await client.totals(codes=[7], at=entry.booked_at)).ledgers["EUR"].balance == 500
