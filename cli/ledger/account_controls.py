@@ -7,8 +7,8 @@ import click
 
 from apps.common.values import format_amount
 from cli.options import ParsedParamType
+from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
 from postingengine.amounts import unsigned
-from postingengine.messages import BLOCK_REASON_BYTES_MAX
 from postingengine.texts import fault_in
 from postingengine.v1.account_pb2 import AccountState
 

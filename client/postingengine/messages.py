@@ -10,6 +10,7 @@ from typing import Final, cast
 
 import grpc
 
+from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
 from postingengine.accounts import (
     Account,
     AccountFlag,
@@ -45,7 +46,6 @@ LEDGER_MAX: Final = (1 << 32) - 1
 CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
 ZONE_BYTES_MAX: Final = 64
-BLOCK_REASON_BYTES_MAX: Final = 256
 
 _CONTROL_FIELDS: Final = frozenset({"debit_block", "credit_block", "balance_max", "add_balance_limit", "redact"})
 _ABSENT_ID: Final = IdBytes(NO_ID)

@@ -1,21 +1,29 @@
-"""Account metadata: the display name of an account, and the command that owns it.
+"""Account metadata, which holds the *labels* of an account: its display name, and the command that owns it.
 
 Metadata is kept in the store by account id, not in the ledger state, because an account row has no free word and no
 ledger rule reads it. Accounts without metadata cost nothing. Add a new field at the end of `AccountMetadata`, with a
 default that means "none". Existing data then stays valid, and an engine that does not know the field stops when it
 meets it.
 
-Each value carries a version of the account row. The higher version wins regardless of arrival order, so a late retry
-never undoes a newer change.
+A command carries its labels as tagged settings (`engine.core.formats.tagged_settings`). Before log record version 19,
+they followed the command in a record of their own. Each value therefore carries a version of the account row, and the
+higher version wins regardless of arrival order.
 """
 
-from typing import Final
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
 from unicodedata import normalize
 
 import msgspec
 
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import Kind, Words
+from engine.core.formats.tagged_settings import AccountSettings
+
 FIRST_VERSION: Final = 1
 """The version of a newly created account."""
+ADOPTED_VERSION: Final = 0
+"""The version of labels that a repeated creation gave to an account without any. The account's history omits them."""
 
 
 class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -30,10 +38,22 @@ class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
 
 
 class SetAccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set beside accounts"):
-    """A logged change that sets the metadata of one or more accounts."""
+    """A logged change that sets the metadata of accounts, for groups that cannot log tagged settings yet."""
 
     accounts: tuple[tuple[bytes, AccountMetadata], ...]
     """Pairs of account id and new metadata."""
+
+
+class MetadataChange(NamedTuple):
+    """The labels that an account gets with one version. Labels that `settings` omits stay unchanged."""
+
+    account: bytes
+    version: int
+    settings: AccountSettings
+
+
+NO_METADATA: Final = AccountMetadata(ADOPTED_VERSION - 1)
+_LABEL_NAMES: Final = AccountMetadata.__struct_fields__[1:]
 
 
 def normalize_account_name(name: str) -> str:
@@ -41,6 +61,29 @@ def normalize_account_name(name: str) -> str:
     return normalize("NFC", name)
 
 
-def is_newer_metadata(before: AccountMetadata | None, after: AccountMetadata) -> bool:
-    """Return whether new metadata replaces the stored metadata, which requires a higher version."""
-    return before is None or after.version > before.version
+def select_labels(settings: AccountSettings) -> AccountSettings:
+    """Return the labels among a command's settings."""
+    return {name: settings[name] for name in _LABEL_NAMES if name in settings}
+
+
+def list_labels(metadata: AccountMetadata) -> AccountSettings:
+    """Return all labels of an account, including the empty labels."""
+    return {name: getattr(metadata, name) for name in _LABEL_NAMES}
+
+
+def describe_metadata_changes(commands: Words, tagged: Iterable[AccountSettings]) -> Iterator[MetadataChange]:
+    """Yield one change per accepted command, given the commands' rows, shape (n, 16), and their tagged settings."""
+    for command, settings in zip(unpack(commands.tobytes()), tagged, strict=True):
+        if command.kind == Kind.CREATE_ACCOUNT:
+            yield MetadataChange(command.id, FIRST_VERSION, settings)
+        else:
+            yield MetadataChange(command.debit, command.timeout_or_version + 1, settings)
+
+
+def apply_metadata_change(values: dict[bytes, AccountMetadata], change: MetadataChange) -> AccountMetadata | None:
+    """Apply a change to the metadata of accounts, and return the new value, or None if the change has no effect."""
+    before, labels = values.get(change.account, NO_METADATA), select_labels(change.settings)
+    if not labels or change.version <= before.version:
+        return None
+    values[change.account] = after = msgspec.structs.replace(before, version=change.version, **labels)
+    return after

@@ -61,7 +61,7 @@ from engine.core.limit_zones import ZONE_NUMBERS
 
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14
-"""The maximum number of digits in a velocity limit's amount, not counting trailing zeros."""
+"""The most significant digits that a row holds of a limit. `engine.core.account_amounts` handles longer limits."""
 SHORT_DIGITS_MAX: Final = 10
 """The value of `DIGITS_MAX` in a command that also sets controls."""
 SETS_LIMITS_FLAG: Final = 128

@@ -55,7 +55,6 @@ See `engine.core.formats.texts` for the encoding.
 NO_TEXTS: Final[Texts] = {}
 ID_BYTES: Final = 16
 BLOCK_FIELDS: Final = ("debit_block", "credit_block")
-BLOCK_REASON_BYTES_MAX: Final = 256
 UNICODE_FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
 
@@ -138,9 +137,6 @@ def _register_metadata(
         raise TextRefused("metadata", fault)
     value = encode_metadata_text(kind, reference, description, metadata)
     if reasons != NO_BLOCK_REASONS:
-        for field, reason in zip(BLOCK_FIELDS, reasons, strict=True):
-            if reason:
-                _check_text(reason, field, BLOCK_REASON_BYTES_MAX)
         value = add_block_reasons(value, reasons)
     key = compute_metadata_key(value)
     texts[key] = value

@@ -15,7 +15,8 @@ ignore `since`, the former names and the replaced values.
 
 Former names exist for paged searches. A search is sorted by name, so a rename between two pages would move an account
 across the cursor, and the search would repeat or skip the account. Every page therefore sorts by the names as of one
-log index, which the page token carries.
+log index, which the page token carries. A redaction deletes the account's former names. Before log record version 19 it
+kept them, and it could even keep the current name, so readers must also check `AccountTextStore.select_redacted`.
 
 The journal holds every change in the block of its log record, and the transaction that appends the block also updates
 this database. Changes that are applied but not yet saved are in memory. Any thread may read.
@@ -32,14 +33,25 @@ from typing import Final, cast
 import lmdb
 import msgspec
 
-from engine.core.account_metadata import AccountMetadata, SetAccountMetadata, is_newer_metadata
+from engine.core.account_metadata import (
+    ADOPTED_VERSION,
+    AccountMetadata,
+    MetadataChange,
+    SetAccountMetadata,
+    apply_metadata_change,
+    describe_metadata_changes,
+    list_labels,
+)
 from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.records import LAST_WORD, Words, extract_outcomes
+from engine.core.formats.tagged_settings import REDACT, decode_settings_payload, decode_tagged_settings
 from engine.core.name_pattern import NamePattern
+from engine.core.outcomes import took_effect
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.account_texts import AccountTextStore
 from engine.storage.environment import RecordPayloadStore, read_prefixed_items
-from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
+from engine.storage.journal.block import HEADER_BYTES, decode_block
 from engine.storage.journal.rows import PackedBlock
 
 DATABASE: Final = b"beside"
@@ -57,6 +69,7 @@ _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
 _BY_VERSION: Final = b"v"
 _LOG_INDEX_BYTES: Final = 8
+_KINDS_WITH_METADATA: Final = (RecordKind.EVENTS, RecordKind.CHANGE)
 _decoder: Final = msgspec.msgpack.Decoder(AccountMetadata)
 
 MetadataByAccount = dict[bytes, AccountMetadata]
@@ -98,27 +111,21 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         super().end_save()
         self.texts.end_save()
 
-    def add_change(self, change: object) -> None:
-        """Keep the account metadata that a log record sets in memory until it is saved.
-
-        Ignore other kinds of change.
-        """
-        if isinstance(change, SetAccountMetadata):
-            previous_metadata = self.read([account for account, _ in change.accounts])
-            for account, value in change.accounts:
-                if is_newer_metadata(previous_metadata.get(account), value):
-                    previous_metadata[account] = self._unsaved[account] = value
-            self.has_any = True
+    def add_changes(self, changes: Sequence[MetadataChange]) -> None:
+        """Keep the account metadata that a log record sets in memory until it is saved."""
+        values = self.read([change.account for change in changes])
+        for change in changes:
+            if value := apply_metadata_change(values, change):
+                self._unsaved[change.account], self.has_any = value, True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the account metadata changes in the given journal blocks, within the caller's LMDB transaction."""
         self.texts.save(transaction)
-        for block in blocks:
-            if read_record_kind(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
-                change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_offset :]))
-                if isinstance(change, SetAccountMetadata):
-                    self.has_any = True
-                    self._put(transaction, change, block.log_index)
+        for packed_block in blocks:
+            if (kind := read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:])) in _KINDS_WITH_METADATA:
+                block = decode_block(packed_block.data)
+                for change in list_metadata_changes(kind, block.rows, block.extra):
+                    self._put(transaction, change, packed_block.log_index)
 
     def read(self, accounts: Iterable[bytes]) -> MetadataByAccount:
         """Return the metadata of `accounts`, keyed by account id. Accounts without metadata are omitted."""
@@ -141,8 +148,8 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
         `cursor` is the value that the previous page returned, and the last page returns b"".
 
-        An account whose id fails `is_visible` is skipped. It does not count toward the limit on keys and no page ends
-        at it, because a cursor contains an account's name and id.
+        A redacted account is skipped, and so is an account whose id fails `is_visible`. No page ends at such an
+        account, because a cursor contains an account's name and id.
         """
         accounts, keys_read = list[bytes](), 0
         if self._database is None:
@@ -157,6 +164,9 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
                 if not is_visible(key[-ID_BYTES:]):
                     continue
                 was_valid = any(is_valid for _, is_valid in periods)
+                may_end_page = was_valid or keys_read + 1 == NAME_KEYS_PER_PAGE_MAX
+                if may_end_page and self.texts.is_redacted(transaction, key[-ID_BYTES:]):
+                    continue
                 if was_valid and len(accounts) == count:
                     return accounts, cursor
                 if was_valid:
@@ -205,30 +215,39 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         expected_names = sorted(_name_key(account, value) for account, value in expected_metadata.items() if value.name)
         return saved_metadata == expected_metadata and names == expected_names
 
-    def _put(self, transaction: lmdb.Transaction, change: SetAccountMetadata, log_index: int) -> None:
-        database = self._database
-        encoded_log_index = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
-        for account, value in change.accounts:
-            encoded_metadata = transaction.get(_BY_ID + account, db=database)
-            previous_metadata = None if encoded_metadata is None else self._decode(encoded_metadata)
-            if not is_newer_metadata(previous_metadata, value):
-                continue
-            transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
-            if previous_metadata is not None and encoded_metadata is not None:
-                transaction.put(_version_key(account, previous_metadata.version), encoded_metadata, db=database)
-            if previous_metadata is not None and previous_metadata.name == value.name:
-                continue
-            if previous_metadata is not None and previous_metadata.name:
-                key = _name_key(account, previous_metadata)
-                since_log_index = transaction.pop(key, db=database) or b""
-                if (
-                    since_log_index != encoded_log_index
-                ):  # No search can see a name that one log record both gave and took.
-                    transaction.put(_BY_FORMER_NAME + key[1:] + encoded_log_index, since_log_index, db=database)
+    def _put(self, transaction: lmdb.Transaction, change: MetadataChange, log_index: int) -> None:
+        database, account = self._database, change.account
+        encoded_previous = transaction.get(_BY_ID + account, db=database)
+        previous = None if encoded_previous is None else self._decode(encoded_previous)
+        if (value := apply_metadata_change({account: previous} if previous else {}, change)) is None:
+            return
+        self.has_any = True
+        transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
+        if previous is None or encoded_previous is None:
             if value.name:
-                transaction.put(
-                    _name_key(account, value), b"" if previous_metadata is None else encoded_log_index, db=database
-                )
+                transaction.put(_name_key(account, value), b"", db=database)
+            return
+        transaction.put(_version_key(account, previous.version), encoded_previous, db=database)
+        encoded_log_index = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
+        if previous.name not in ("", value.name):
+            key = _name_key(account, previous)
+            # No search can see a name that one log record both gave and took.
+            if (since_log_index := transaction.pop(key, db=database) or b"") != encoded_log_index:
+                transaction.put(_BY_FORMER_NAME + key[1:] + encoded_log_index, since_log_index, db=database)
+        if value.name not in ("", previous.name):
+            transaction.put(_name_key(account, value), encoded_log_index, db=database)
+        if REDACT in change.settings:
+            self._delete_former_names(transaction, account)
+
+    def _delete_former_names(self, transaction: lmdb.Transaction, account: bytes) -> None:
+        with transaction.cursor(db=self._database) as cursor:
+            prefixes, has_entry = set[bytes](), cursor.set_range(_BY_VERSION + account)
+            while has_entry and bytes(cursor.key()).startswith(_BY_VERSION + account):
+                prefixes.add(_BY_FORMER_NAME + _name_key(account, self._decode(cursor.value()))[1:])
+                has_entry = cursor.next()
+            for prefix in prefixes:
+                while cursor.set_range(prefix) and bytes(cursor.key()).startswith(prefix):
+                    cursor.delete()
 
     def _decode(self, value: bytes | memoryview) -> AccountMetadata:
         try:
@@ -242,13 +261,18 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
             ) from error
 
 
-def apply_metadata_change(values: MetadataByAccount, block: Block) -> None:
-    """Apply a journal block's account metadata change, if it has one, to the dictionary `values`."""
-    change = decode_change(block.extra) if read_record_kind(block.preamble) == RecordKind.CHANGE else None
-    if isinstance(change, SetAccountMetadata):
-        for account, value in change.accounts:
-            if is_newer_metadata(values.get(account), value):
-                values[account] = value
+def list_metadata_changes(kind: RecordKind, rows: Words, payload: bytes) -> list[MetadataChange]:
+    """Return the changes of account metadata in a journal block of any kind, given its rows and its payload."""
+    if kind == RecordKind.CHANGE and isinstance(change := decode_change(payload), SetAccountMetadata):
+        return [MetadataChange(account, value.version, list_labels(value)) for account, value in change.accounts]
+    if kind != RecordKind.EVENTS or not payload:
+        return []
+    settings, outcomes = decode_settings_payload(payload), extract_outcomes(rows[:, LAST_WORD]).tolist()
+    accepted = {row: tagged for row, tagged in settings.by_row.items() if took_effect(outcomes[row])}
+    return [
+        *describe_metadata_changes(rows[list(accepted)], map(decode_tagged_settings, accepted.values())),
+        *(MetadataChange(id, ADOPTED_VERSION, decode_tagged_settings(labels)) for id, labels in settings.adopted),
+    ]
 
 
 def _name_key(account: bytes, metadata: AccountMetadata) -> bytes:

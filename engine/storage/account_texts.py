@@ -101,6 +101,17 @@ class AccountTextStore(RecordPayloadStore[AccountTexts]):
         unsaved_texts, saved_items = self._look_up(accounts, _BY_ID)
         return unsaved_texts | {key[1:]: self._decode(value) for key, value in saved_items}
 
+    def select_redacted(self, accounts: Collection[bytes]) -> set[bytes]:
+        """Return the redacted accounts among `accounts`."""
+        return {account for account, texts in self.read(accounts).items() if texts.is_redacted}
+
+    def is_redacted(self, transaction: lmdb.Transaction, account: bytes) -> bool:
+        """Return whether an account is redacted in memory or in the snapshot of the caller's LMDB transaction."""
+        if (texts := self._unsaved.get(account) or self._saving.get(account)) is not None:
+            return texts.is_redacted
+        value = transaction.get(_BY_ID + account, db=self._database)
+        return value is not None and self._decode(value).is_redacted
+
     def find(
         self, pairs: Iterable[bytes], *, cursor: bytes, count: int, is_visible: Callable[[bytes], bool] = lambda _: True
     ) -> tuple[list[bytes], bytes]:

@@ -1,5 +1,6 @@
 """Repeats the recorded effects of a journal block on the ledger state, without validating anything."""
 
+from engine.core.account_amounts import write_tagged_amounts
 from engine.core.apply.batch import (
     advance_position,
     apply_change,
@@ -12,6 +13,7 @@ from engine.core.formats.log_record import (
     read_format_version,
     read_record_kind,
 )
+from engine.core.formats.tagged_settings import decode_settings_payload
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
@@ -28,6 +30,9 @@ def replay_block(ledger_state: LedgerState, block: Block) -> None:
         advance_position(ledger_state, block.rows, block.header.timestamp_ns, read_format_version(block.preamble))
     elif not block.extra:
         replay_rows(ledger_state, block.rows, block.header.timestamp_ns, block.origins)
+    elif read_record_kind(block.preamble) == RecordKind.EVENTS:
+        replay_rows(ledger_state, block.rows, block.header.timestamp_ns, block.origins)
+        write_tagged_amounts(ledger_state, block.rows, decode_settings_payload(block.extra).by_row)
     elif read_record_kind(block.preamble) == RecordKind.STEPS:
         replay_steps(
             ledger_state,

@@ -45,6 +45,7 @@ from engine.core.formats.records import (
     extract_outcomes,
     to_signed,
 )
+from engine.core.formats.tagged_settings import AccountSettings
 from engine.core.formats.texts import ResolvedReference, may_have_texts
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
@@ -53,6 +54,7 @@ from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import IS_LATER_STEP, decode_block_steps, read_booking_times, read_row_steps
 from engine.storage.journal.texts import StoredTexts
+from engine.storage.tagged_settings import read_tagged_settings
 
 EVENTS_MAX: Final = 8190
 """Maximum number of events in one response, which is about 1 MiB."""
@@ -139,6 +141,8 @@ class JournalEvents(NamedTuple):
     """A superset of the kinds of event in this batch."""
     texts: Mapping[int, ResolvedReference] = MappingProxyType({})
     """The texts of each event that has any, by event index."""
+    tagged_settings: Mapping[int, AccountSettings] = MappingProxyType({})
+    """The tagged settings of the `limit_commands` that have any, by the command's timestamp."""
     limit_commands: tuple[tuple[int, Event], ...] = ()
     """(event index, stored row) for each account command that sets velocity limits, because `packed` omits the
     limits.
@@ -307,6 +311,7 @@ class _EventCollector:
         self._kinds: set[int] = set()
         self._requested: list[tuple[int, int, int]] = []
         self._limit_commands: list[tuple[int, Event]] = []
+        self._tagged_settings: dict[int, AccountSettings] = {}
         self._adjusted: list[tuple[int, int]] = []
         self._booked: list[tuple[int, int]] = []
 
@@ -344,6 +349,7 @@ class _EventCollector:
             self._as_of_ns,
             is_end,
             frozenset(self._kinds),
+            tagged_settings=self._tagged_settings,
             limit_commands=tuple(self._limit_commands),
             adjusted=tuple(self._adjusted),
             booked=tuple(self._booked),
@@ -366,6 +372,7 @@ class _EventCollector:
             self._limit_commands += zip(
                 (self._count + limit_rows).tolist(), unpack(rows[limit_rows].tobytes()), strict=True
             )
+            self._tagged_settings |= read_tagged_settings(block, row_indexes[limit_rows].tolist())
             rows = without_limits(rows)
         if Kind.ADJUST in self._kinds:
             self._append_adjustments(rows)

@@ -43,6 +43,7 @@ from engine.core.runs.results import RunResults
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.account_metadata import list_metadata_changes
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.cold.records import ReleaseCopies, decode_cold_change
 from engine.storage.cross_group.run_loader import list_commit_rows, load_runs
@@ -58,6 +59,7 @@ from engine.storage.record_loader import (
     preload_first_steps,
 )
 from engine.storage.stored_state import StoredState
+from engine.storage.tagged_settings import apply_tagged_settings
 
 Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
@@ -133,7 +135,7 @@ class RecordApplier:
             result = apply_settings(self._ledger_state, decode_settings(record.extra), record.timestamp_ns)
         elif record.kind == RecordKind.CHANGE:
             change = decode_change(record.extra)
-            self._store.account_metadata.add_change(change)
+            self._store.account_metadata.add_changes(list_metadata_changes(record.kind, record.rows, record.extra))
             result = apply_change(self._ledger_state, change, record.timestamp_ns)
         elif record.kind == RecordKind.COLD:
             record = record._replace(extra=self._store.cold.apply(log_index, record.extra))
@@ -151,8 +153,9 @@ class RecordApplier:
         if record.version >= MARK_RULES:
             staged = attach_marks(self._ledger_state, staged, read_encoded_marks(record.preamble))
         result = apply_staged_batch(self._ledger_state, staged, record.timestamp_ns, record.version)
+        extra = record.extra and apply_tagged_settings(self._ledger_state, self._store.account_metadata, record, result)
         self.pending_block = PendingBlock(
-            log_index, term, record.preamble, record.extra, result, buffer, None, lookup, was_preloaded
+            log_index, term, record.preamble, extra, result, buffer, None, lookup, was_preloaded
         )
         if not is_entire_batch(result.rows, lookup) and len(
             retries := (result.results["flags"] & _REPLAYED).nonzero()[0]

@@ -36,9 +36,9 @@ from engine.core.formats.log_record import (
     read_record_kind,
 )
 from engine.core.formats.records import RECORD_BYTES, Words
-from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.short_path import SINGLE_REQUEST_BYTES_MAX
+from engine.storage.account_metadata import list_metadata_changes
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.block_replay import replay_block
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
@@ -279,12 +279,12 @@ class StateMachine:
         self.report_rows()
         self._failed = True
         block = decode_block(data)
-        if read_record_kind(block.preamble) == RecordKind.TEXTS:
+        if (kind := read_record_kind(block.preamble)) == RecordKind.TEXTS:
             self._store.texts.add_payload(block.extra)
-        elif read_record_kind(block.preamble) == RecordKind.CHANGE:
-            self._store.account_metadata.add_change(decode_change(block.extra))
-        elif read_record_kind(block.preamble) == RecordKind.COLD:
+        elif kind == RecordKind.COLD:
             self._store.cold.apply(header.log_index, block.extra)
+        elif changes := list_metadata_changes(kind, block.rows, block.extra):
+            self._store.account_metadata.add_changes(changes)
         replay_block(self.ledger_state, block)
         self._writer.append_replayed(block, data)
         self._failed = False

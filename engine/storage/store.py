@@ -221,7 +221,7 @@ class Store:
                 self.cold.apply(packed_block.log_index, decode_block(packed_block.data).extra)
             elif kind == RecordKind.TEXTS:
                 self.texts.add_payload(decode_block(packed_block.data).extra)
-            elif self.texts.has_any and packed_block.data[EXTRA_SIZE_BYTES] == NO_EXTRA:
+            elif self.texts.has_any and kind == RecordKind.EVENTS:
                 self.note_applied_rows(decode_block(packed_block.data).rows)
         self.begin_save()
         with write_transaction(self.environment, self.folder) as transaction:

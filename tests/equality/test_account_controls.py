@@ -88,8 +88,7 @@ def test_block_reasons_change_independently_of_other_texts_and_are_compared_on_a
         for fields, message in (
             ({"debit_block": "x" * 257}, "debit_block: "),
             ({"credit_block": "two\nlines"}, "credit_block: "),
-            ({"balance_max": uint128(10**14 + 1)}, "at most 14 significant digits"),
-            ({"debit_block": "", "debit_limits": Limits(day_max=uint128(10**10 + 1))}, "in a separate update"),
+            ({"balance_max": uint128(1 << 127)}, "must be below 2^127"),
             ({"add_balance_limit": "ACCOUNT_FLAG_FROZEN"}, "add_balance_limit is 4"),
             ({"redact": True}, "only a closed account"),
             ({"redact": True, "closed": True, "name": "kept"}, "cannot also set name"),

@@ -94,8 +94,7 @@ func (AccountFlag) EnumDescriptor() ([]byte, []int) {
 	return file_postingengine_v1_account_proto_rawDescGZIP(), []int{0}
 }
 
-// Velocity limits for one side of an account, in minor units. Each limit must be below 2^127 and have at most 14
-// significant digits, or 10 in a command that also sets a block, a maximum balance or `add_balance_limit`. The value
+// Velocity limits for one side of an account, in minor units. Each limit must be below 2^127. The value
 // 2^128 - 1 means no limit.
 //
 // A POST or RESERVE counts towards the limits when it is made. An amount that is later released or reversed no longer
@@ -298,7 +297,7 @@ type Account struct {
 	// Free text for people to read. Up to 256 bytes of UTF-8, as in Transfer.
 	Description string `protobuf:"bytes,8,opt,name=description,proto3" json:"description,omitempty"`
 	// The display name, such as Assets:Cash:EUR. One line of up to 256 bytes of UTF-8. Names need not be unique. If an
-	// account without a name is created again with one, it takes that name.
+	// open account that never had a name is created again with one, it takes that name.
 	Name string `protobuf:"bytes,9,opt,name=name,proto3" json:"name,omitempty"`
 	// The name of the program that owns the account for its own bookkeeping. ListAccounts hides such accounts unless
 	// `with_kept` is set. Up to 64 bytes of UTF-8.
@@ -322,8 +321,8 @@ type Account struct {
 	// The reason why credits are blocked, or empty if they are not, as in `debit_block`. The refusal is CREDITS_BLOCKED.
 	CreditBlock string `protobuf:"bytes,16,opt,name=credit_block,json=creditBlock,proto3" json:"credit_block,omitempty"`
 	// The maximum of credits posted + credits reserved - debits posted, minor units. Omitted if there is no maximum. A
-	// transfer without FORCE that would exceed it is refused with CREDIT_LIMIT_EXCEEDED. It must be below 2^127 and have
-	// at most 14 significant digits. A split account or an account with CREDITS_MUST_NOT_EXCEED_DEBITS cannot have one.
+	// transfer without FORCE that would exceed it is refused with CREDIT_LIMIT_EXCEEDED. It must be below 2^127.
+	// A split account or an account with CREDITS_MUST_NOT_EXCEED_DEBITS cannot have one.
 	BalanceMax *Uint128 `protobuf:"bytes,17,opt,name=balance_max,json=balanceMax,proto3" json:"balance_max,omitempty"`
 }
 
@@ -504,7 +503,7 @@ type AccountUpdate struct {
 	Reference []byte `protobuf:"bytes,8,opt,name=reference,proto3" json:"reference,omitempty"`
 	// The reason for the update, as the caller defines it. Range 0 to 65535.
 	Code uint32 `protobuf:"varint,9,opt,name=code,proto3" json:"code,omitempty"`
-	// The new display name, as in Account. If omitted, the name is unchanged.
+	// The new display name, as in Account. If omitted, the name is unchanged. A replay ignores this field.
 	Name *string `protobuf:"bytes,10,opt,name=name,proto3,oneof" json:"name,omitempty"`
 	// New velocity limits on money leaving the account. If omitted, they are unchanged.
 	DebitLimits *Limits `protobuf:"bytes,11,opt,name=debit_limits,json=debitLimits,proto3" json:"debit_limits,omitempty"`

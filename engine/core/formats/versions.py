@@ -17,6 +17,7 @@ VARIABLE_LEG: Final = 1 << 2
 ADJUSTMENT: Final = 1 << 3
 BUCKET_PAUSE: Final = 1 << 4
 SETS_CONTROLS: Final = 1 << 16
+TAGGED_SETTINGS: Final = 1 << 18
 
 # Features of calls.
 CALL_ORDER: Final = 1 << 5
@@ -41,6 +42,7 @@ BUCKETS: Final = 1 << 15
 """The group is upgraded, and has a bucket of a split account."""
 
 VERSION_TABLE: Final = (
+    (log_record.ISOLATION_RULES, TAGGED_SETTINGS),
     (log_record.CONTROL_RULES, SETS_CONTROLS),
     (log_record.CONTROL_RULES, BLOCKED_ABORT),
     (log_record.WITHDRAWAL_RULES, CHAIN_STEP | UPGRADED),

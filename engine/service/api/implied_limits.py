@@ -39,11 +39,12 @@ from engine.core.formats.records import (
 from engine.core.kernel.accounts import CREDIT_LIMITED, DEBIT_LIMITED
 from engine.core.outcomes import Outcome
 from engine.replication.interface import LEVEL_8
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, refused, with_item_index
+from engine.rpc.account_codec import AccountCommands
+from engine.rpc.faults import Reason, refused, with_item_index
 from engine.rpc.responses import BatchResponse
-from engine.rpc.texts import Texts
+from engine.service.api.account_commands import post_commands
 from engine.service.api.creation_conflicts import correct_flag_conflicts
-from engine.service.api.post_requests import fault_item_index, post
+from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 from postingengine.v1.types_pb2 import Consistency
@@ -60,9 +61,10 @@ _LIMIT_NOT_NAMED: Final = refused(
 
 
 async def post_with_implied_limits(
-    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts
+    replica: Replica, commands: AccountCommands, caller: Caller, deadline_s: float
 ) -> BatchResponse:
-    """Post account commands, shape (n, 16), like `post`, and add the implied debit limits. Raises `CallFailed`."""
+    """Post account commands like `post_commands`, and add the implied debit limits. Raises `CallFailed`."""
+    rows = commands.rows
     implies_limit = (
         (extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT)
         & (rows[:, LAST_WORD] & (_DEBIT_LIMIT | _CREDIT_LIMIT) == 0)
@@ -73,22 +75,18 @@ async def post_with_implied_limits(
         is_new = await replica.read(
             Consistency(), deadline_s, lambda: replica.machine.ledger_state.locate_accounts(ids) < 0
         )
-        new_items = set(np.flatnonzero(implies_limit & is_new).tolist()) - set(map(fault_item_index, faults))
-        faults = sorted(
-            [*faults, *(with_item_index(_LIMIT_NOT_NAMED, item) for item in new_items)], key=fault_item_index
-        )
+        new_items = np.flatnonzero(implies_limit & is_new).tolist()
+        commands = commands.with_faults(with_item_index(_LIMIT_NOT_NAMED, item) for item in new_items)
     limited_rows = rows.copy()
     limited_rows[implies_limit, LAST_WORD] |= _DEBIT_LIMIT
-    response = await post(replica, limited_rows, faults, caller, deadline_s, texts)
+    response = await post_commands(replica, commands._replace(rows=limited_rows), caller, deadline_s)
     response = await correct_flag_conflicts(replica, limited_rows, response, deadline_s)
     _warn_of_unenforced_overdrafts(replica, rows[response.results["outcome"] == Outcome.ACCOUNT_UPDATED], caller)
     items = np.flatnonzero(implies_limit & (response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS))
     if not len(items):
         return response
-    try:
-        retry = await post(replica, rows[items], [], caller, deadline_s, texts)
-    except CallFailed as error:  # The other accounts of the batch may have been created.
-        raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error
+    as_sent = AccountCommands(rows[items], [], commands.texts, [commands.tagged[item] for item in items.tolist()])
+    retry = await post_commands(replica, as_sent, caller, deadline_s)
     results = response.results.copy()
     results[items] = retry.results
     retry_faults = [with_item_index(fault, int(items[fault_item_index(fault)])) for fault in retry.faults]

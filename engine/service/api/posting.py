@@ -16,11 +16,11 @@ from engine.core.outcomes import Outcome
 from engine.core.settings import owns_all_slots
 from engine.core.velocity_limits import names_velocity_limits
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
+from engine.rpc.account_codec import AccountCommands, encode_accounts, encode_updates
 from engine.rpc.batch import clamp_attempt, require_count
 from engine.rpc.faults import (
     CallFailed,
     Fault,
-    Logged,
     Reason,
     outcome_unknown,
     refused,
@@ -29,7 +29,6 @@ from engine.rpc.faults import (
 )
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.internal_reads import InternalContext, Response
-from engine.rpc.message_codec import accounts_to_rows, updates_to_rows
 from engine.rpc.near_ids import make_ids
 from engine.rpc.reads.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.responses import (
@@ -40,10 +39,8 @@ from engine.rpc.responses import (
 )
 from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
 from engine.rpc.streams import NumberedBatch, Streams
-from engine.rpc.texts import NO_TEXTS, Texts
 from engine.rpc.totals import TotalsHandler
 from engine.rpc.transfer_balances import add_balances, get_transfer_balances
-from engine.service.account_metadata import log_created_metadata, log_updated_names, require_upgraded
 from engine.service.api.callers import (
     caller_identity,
     is_forwarded,
@@ -55,11 +52,11 @@ from engine.service.api.ledgers import find_inactive_ledger_faults
 from engine.service.api.post_requests import (
     CountResults,
     fault_item_index,
-    index_faults_by_item,
     read_post_request,
     serve_post,
 )
 from engine.service.api.reads import build_read_queues
+from engine.service.api.separate_labels import require_upgraded
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
 from engine.service.reading.account_sums import AccountSumReader
@@ -69,6 +66,7 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.subscriptions.cursors import SubscriptionCursors
 from engine.service.writing.submission import Caller, Priority
+from engine.service.writing.write_scope import WriteScope
 from engine.settings.ledgers import list_ledgers
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.account_pb2 import AccountResult
@@ -260,20 +258,11 @@ class PostingServicer:
     async def CreateAccounts(self, request: CreateAccountsRequest, context: Context) -> CreateAccountsResponse:  # noqa: N802
         """Create accounts through the log."""
         require_count(len(request.accounts), "accounts")
-        texts, deadline = Texts(), deadline_s(context, self._post_timeout_s)
-        zones = await resolve_zone_numbers(self._replica, request.accounts, caller_identity(context), deadline)
-        rows, faults = accounts_to_rows(request.accounts, texts, zones)
-        ledger_faults = find_inactive_ledger_faults(self._replica.settings(), rows)
-        faults = (
-            sorted(
-                {**index_faults_by_item(ledger_faults), **index_faults_by_item(faults)}.values(), key=fault_item_index
-            )
-            if ledger_faults
-            else faults
-        )
-        results, indexes = await self._post_accounts(rows, faults, request.attempt, context, texts)
         deadline = deadline_s(context, self._post_timeout_s)
-        await log_created_metadata(self._replica, request.accounts, results, caller_identity(context), deadline)
+        zones = await resolve_zone_numbers(self._replica, request.accounts, caller_identity(context), deadline)
+        commands = encode_accounts(request.accounts, zones)
+        commands = commands.with_faults(find_inactive_ledger_faults(self._replica.settings(), commands.rows))
+        results, indexes = await self._post_accounts(commands, request.attempt, context)
         return CreateAccountsResponse(results=results, log_indexes=indexes)
 
     async def UpdateAccounts(self, request: UpdateAccountsRequest, context: Context) -> UpdateAccountsResponse:  # noqa: N802
@@ -283,11 +272,7 @@ class PostingServicer:
             require_upgraded(self._replica)
         deadline = deadline_s(context, self._post_timeout_s)
         zones = await resolve_zone_numbers(self._replica, request.updates, caller_identity(context), deadline)
-        texts = Texts()
-        rows, faults = updates_to_rows(request.updates, zones, texts)
-        results, indexes = await self._post_accounts(rows, faults, request.attempt, context, texts)
-        deadline = deadline_s(context, self._post_timeout_s)
-        await log_updated_names(self._replica, request.updates, results, caller_identity(context), deadline)
+        results, indexes = await self._post_accounts(encode_updates(request.updates, zones), request.attempt, context)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
 
     async def _serve_receipts(self, reads: list[Read]) -> None:
@@ -353,9 +338,9 @@ class PostingServicer:
             raise CallFailed(_ROUTER_REQUIRED)
 
     async def _post_accounts(
-        self, rows: Words, faults: list[Fault], attempt: int, context: Context, texts: Texts = NO_TEXTS
+        self, commands: AccountCommands, attempt: int, context: Context
     ) -> tuple[list[AccountResult], list[GroupLogIndex]]:
-        sender = parse_request_metadata(context)
+        rows, sender = commands.rows, parse_request_metadata(context)
         require_placement(sender, self._replica)
         if len(find_control_commands(rows)):
             self._replica.gate.require_controls()
@@ -367,11 +352,9 @@ class PostingServicer:
             require_upgraded(self._replica)
             await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             await ensure_default_zone_logged(self._replica, caller.identity, deadline)
-        response = await post_with_implied_limits(self._replica, rows, faults, caller, deadline, texts)
-        if names_limits:  # a concurrent calendar change may not have seen these limits
-            try:
+        with WriteScope():
+            response = await post_with_implied_limits(self._replica, commands, caller, deadline)
+            if names_limits:  # a concurrent calendar change may not have seen these limits
                 await ensure_day_ends_logged(self._replica, caller.identity, deadline)
-            except CallFailed as error:  # the rows were logged
-                raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error
-        response = await self._freezes.wait_for_freezes(rows, response, deadline)
+            response = await self._freezes.wait_for_freezes(rows, response, deadline)
         return account_results(response), log_indexes(response.log_indexes)

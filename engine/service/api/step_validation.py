@@ -18,7 +18,7 @@ from engine.core.kernel.step_payload import are_single_transfer_steps
 from engine.core.validation import fault_text
 from engine.replication.interface import LEVEL_7, LEVEL_8
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.service.account_metadata import outdated_replicas
+from engine.service.api.separate_labels import outdated_replicas
 from engine.service.replica import Replica
 from engine.service.writing.single_step import SingleStep
 from engine.service.writing.submission import Caller

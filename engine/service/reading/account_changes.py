@@ -10,14 +10,17 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 
 from engine.core import velocity_limits
-from engine.core.account_metadata import FIRST_VERSION, AccountMetadata
+from engine.core.account_controls import decode_control_changes
+from engine.core.account_metadata import FIRST_VERSION, list_labels
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Kind
+from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
+from engine.core.formats.tagged_settings import NO_SETTINGS, AccountSettings
 from engine.core.formats.texts import ResolvedReference
 from engine.core.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
 from engine.host.threads import TimeSlicer
+from engine.rpc.account_codec import REDACTED_SETTINGS, decode_command_settings, write_settings
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.message_codec import build_control_changes, id_or_empty, ids_to_words
+from engine.rpc.message_codec import id_or_empty, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
 from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -26,10 +29,11 @@ from engine.service.reading.statements import StatementReader, account_not_found
 from engine.service.replica import Replica
 from engine.storage.events import read_row_callers
 from engine.storage.journal.journal import Journal
+from engine.storage.tagged_settings import read_tagged_settings
 from engine.storage.views.account_updates import UpdatesNotIndexed
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
-from postingengine.v1.account_pb2 import Account, AccountUpdate, Limits
+from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest, ListAccountChangesResponse
 from postingengine.v1.types_pb2 import ReadPoint
@@ -43,7 +47,7 @@ _UNLISTED_FIELDS: Final = frozenset(
     ("id", "account", "ledger", "expected_version", "reference", "code", "overdraft_limit", "frozen", "closed")
 )
 """The fields of AccountUpdate that change nothing, or that every update has."""
-_REDACTED_FIELDS: Final = ("name", "description", "metadata", "debit_block", "credit_block")
+_REDACTED_FIELDS: Final = ("description", "metadata", *REDACTED_SETTINGS)
 
 
 class _CurrentAccount(NamedTuple):
@@ -121,11 +125,9 @@ def _read_changes(
     rows = store.journal.rows_at(np.array(positions, np.uint64))
     commands, texts = list(unpack(rows.tobytes())), store.texts.read_row_texts(rows)
     names = store.account_metadata.read_versions(account, versions[0], versions[-1])
-    is_redacted = any(
-        current_texts.is_redacted for current_texts in store.account_metadata.texts.read([account]).values()
-    )
+    is_redacted = bool(store.account_metadata.texts.select_redacted([account]))
     zones = [zone.name for zone in ledger_state.zones]
-    changes, callers = list[AccountChange](), _read_callers(store.journal, positions)
+    changes, (callers, tagged_settings) = list[AccountChange](), _read_blocks(store.journal, positions)
     for version in versions:
         index = version - first_version
         command, position = commands[index], positions[index]
@@ -137,17 +139,20 @@ def _read_changes(
             position=position,
         )
         command_texts = texts.get(command.reference) or ResolvedReference(command.reference, "", "")
-        if command.kind == Kind.CREATE_ACCOUNT:
-            _describe_creation(change.created, command, command_texts, names.get(version))
-            _describe_limits(change.created, command, zones)
-            _describe_controls(change.created, command, command_texts)
+        tagged = tagged_settings.get(command.timestamp)
+        if tagged is None:  # Before log record version 19, the labels had a record of their own.
+            tagged = list_labels(names[version]) if version in names else NO_SETTINGS
+        request: Account | AccountUpdate = change.created if version == FIRST_VERSION else change.update
+        write_settings(request, decode_command_settings(command, command_texts.block_reasons, tagged))
+        if zone := velocity_limits.decode_zone_number(command):
+            request.limits_time_zone = BUSINESS_DAYS if zone == SELECT_BUSINESS_DAYS else zones[zone - 1]
+        if version == FIRST_VERSION:
+            _describe_creation(change.created, command, command_texts)
         else:
-            _describe_update(change.update, command, command_texts, names.get(version))
-            _describe_limits(change.update, command, zones)
-            _describe_controls(change.update, command, command_texts)
+            _describe_update(change.update, command, command_texts)
             change.changed_fields.extend(_list_changed_fields(change.update, command, commands[index - 1]))
         if is_redacted:
-            _hide_texts(change.created if version == FIRST_VERSION else change.update)
+            _hide_texts(request)
         changes.append(change)
     return changes
 
@@ -162,33 +167,28 @@ def _hide_texts(request: Account | AccountUpdate) -> None:
         request.metadata["redacted"] = REDACTED_TEXT
 
 
-def _read_callers(journal: Journal, positions: list[int]) -> list[str]:
-    """Return the name of the caller who requested each of the rows at the ascending `positions`, or "" if unknown."""
-    callers, slicer = list[str](), TimeSlicer()
+def _read_blocks(journal: Journal, positions: list[int]) -> tuple[list[str], dict[int, AccountSettings]]:
+    """Return the caller of each row at the ascending `positions`, or "", and the rows' tagged settings by timestamp."""
+    callers, tagged_settings, slicer = list[str](), dict[int, AccountSettings](), TimeSlicer()
     while len(callers) < len(positions) and (block := journal.block_at(positions[len(callers)])) is not None:
         names, numbers = read_row_callers(block)
         rows = [at - block.header.first_position for at in positions[len(callers) :] if at < block.header.end_position]
         callers += (names[number - 1] if number else "" for number in numbers[rows].tolist())
+        tagged_settings |= read_tagged_settings(block, rows)
         slicer.pause_if_due()
-    return callers
+    return callers, tagged_settings
 
 
-def _describe_creation(
-    account: Account, command: Event, texts: ResolvedReference, names: AccountMetadata | None
-) -> None:
+def _describe_creation(account: Account, command: Event, texts: ResolvedReference) -> None:
     account.id, account.ledger, account.code = command.id, command.ledger, command.code
     account.flags.extend(cast("AccountFlagMessage", int(flag)) for flag in AccountFlag if command.flags & flag)
     account.overdraft_limit.CopyFrom(uint128(command.amount))
     account.reference, account.reference_text = id_or_empty(texts.reference), texts.reference_text
     account.description = texts.description
     account.metadata.update(dict(texts.metadata))
-    if names is not None:
-        account.name, account.kept_by = names.name, names.kept_by
 
 
-def _describe_update(
-    update: AccountUpdate, command: Event, texts: ResolvedReference, names: AccountMetadata | None
-) -> None:
+def _describe_update(update: AccountUpdate, command: Event, texts: ResolvedReference) -> None:
     update.id, update.account, update.ledger, update.code = command.id, command.debit, command.ledger, command.code
     update.expected_version, update.reference = command.timeout_or_version, id_or_empty(texts.reference)
     update.overdraft_limit.CopyFrom(uint128(command.amount))
@@ -197,38 +197,11 @@ def _describe_update(
     update.clear_metadata = texts.replaces_metadata and not texts.metadata
     if texts.new_description is not None:
         update.description = texts.new_description
-    if names is not None:
-        update.name = names.name
-
-
-def _describe_limits(request: Account | AccountUpdate, command: Event, zones: list[str]) -> None:
-    """Add the velocity limits that a command sets. `zones` holds the names of the time zones, from number 1 on."""
-    if not command.flags & velocity_limits.SETS_LIMITS_FLAG:
-        return
-    limits = [None if limit is None else uint128(limit) for limit in velocity_limits.decode_limits(command)]
-    for side, (payment, day, month) in ((request.debit_limits, limits[:3]), (request.credit_limits, limits[3:])):
-        if not payment is day is month is None:
-            side.CopyFrom(Limits(payment_max=payment, day_max=day, month_max=month))
-    if zone := velocity_limits.decode_zone_number(command):
-        request.limits_time_zone = BUSINESS_DAYS if zone == SELECT_BUSINESS_DAYS else zones[zone - 1]
-
-
-def _describe_controls(request: Account | AccountUpdate, command: Event, texts: ResolvedReference) -> None:
-    """Add the blocks, the maximum balance, the added balance limit or the redaction that a command sets."""
-    if (controls := build_control_changes(command, texts.block_reasons)) is None:
-        return
-    if isinstance(request, AccountUpdate):
-        request.add_balance_limit, request.redact = controls.added_balance_limit, controls.redacted
-        if request.redact:  # The row also lifts the blocks and empties the texts, although the request omits them.
-            for field in (*_REDACTED_FIELDS, "clear_metadata"):
-                request.ClearField(field)
-            return
-    if controls.HasField("debit_block"):
-        request.debit_block = controls.debit_block
-    if controls.HasField("credit_block"):
-        request.credit_block = controls.credit_block
-    if controls.HasField("balance_max"):
-        request.balance_max.CopyFrom(controls.balance_max)
+    controls = decode_control_changes(command)
+    update.add_balance_limit, update.redact = cast("AccountFlagMessage", controls.added_limit), controls.redacts
+    if update.redact:  # The command also lifts the blocks and empties the texts, although the request omits them.
+        for field in (*_REDACTED_FIELDS, "clear_metadata"):
+            update.ClearField(field)
 
 
 def _list_changed_fields(update: AccountUpdate, command: Event, previous: Event) -> list[str]:

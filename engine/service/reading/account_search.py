@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_metadata import FIRST_VERSION, AccountMetadata, normalize_account_name
+from engine.core.account_metadata import NO_METADATA, AccountMetadata, normalize_account_name
 from engine.core.formats.records import (
     CREATION_POSITION,
     FLAGS_WORD,
@@ -77,7 +77,6 @@ SCAN_ROWS_MAX: Final = 1 << 20
 SCAN_CHUNK_ROWS: Final = 1 << 14
 INDEX_KEY_BYTES_MAX: Final = 480
 """The longest key in a page token. With the index's own prefix or suffix, it stays within LMDB's limit of 511 bytes."""
-_NO_METADATA: Final = AccountMetadata(FIRST_VERSION)
 
 
 class _AccountMatches(NamedTuple):
@@ -197,6 +196,8 @@ class AccountSearchReader:
         for item, (page_ids, cursor) in enumerate(pages):
             # An update may have changed an account's metadata since the index was read.
             listed = select_accounts_with_pairs(map(accounts.__getitem__, page_ids), searches[item].request.metadata)
+            if searches[item].request.name:
+                listed = [account for account in listed if not account.state.redacted]
             is_filtered = False
             if (state_filter := searches[item].state_filter) is not None:
                 has_all_buckets = owns_all_slots(replica.settings(), replica.identity.group)
@@ -308,11 +309,9 @@ def _find_in_index(
     limit, visible_ledgers = request.page_size, frozenset(request.visible_ledgers)
 
     def is_visible(account: bytes) -> bool:
-        if not visible_ledgers or is_in_ledgers(ledger_state, account, visible_ledgers):
-            return True
         if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
             raise CallFailed(_SEARCH_LATE)
-        return False
+        return not visible_ledgers or is_in_ledgers(ledger_state, account, visible_ledgers)
 
     # Every acknowledged update has been saved, unless the read is stale.
     log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
@@ -355,7 +354,7 @@ def _filter_by_metadata(replica: Replica, accounts: list[bytes], request: ListAc
         is_visible = not account_metadata.kept_by or request.with_kept or bool(request.reference)
         return is_visible and (not request.name or pattern.matches(account_metadata.name))
 
-    return [account for account in accounts if passes(metadata.get(account, _NO_METADATA))]
+    return [account for account in accounts if passes(metadata.get(account, NO_METADATA))]
 
 
 def _name_cursor(state: list[object]) -> _NameCursor:

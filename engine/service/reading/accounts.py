@@ -36,6 +36,7 @@ from engine.service.reading.account_encoding import AccountSnapshot, LimitPeriod
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_atomically
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
+from postingengine.account_settings import LABELS
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 
@@ -237,14 +238,15 @@ def _load_texts(
         names, current_texts = store.read(set(ids)), store.texts.read(set(ids))
         for row_index, account_id in zip(row_indexes.tolist(), ids, strict=True):
             if name := names.get(account_id):
-                accounts[row_index].name, accounts[row_index].kept_by = name.name, name.kept_by
+                for label in LABELS:
+                    setattr(accounts[row_index], label.name, getattr(name, label.name))
             if texts := current_texts.get(account_id):
                 account = accounts[row_index]
                 account.description = account.description if texts.description is None else texts.description
                 account.metadata.clear()
                 account.metadata.update(dict(decode_pairs(texts.pairs)))
                 account.debit_block, account.credit_block = texts.block_reasons
-                if texts.is_redacted:  # The name is removed by a later log record.
+                if texts.is_redacted:  # Before log record version 19, a later record removed the name.
                     account.name = ""
                     redacted_rows.add(row_index)
     return {row_index: account.SerializeToString() for row_index, account in accounts.items()}, redacted_rows

@@ -8,13 +8,15 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.account_amounts import VELOCITY_LIMIT_NAMES, decode_amounts
 from engine.core.formats.log_record import read_callers
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
+from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import ResolvedReference
 from engine.core.settings import Settings
 from engine.core.settings_change import describe_settings
-from engine.core.velocity_limits import NO_LIMIT, decode_limits
+from engine.core.velocity_limits import NO_LIMIT
 from engine.formatting import format_amount
 from engine.service.replica import Replica
 from engine.storage.events import JournalEvents
@@ -132,9 +134,10 @@ def describe_limit_updates(events: JournalEvents, settings: Settings | None) -> 
     scales, texts = {ledger.ledger: ledger.scale for ledger in settings.ledgers}, dict(events.texts)
     for index, command in events.limit_commands:
         if command.kind == Kind.UPDATE_ACCOUNT:
+            amounts = decode_amounts(command, events.tagged_settings.get(command.timestamp, NO_SETTINGS))
             limits = [
                 (name, maximum)
-                for name, maximum in zip(_LIMIT_NAMES, decode_limits(command), strict=True)
+                for name, maximum in zip(_LIMIT_NAMES, map(amounts.get, VELOCITY_LIMIT_NAMES), strict=True)
                 if maximum is not None
             ]
             scale = scales.get(command.ledger, 0)

@@ -13,20 +13,21 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from engine.core.formats.record_objects import Event
+from engine.core.account_amounts import VELOCITY_LIMIT_NAMES
+from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
-from engine.core.velocity_limits import decode_limits, sets_controls
+from engine.core.velocity_limits import sets_controls
+from engine.rpc.account_codec import build_control_changes, decode_command_settings, write_settings
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.grpc.server import Context
-from engine.rpc.message_codec import ID_BYTES, build_control_changes
+from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.message_parts import encode_varint
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.events import EVENT_KINDS, EventReader, JournalEventCursor, JournalEventFilter, JournalEvents
-from postingengine.amounts import int128, uint128
-from postingengine.v1.account_pb2 import Limits
+from postingengine.amounts import int128
 from postingengine.v1.event_pb2 import (
     AdjustedAmount,
     BookingTime,
@@ -320,6 +321,7 @@ class EventPublisher:
         The large fields are encoded by hand, because protobuf would copy them twice, which costs more than the rest of
         publishing.
         """
+        limits, controls = _build_event_settings(events)
         other_fields = SubscribeResponse(
             group=self._replica.identity.group,
             callers=events.callers,
@@ -333,12 +335,8 @@ class EventPublisher:
             next=[self._to_group_position(events.cursor)],
             as_of=as_of_ns,
             texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],
-            limits=[
-                _build_event_limits(event_index, command)
-                for event_index, command in events.limit_commands
-                if not sets_controls(command) or any(limit is not None for limit in decode_limits(command))
-            ],
-            controls=_build_event_controls(events),
+            limits=limits,
+            controls=controls,
         ).SerializeToString()
         if not events.packed:
             return other_fields
@@ -367,22 +365,16 @@ def _build_event_texts(event_index: int, texts: ResolvedReference) -> EventTexts
     )
 
 
-def _build_event_limits(event_index: int, command: Event) -> EventLimits:
-    limits = [None if limit is None else uint128(limit) for limit in decode_limits(command)]
-    debit, credit = (
-        None if payment is day is month is None else Limits(payment_max=payment, day_max=day, month_max=month)
-        for payment, day, month in (limits[:3], limits[3:])
-    )
-    return EventLimits(event=event_index, debit_limits=debit, credit_limits=credit)
-
-
-def _build_event_controls(events: JournalEvents) -> list[EventControls]:
-    controls = []
-    for event_index, command in events.limit_commands:
-        reasons = events.texts[event_index].block_reasons if event_index in events.texts else NO_BLOCK_REASONS
-        if (changes := build_control_changes(command, reasons)) is not None:
-            controls.append(EventControls(event=event_index, changes=changes))
-    return controls
+def _build_event_settings(events: JournalEvents) -> tuple[list[EventLimits], list[EventControls]]:
+    limits, controls = list[EventLimits](), list[EventControls]()
+    for index, command in events.limit_commands:
+        reasons = events.texts[index].block_reasons if index in events.texts else NO_BLOCK_REASONS
+        settings = decode_command_settings(command, reasons, events.tagged_settings.get(command.timestamp, NO_SETTINGS))
+        if not (sets_controls(command) and settings.keys().isdisjoint(VELOCITY_LIMIT_NAMES)):
+            limits.append(write_settings(EventLimits(event=index), settings))
+        if sets_controls(command):
+            controls.append(EventControls(event=index, changes=build_control_changes(command, settings)))
+    return limits, controls
 
 
 def _parse_request(request: SubscribeRequest, group: int) -> _ParsedSubscription:

@@ -16,6 +16,7 @@ from engine.core.formats import versions
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
 from engine.rpc.faults import Fault
+from engine.service.writing.call_settings import encode_record_settings
 from engine.service.writing.request_queue import QueueContext, RequestQueue
 from engine.service.writing.submission import (
     Caller,
@@ -63,6 +64,8 @@ class MarkedQueue(RequestQueue[MarkedSubmission, MarkedSubmission]):
             submissions.append(self._pop_next())
             submission.take(submission.count)
             submission.in_flight += 1
+            if submission.caller.settings is not None:  # This bounds the settings, and no transfer follows them.
+                break
         return submissions
 
     def _encode(self, parts: list[MarkedSubmission]) -> bytes:
@@ -75,11 +78,16 @@ class MarkedQueue(RequestQueue[MarkedSubmission, MarkedSubmission]):
             rows = as_words(pieces[-1])
             is_pause = extract_kinds(rows[:1, LAST_WORD])[0] == Kind.BUCKET
             features |= versions.BUCKET_PAUSE if is_pause else scan_transfers(rows)
+        extra = b""
+        if parts[-1].caller.settings is not None:
+            extra = encode_record_settings([submission.caller.settings for submission in parts], pieces)
+            features |= versions.TAGGED_SETTINGS
         return encode_log_record(
             RecordKind.EVENTS,
             pieces,
             timestamp_ns=self._context.clock_ns(),
             callers=table.entries,
+            extra=extra,
             version=self._context.choose_version(features),
             duplicates=self._context.duplicates.take(),
             marks=parts[0].marks,

@@ -28,6 +28,7 @@ from engine.core.runs.results import RunResults
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown
 from engine.rpc.texts import Texts
+from engine.service.writing.call_settings import CallSettings
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -83,6 +84,8 @@ class Caller(msgspec.Struct, frozen=True):
     """Whether the batch is part of a combined request, which may wait only for this group's log. See `MustWait`."""
     texts: Texts = {}
     """The texts that came with a part of a combined request, which are logged ahead of any of its rows."""
+    settings: CallSettings | None = None
+    """The tagged settings of the batch's account commands, which are logged in the same records as their rows."""
 
     @property
     def is_recovery_worker(self) -> bool:

@@ -26,6 +26,7 @@ from engine.core.formats.log_record import (
 )
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.rpc.faults import Fault, outcome_unknown
+from engine.service.writing.call_settings import SETTINGS_BYTES_TARGET, encode_record_settings
 from engine.service.writing.request_queue import EXPIRED_IN_QUEUE, QueueContext, RequestQueue
 from engine.service.writing.submission import (
     CallerTable,
@@ -172,6 +173,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         """Whether the last log record that was filled from the queue had only one caller."""
         self._alone_since_s = 0.0
         """The time at which a record was last filled while no other record was in flight."""
+        self._settings_bytes = 0
+        """The sum of `CallSettings.record_bytes` in the log record being filled."""
         self._is_in_order: bool | None = None
         """Whether the log record being filled must process each call's transfers strictly in order.
 
@@ -238,6 +241,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             if self._live_first_streak > LIVE_RECORDS_PER_BULK_RECORD:
                 self._live_first_streak, queues = 0, (self._ordinary, self._urgent)
         rows, target, self._is_in_order = 0, self._rows_target if self._urgent else self._bulk_rows_target, None
+        self._settings_bytes = 0
         for submissions in queues:
             rows = self._fill_from(submissions, parts, rows, target) if submissions else rows
         if parts:
@@ -274,6 +278,10 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             rows += taken_count
             if submission.next_row == submission.count:
                 submissions.popleft()
+            if (settings := submission.caller.settings) is not None:
+                self._settings_bytes += settings.record_bytes
+                if self._settings_bytes >= SETTINGS_BYTES_TARGET:
+                    return target
         return rows
 
     def _must_keep_order(self, submission: Submission) -> bool:
@@ -299,12 +307,17 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
                 are_all_resent &= caller.resends_waiting
         if features & versions.CALL_ORDER and are_all_resent:
             features |= versions.RESENT_CALLS
+        extra = b""
+        if self._settings_bytes:
+            extra = encode_record_settings([part.submission.caller.settings for part in parts], pieces)
+            features |= versions.TAGGED_SETTINGS
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         return encode_log_record(
             RecordKind.EVENTS,
             rows,
             timestamp_ns=self._context.clock_ns(),
             callers=table.entries,
+            extra=extra,
             version=self._context.choose_version(features | scan_transfers(as_words(rows))),
             duplicates=self._context.duplicates.take(),
         )

@@ -25,7 +25,8 @@ def list_retained_blocks(chunk: UnpackedChunk) -> Iterator[bytes]:
         if not is_retained.any():
             continue
         requested_indexes = np.frombuffer(block, "<u4", header.requested_count, header.requested_offset)
-        if header.extra_bytes or is_retained[requested_indexes].any():
+        has_commands = log_record.read_record_kind(block[HEADER_BYTES:]) == log_record.RecordKind.EVENTS
+        if (header.extra_bytes and not has_commands) or is_retained[requested_indexes].any():
             yield bytes(block)
             continue
         preamble = block[HEADER_BYTES : HEADER_BYTES + log_record.HEADER_BYTES]

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import ACCOUNT_DTYPE, ID, AccountFlag, Words
+from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, AccountFlag, Words
+from engine.core.kernel.accounts import CLOSED
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.storage.account_metadata import AccountMetadataStore, NameBatch
@@ -80,6 +81,9 @@ def select_accounts(
             rows = ledger_state.find_accounts(np.frombuffer(batch.ids, np.uint64).reshape(-1, 2))
             items = np.flatnonzero((rows >= 0) & (rows < len(table)))
             items = items[is_candidate[rows[items]]]
+            closed = {batch.read_entry(item)[1]: item for item in items[table[rows[items], FLAGS_WORD] & CLOSED != 0]}
+            if redacted := names.texts.select_redacted(closed):
+                items = np.setdiff1d(items, [closed[account] for account in redacted])
             level_numbers[rows[items]] = NO_LEVEL
             if wanted.levels_max:
                 for level_items in _divide_by_level(batch, items, level_start, selection.levels, wanted.levels_max):

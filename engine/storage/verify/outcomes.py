@@ -6,6 +6,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.plan import DIGEST_BYTES
@@ -36,10 +37,11 @@ from engine.core.formats.records import (
     Words,
     extract_outcomes,
 )
+from engine.core.formats.tagged_settings import NO_SETTINGS, AccountSettings
 from engine.core.ledger_state import LedgerState
 from engine.core.model.apply_cutover import CutoverModel
 from engine.core.model.model import ModelBatchResult
-from engine.core.model.state import ModelAccount
+from engine.core.model.state import ModelAccount, StoredRecord
 from engine.core.model.steps import DecodedStep, ModelStepResult, find_precedence_rank
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.settings import decode_settings
@@ -47,6 +49,7 @@ from engine.core.settings_change import decode_change
 from engine.core.split.marks import decode_marks
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import decode_block_steps
+from engine.storage.tagged_settings import read_tagged_settings
 from engine.storage.verify.report import build_mismatch_error, expect
 
 _AMOUNT_BITS: Final = 64
@@ -66,6 +69,19 @@ class _VerificationModel(CutoverModel):
 
     refusals: Mapping[bytes, int] = {}
     """The stored refusal outcomes of the block being checked, keyed by transfer id."""
+    tagged_settings: Mapping[int, AccountSettings] = {}
+    """The tagged settings of the block being checked, keyed by the timestamp of their command."""
+
+    def set_limits(self, account: ModelAccount, command: StoredRecord) -> None:
+        """Set an account's limits, and replace their fingerprints at once (`engine.core.account_amounts`)."""
+        super().set_limits(account, command)
+        tagged = self.tagged_settings.get(command.timestamp, NO_SETTINGS)
+        if BALANCE_MAX in tagged:
+            account.set_controls(account.controls._replace(balance_max=int(tagged[BALANCE_MAX])))
+        for side, limit in enumerate(account.velocity_limits):
+            if limit is not None:
+                amounts = map(tagged.get, VELOCITY_LIMIT_NAMES[3 * side :], limit.limits)
+                account.set_velocity_limit(side, limit._replace(limits=tuple(map(int, amounts))))
 
     def _check_legs(self, decoded_step: DecodedStep) -> LegValidation | ReportedState:
         validate, leg = super()._check_legs, decoded_step.legs[0]
@@ -198,7 +214,8 @@ class OutcomeChecker:
             _check_digests(block, steps, step_result)
             return step_result, step_result.extra
         chains, conflicting_chains = _group_into_chains(block)
-        return self._model.apply_chains(chains, time_ns, conflicting_chains), b""
+        self._model.tagged_settings = read_tagged_settings(block, range(len(block.rows)))
+        return self._model.apply_chains(chains, time_ns, conflicting_chains), block.extra
 
     def _add_bucket_amounts(self, steps: StepRecord, block: Block) -> StepRecord:
         """Return the two-phase commit steps with the available amounts filled in for refused balancing transfers.

@@ -6,11 +6,13 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from engine.core.account_metadata import apply_metadata_change
+from engine.core.formats.log_record import read_record_kind
 from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
-from engine.storage.account_metadata import MetadataByAccount, apply_metadata_change
+from engine.storage.account_metadata import MetadataByAccount, list_metadata_changes
 from engine.storage.account_texts import AccountTexts, compute_account_texts
 from engine.storage.block_replay import replay_block
 from engine.storage.checkpoint import Checkpoints
@@ -148,7 +150,8 @@ def _verify_store(
                 outcome_checker.check_block(block)
             replay_block(ledger_state, block)
             id_checker.check(block)
-            apply_metadata_change(metadata, block)
+            for change in list_metadata_changes(read_record_kind(block.preamble), block.rows, block.extra):
+                apply_metadata_change(metadata, change)
             if store.texts.has_any:
                 account_texts.update(compute_account_texts(block.rows, store.texts, lambda _: account_texts))
             expect(

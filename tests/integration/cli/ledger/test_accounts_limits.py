@@ -68,7 +68,6 @@ def test_cli_sets_and_lifts_velocity_limits_and_refusals_show_the_remainder(post
     run(engine, f"accounts update {card} --credit-day-max 5 --month-max 9000")
     assert "250.00 of 700.00 may still reach" in refusal(engine, f"post {card} {shop} 251")
     assert "--day-max" in refusal(engine, f"accounts update {card} --day-max many")
-    assert "14 significant digits" in refusal(engine, f"accounts update {card} --day-max 1234567890123.45")
     with Client(engine.address) as client:
         events = list(islice(client.events(0, accounts=[card], kinds=ACCOUNTS), 3))
     assert [one.description for one in events] == ["", "day-max none", "month-max 9000.00, credit-day-max 5.00"]
@@ -85,6 +84,9 @@ def test_cli_sets_and_lifts_velocity_limits_and_refusals_show_the_remainder(post
     assert json.loads(run(engine, f"events --account {card} --json").splitlines()[-1])["credit_limits"] == {
         "day_max": 500
     }
+    run(engine, f"accounts update {card} --day-max 1234567890123.45")
+    event = json.loads(run(engine, f"events --account {card} --json").splitlines()[-1])
+    assert (event["description"], event["debit_limits"]) == ("day-max 1234567890123.45", {"day_max": 123456789012345})
 
 
 def test_client_sets_velocity_limits_and_reads_the_remaining_amounts(posting_engine: Engine) -> None:

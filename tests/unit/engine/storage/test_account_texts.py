@@ -7,10 +7,14 @@ from typing import Any, Final
 import lmdb
 import pytest
 
+from engine.core.account_metadata import AccountMetadata
+from engine.core.formats.log_record import ISOLATION_RULES, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_DTYPE
+from engine.core.formats.tagged_settings import SettingsPayload, encode_settings_payload, encode_tagged_settings
 from engine.core.formats.texts import TextKind, encode_texts
 from engine.exit_codes import EngineStopped
-from engine.rpc.message_codec import accounts_to_rows, transfers_to_rows, updates_to_rows
+from engine.rpc.account_codec import AccountCommands, encode_accounts, encode_updates
+from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.texts import Texts
 from engine.storage.account_metadata import DATABASE
 from engine.storage.account_texts import AccountTexts
@@ -42,7 +46,16 @@ from tests.support.storage.histories import (
 )
 
 A, B, C = map(number_id, (1, 2, 3))
+LONG_MAXIMUM = 10**18 + 1
 EXPECTED: Final = {A: AccountTexts("new", (b"tier=gold",)), B: AccountTexts(None, (b"region=eu", b"tier=gold"))}
+
+
+def encode_record(commands: AccountCommands) -> bytes:
+    extra = encode_settings_payload(SettingsPayload(dict(enumerate(map(encode_tagged_settings, commands.tagged)))))
+    rows = commands.rows.tobytes()
+    return encode_log_record(
+        RecordKind.EVENTS, rows, timestamp_ns=GENESIS_NS, callers=[], extra=extra, version=ISOLATION_RULES
+    )
 
 
 def apply_history(machine: StateMachine) -> None:
@@ -54,23 +67,21 @@ def apply_history(machine: StateMachine) -> None:
     texts = Texts()
     accounts = [
         Account(id=A, ledger=1, metadata={"tier": "silver", "region": "eu"}),
-        Account(id=B, ledger=1, description="kept"),
+        Account(id=B, ledger=1, description="kept", name="Bob", balance_max=uint128(LONG_MAXIMUM)),
         Account(id=C, ledger=1),
     ]
     updates = [
-        update(11, A, 1, description="new"),
+        update(11, A, 1, name="Ann", description="new"),
         update(12, A, 2, metadata={"tier": "gold"}),
         update(13, B, 1, metadata={"tier": "gold", "region": "eu"}),
-        update(14, C, 7, metadata={"tier": "gold"}),  # The version is wrong.
+        update(14, C, 7, name="Refused", metadata={"tier": "gold"}),  # The version is wrong.
     ]
     payment = {"debit_account": A, "credit_account": B, "ledger": 1, "amount": uint128(1), "kind": 1}
     transfers = [Transfer(id=number_id(20 + n), metadata={"n": str(n % 2)}, **payment) for n in range(6)]  # type: ignore[arg-type]
-    batches = (
-        accounts_to_rows(accounts, texts, {}),
-        updates_to_rows(updates, {}, texts),
-        transfers_to_rows(transfers, texts),
-    )
-    records = [record_of(rows.view(RECORD_DTYPE).reshape(-1), GENESIS_NS) for rows, _ in batches]
+    created, updated = encode_accounts(accounts, {}), encode_updates(updates, {})
+    texts |= created.texts | updated.texts
+    transfer_rows = transfers_to_rows(transfers, texts)[0].view(RECORD_DTYPE).reshape(-1)
+    records = [encode_record(created), encode_record(updated), record_of(transfer_rows, GENESIS_NS)]
     apply_all(machine, [settings_record(), texts_record(texts.items()), records[0]])
     machine.save()
     apply_all(machine, records[1:])
@@ -82,6 +93,11 @@ def check_folder(folder: Path) -> None:
         assert store.read([A, B, C]) == EXPECTED
         assert store.find([b"tier=gold"], cursor=b"", count=9) == ([A, B], b"")
         assert store.find([b"region=eu"], cursor=b"", count=9) == ([B], b"")
+        assert machine.store.account_metadata.read([A, B, C]) == {
+            A: AccountMetadata(2, "Ann"),
+            B: AccountMetadata(1, "Bob"),
+        }
+        assert machine.ledger_state.control_rows()[:, 0].tolist() == [LONG_MAXIMUM]
         views = Views(folder / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=4)
         views.start()
         assert views.wait(machine.applied_index, time.monotonic() + 30)

@@ -1,7 +1,7 @@
 """An overdraft limit implies the debit limit on a new account, and leaves an existing account as it is."""
 
 from engine.core.outcomes import Outcome
-from engine.service.api import post_requests, posting
+from engine.service.api import account_commands, posting
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.admin_service_pb2 import AuditRequest
@@ -19,7 +19,7 @@ async def test_overdraft_limit_is_enforced_by_default_only_on_new_accounts_and_a
         await node.make_accounts(SHOP)
         await node.make_accounts(LOAN, flags=[AccountFlag.ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS], **FIELDS)
         with monkeypatch.context() as earlier_release:
-            earlier_release.setattr(posting, "post_with_implied_limits", post_requests.post)
+            earlier_release.setattr(posting, "post_with_implied_limits", account_commands.post_commands)
             await node.make_accounts(OLD, **FIELDS)
 
         results = await node.make_accounts(NEW, OLD, NEW, LOAN, **FIELDS)

@@ -1,0 +1,45 @@
+"""The table of the account settings that hold one text or one amount.
+
+The servers, the gateway, the relays and the command line derive their handling of these settings from this table. A
+command that omits a setting leaves it unchanged, and a command that sets its `empty` value removes it.
+"""
+
+from typing import Final, NamedTuple
+
+from postingengine.accounts import NO_LIMIT
+from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX
+
+BLOCK_REASON_BYTES_MAX: Final = 256
+
+
+class Setting(NamedTuple):
+    """The declaration of one account setting."""
+
+    name: str
+    """The path of the setting's field in the API. It is permanent, because it is also the tag in log records."""
+    bytes_max: int = 0
+    """The longest value of a text in UTF-8, or 0 if the setting is an amount in the ledger's minor units."""
+
+    @property
+    def is_amount(self) -> bool:
+        """Whether the setting is an amount, and not a text."""
+        return not self.bytes_max
+
+    @property
+    def empty(self) -> str | int:
+        """The value that removes the setting."""
+        return NO_LIMIT if self.is_amount else ""
+
+
+LABELS: Final = (Setting("name", NAME_BYTES_MAX), Setting("kept_by", KEPT_BY_BYTES_MAX))
+"""The texts that no ledger rule reads. Events omit them, and a retry need not repeat them."""
+CONTROLS: Final = (
+    Setting("debit_block", BLOCK_REASON_BYTES_MAX),
+    Setting("credit_block", BLOCK_REASON_BYTES_MAX),
+    Setting("balance_max"),
+)
+"""The settings that restrict transfers, and that events report as `ControlChanges`."""
+VELOCITY_LIMITS: Final = tuple(
+    Setting(f"{side}_limits.{period}_max") for side in ("debit", "credit") for period in ("payment", "day", "month")
+)
+SETTINGS: Final = (*LABELS, *CONTROLS, *VELOCITY_LIMITS)
