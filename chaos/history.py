@@ -3,12 +3,13 @@
 The first line identifies the run and its accounts. A request is written before it is sent. Requests and responses have
 `n`, the call's number, and `at`, nanoseconds on a monotonic clock that starts with the run. A request also has:
 
-- `do`: the operation, which is post, update, balances, own, stale, past, holds, statement or events.
+- `do`: the operation, which is post, update, balances, own, stale, past, holds, lookups, statement or events.
 - `by`: the scenario that made the call.
 - `through`: the number of the server that was tried first.
 - `legs`: for a post, the transfers that take effect together or not at all (`RecordedLeg`).
-- `names`: for a read, the account names or reservation ids.
+- `names`: for a read, the account names or transfer ids.
 - `update`: for an update, the change to the account in `names` (`RecordedUpdate`).
+- `timeout_s`: for a post, how long its caller waits.
 - `time`: for a historical read, nanoseconds since 1970.
 
 A response has either `told` (the result), or `fault` and `unknown` (whether the request may still have taken effect). A
@@ -50,6 +51,7 @@ STALE: Final = "stale"
 """Name of the recorded operation that reads possibly stale balances from any replica."""
 PAST: Final = "past"
 HOLDS: Final = "holds"
+LOOKUPS: Final = "lookups"
 STATEMENT: Final = "statement"
 EVENTS: Final = "events"
 REMARK: Final = ""
@@ -57,6 +59,8 @@ REMARK: Final = ""
 UNDONE: Final = "undone"
 RECOVERED: Final = "recovered"
 """The remarks that mark the end of a fault, and the end of the cluster's recovery from it."""
+CLOCK_FAULT: Final = "set the clock of"
+"""The `kind` of a history note after which the groups' clocks may disagree."""
 UNREPAIRED: Final = "unmended"
 """The `kind` of a history note that reports a fault that could not be injected or repaired."""
 
@@ -143,6 +147,9 @@ class ObservedBalance(NamedTuple):
     """For a stale read, the reported upper bound on its age."""
     has_texts: bool = False
     """Whether the account had a name, a description or metadata."""
+    group: int | None = None
+    """The account's home group, or None in a history of an earlier release."""
+    version: int = 0
 
 
 class HistoricalBalance(NamedTuple):
@@ -160,6 +167,14 @@ class ObservedReservation(NamedTuple):
     state: str
     """OPEN, COMMITTED, RELEASED or EXPIRED, or NONE if the reservation never took effect."""
     remaining: int
+
+
+class ObservedTransfer(NamedTuple):
+    """A transfer as returned by one lookup."""
+
+    outcome: str
+    """The stored outcome, UNSPECIFIED if the transfer is undecided, or NONE if its id is unknown."""
+    reversed: int | None
 
 
 class RecordedStatementLine(NamedTuple):
@@ -228,6 +243,7 @@ class RecordedCall:
     pages: list[Any] = field(default_factory=list)
     unsupported: bool = False
     update: RecordedUpdate | None = None
+    timeout_s: float | None = None
 
 
 class HistoryNote(NamedTuple):
@@ -361,6 +377,7 @@ class HistoryWriter:
         names: Iterable[str] = (),
         time: int = 0,
         update: RecordedUpdate | None = None,
+        timeout_s: float | None = None,
     ) -> int:
         """Record a request before it is sent, and return its call number."""
         self._calls += 1
@@ -371,6 +388,8 @@ class HistoryWriter:
             line["names"] = list(names)
         if time:
             line["time"] = time
+        if timeout_s:
+            line["timeout_s"] = timeout_s
         if update:
             line["update"] = update._asdict()
         self._write(line)
@@ -498,6 +517,7 @@ def _parse_request(number: int, line: dict[str, Any]) -> RecordedCall:
         tuple(line.get("names", ())),
         line.get("time", 0),
         update=RecordedUpdate(**line["update"]) if "update" in line else None,
+        timeout_s=line.get("timeout_s"),
     )
 
 
@@ -511,6 +531,7 @@ _RESULT_TYPES: Final = {
     STALE: ObservedBalance,
     PAST: HistoricalBalance,
     HOLDS: ObservedReservation,
+    LOOKUPS: ObservedTransfer,
     STATEMENT: RecordedStatementLine,
     EVENTS: RecordedEvent,
 }

@@ -1,6 +1,6 @@
-"""Checks a history against the ledger's promises, using only the standard library and `chaos.history`.
+"""Checks a history against the ledger's promises, without any code of the engine or the client.
 
-The checker never searches for an order in which all calls could have happened. It relies on three guarantees instead: a
+Only `serializability` searches for an order of the calls. The other checks rely on three guarantees instead: a
 payment takes effect between its first request and its first response, an account's debit and credit totals only grow,
 and journals assign positions and timestamps. Checking 100,000 calls therefore takes seconds. A violation is reported
 only if no valid execution could explain the responses.

@@ -109,8 +109,8 @@ def _check_balance_reads(facts: HistoryFacts, lines: dict[str, _Statement], find
     """Check that every balance that was read during the run equals the account's totals at some point in its final
     statement.
 
-    A read normally shows a point in the account's journal. A linearizable read of several accounts may instead show one
-    booking time in all groups. The two orders differ if a cross-group debit is committed after a later transfer.
+    A read normally shows a point in the account's journal. A linearizable read may instead show one booking
+    time. The two orders differ if a cross-group debit is committed after a later transfer.
     """
     valid_totals = {
         name: set(statement.running_totals())
@@ -119,7 +119,7 @@ def _check_balance_reads(facts: HistoryFacts, lines: dict[str, _Statement], find
     }
     snapshot_totals = {name: set(zip(*_totals_by_time(lines[name].lines)[1:], strict=True)) for name in valid_totals}
     for call in chain.from_iterable(map(facts.answered_calls, (BALANCES, OWN, STALE))):
-        may_be_snapshot = call.operation == BALANCES and len(call.names) > 1
+        may_be_snapshot = call.operation == BALANCES
         for name, balance in zip(call.names, call.result, strict=True):
             if name not in valid_totals or (call.responded_ns or 0) > lines[name].asked_ns:
                 continue

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from chaos.history import BALANCES, EVENTS, HOLDS, OWN, PAST, POST, STALE, STATEMENT, History
+from chaos.history import BALANCES, EVENTS, HOLDS, LOOKUPS, OWN, PAST, POST, STALE, STATEMENT, History
 from chaos.judge.amounts import check_amounts
 from chaos.judge.books import check_statements
 from chaos.judge.controls import check_controls
@@ -13,8 +13,10 @@ from chaos.judge.facts import HistoryFacts
 from chaos.judge.funds import check_funds
 from chaos.judge.holds import check_reservations
 from chaos.judge.outcomes import check_journal_order, check_outcomes, check_responses_agree
-from chaos.judge.promises import CheckFindings, Promise, Violation
+from chaos.judge.promises import CheckFindings, Promise, SerialCoverage, Violation
 from chaos.judge.reads import check_reads
+from chaos.judge.rejections import check_rejections
+from chaos.judge.serializability.check import check_serial_order
 
 Check = Callable[[HistoryFacts, CheckFindings], None]
 """A function that examines a history and adds the violations that it finds."""
@@ -32,11 +34,14 @@ PROMISES_BY_CHECK: Final[dict[Check, tuple[Promise, ...]]] = {
     check_controls: (Promise.LIMIT, Promise.REFUSAL, Promise.READ),
     check_funds: (Promise.REFUSAL,),
     check_reservations: (Promise.HOLD,),
+    check_rejections: (Promise.REJECTED,),
+    check_serial_order: (Promise.SERIAL,),
 }
 """For each check function, the ledger guarantees that the report counts as checked after that function has run."""
 
 OPERATIONS_BY_PROMISE: Final = {
     Promise.KEPT: (STATEMENT,),
+    Promise.REJECTED: (LOOKUPS, STATEMENT, EVENTS),
     Promise.MONEY: (STATEMENT,),
     Promise.LIMIT: (STATEMENT, BALANCES),
     Promise.SUMS: (BALANCES, HOLDS),
@@ -73,15 +78,19 @@ class CheckResult(NamedTuple):
     facts: HistoryFacts
     checked: set[Promise]
     """The ledger guarantees whose check ran and had responses to examine."""
+    serial_coverage: SerialCoverage
 
     def promise_status(self, promise: Promise) -> str:
-        """Return a ledger guarantee's status for the report: "broken", "not checked", "partly checked" or "kept". It is
-        "kept" only if nothing in the run was left unverified.
+        """Return a ledger guarantee's status: "broken", "not checked", "inconclusive", "partly checked" or "kept".
+
+        It is "kept" only if nothing in the run was left unverified.
         """
         if promise in self.broken:
             return "broken"
         if promise not in self.checked:
             return "not checked"
+        if promise is Promise.SERIAL and self.serial_coverage.ordered < self.serial_coverage.operations:
+            return "inconclusive"
         return "partly checked" if self.unverified else "kept"
 
 
@@ -107,6 +116,7 @@ def judge(history: History) -> CheckResult:
         findings.unverified.append(f"{message}: balances, funds and reservations could not be checked")
     else:
         checks += [check_reads, check_amounts, check_controls, check_funds, check_reservations]
+        checks += [check_rejections, check_serial_order]
     for check in checks:
         check(facts, findings)
     unanswered_payments = [payment for payment in facts.payments if payment.took_effect is None]
@@ -119,7 +129,13 @@ def judge(history: History) -> CheckResult:
     samples = sorted(findings.samples, key=lambda violation: violation.at_ns)
     violation_counts = {promise: findings.broken[promise] for promise in Promise if promise in findings.broken}
     return CheckResult(
-        verdict, violation_counts, samples, findings.unverified, facts, _find_checked_promises(facts, checks)
+        verdict,
+        violation_counts,
+        samples,
+        findings.unverified,
+        facts,
+        _find_checked_promises(facts, checks),
+        findings.serial_coverage,
     )
 
 

@@ -132,6 +132,12 @@ def format_report_lines(summary: RunSummary, judgement: CheckResult, page_path: 
     `page_path` is the location of the HTML report, or None if there is none to mention.
     """
     yield from _format_statistics(summary)
+    if (coverage := judgement.serial_coverage).operations:
+        yield f"one serial order explains {coverage.ordered} of {coverage.operations} payments and reads"
+    if coverage.unexplained:
+        yield f"  {coverage.unexplained} fit no order that the bounded search tried"
+    if coverage.skipped:
+        yield f"  {coverage.skipped} were skipped, because they depend on an unknown outcome or on clocks that disagree"
     yield "promises:"
     for promise in Promise:
         yield f"  {judgement.promise_status(promise):<14}  {promise}"
@@ -190,7 +196,7 @@ def _format_findings(judgement: CheckResult) -> Iterator[str]:
         yield f"BROKEN {times} times: {promise}"
         for finding in judgement.samples:
             if finding.promise is promise:
-                yield f"  {finding.at_ns / NS_PER_S:.3f} s: {finding.description}"
+                yield from f"  {finding.at_ns / NS_PER_S:.3f} s: {finding.description}".split("\n")
     for sentence in judgement.unverified:
         yield f"unknown: {sentence}"
 
@@ -207,6 +213,7 @@ def build_json_report(summary: RunSummary, judgement: CheckResult) -> dict[str, 
             for violation in judgement.samples
         ],
         "unknown": judgement.unverified,
+        "serial_order": judgement.serial_coverage._asdict(),
         **asdict(summary),
     }
 

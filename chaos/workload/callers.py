@@ -18,6 +18,7 @@ from chaos.generator.transfers import EXPIRY_PERIOD_S, AccountEstimate, AccountS
 from chaos.history import BALANCES, OWN, STALE, LegResult, RecordedLeg, RunAccount
 from chaos.judge.facts import moves_money, resolve_legs
 from chaos.workload.controls import FORMER_CUSTOMERS, ControlScenarios
+from chaos.workload.races import RACE_ACCOUNTS, SCENARIO, RaceScenarios
 from chaos.workload.recorder import CallRecorder, Send, format_metadata, is_unsupported
 from postingengine import AMOUNT_ALL, Fault, Flag, Kind, id_of_name, new_id
 
@@ -78,6 +79,7 @@ def build_run_accounts(run: str, day_max: int = 0) -> dict[str, RunAccount]:
     the account's.
     """
     limited_names = [PAYROLL, *(f"wallet-{account_number}" for account_number in range(1, WALLET_COUNT + 1))]
+    limited_names += RACE_ACCOUNTS
     unlimited_names = [BANK, FEES, *(f"shop-{account_number}" for account_number in range(1, SHOP_COUNT + 1))]
     return {
         name: RunAccount(
@@ -140,12 +142,15 @@ class Scenarios:
         """The (scenario name, transfers) of each payment with an unknown outcome that must be retried."""
         self.reservation_ids: list[str] = []
         """The ids of all reservations that were sent. Each of them has an expiry time."""
+        self.rejected_ids: list[str] = []
+        """The ids of the transfers that were reported as not logged. They are not retried, but looked up at the end."""
         self.answered = 0
         self._balances = Counter[str]()
         """An estimate of each account's balance, from the responses so far."""
         self._recent_payments: deque[tuple[int, Sequence[RecordedLeg], int]] = deque(maxlen=RECENT_PAYMENTS_MAX)
         """Recent payments as (response time, transfers, booking timestamp)."""
         controls = ControlScenarios(recorder, self, rng)
+        races = RaceScenarios(recorder, self._post_in_race, BANK, rng)
         self.scenarios: dict[Scenario, float] = {
             self.run_flow: 32,
             self.pay_out: 24,
@@ -153,6 +158,8 @@ class Scenarios:
             self.read_historical_balances: 6,
             self.retry_answered_payment: 8,
             self.reuse_an_id: 4,
+            self.look_up_payment: 3,
+            races.run_race: 4,
             self.post_in_bulk: 0.4,
             self.reserve_in_bulk: 0.2,
             controls.restrict_briefly: 2,
@@ -170,11 +177,12 @@ class Scenarios:
         """The rare scenarios with which every run starts, so that even a short run has them."""
 
     async def fund(self) -> None:
-        """Post the opening balances of the wallets and the payroll account."""
+        """Post the opening balances of the wallets and the payroll account, and record each account's group."""
         funds = dict.fromkeys(self._wallets, WALLET_FUNDS) | {PAYROLL: PAYROLL_FUNDS}
         await asyncio.gather(
             *(self._post("funds", [new_post(BANK, name, amount)], DEFAULT_TIMEOUT_S) for name, amount in funds.items())
         )
+        await self._recorder.read_balances("funds", self._names, 0, DEFAULT_TIMEOUT_S)
 
     async def run_random_scenario(self) -> None:
         """Run one scenario, chosen at random by weight."""
@@ -268,6 +276,17 @@ class Scenarios:
                 "reads", names, self._rng.choice(times), self._pick_server(), DEFAULT_TIMEOUT_S
             )
 
+    async def look_up_payment(self) -> None:
+        """Look up the legs of the payment that was answered last, and their originals."""
+        if self._recent_payments:
+            ids = [id for leg in self._recent_payments[-1][1] for id in (leg.id, leg.of) if id]
+            await self._recorder.look_up_transfers("reads", ids, self._pick_server(), DEFAULT_TIMEOUT_S)
+
+    async def _post_in_race(self, legs: Sequence[RecordedLeg]) -> bool:
+        self.reservation_ids += [leg.id for leg in legs if leg.kind == "RESERVE"]
+        results = await self._post(SCENARIO, legs, DEFAULT_TIMEOUT_S)
+        return not isinstance(results, Fault) and results[0].outcome == "POSTED"
+
     async def retry_answered_payment(self) -> None:
         """Resend an answered payment through a random server, to check that its outcome is repeated."""
         if self._recent_payments:
@@ -338,6 +357,8 @@ class Scenarios:
         if isinstance(results, Fault):
             if (was_unknown or results.outcome_unknown or results.ids) and not is_unsupported(legs, results):
                 self.unanswered.append((by, legs))
+            else:
+                self.rejected_ids += [leg.id for leg in legs]
             return results
         self.answered += 1
         if results[0].outcome == "POSTED" and (was_unknown or not results[0].replayed):

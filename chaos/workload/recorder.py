@@ -12,6 +12,7 @@ from chaos.history import (
     BALANCES,
     EVENTS,
     HOLDS,
+    LOOKUPS,
     OWN,
     PAST,
     POST,
@@ -24,6 +25,7 @@ from chaos.history import (
     LegResult,
     ObservedBalance,
     ObservedReservation,
+    ObservedTransfer,
     RecordedEvent,
     RecordedLeg,
     RecordedStatementLine,
@@ -108,7 +110,7 @@ class CallRecorder:
         `send` replaces the call for a transfer that belongs to a batch (see `prepare_batch`).
         """
         transfers = [self._build_transfer(leg) for leg in legs]
-        call_number = self._writer.write_request(self.now_ns(), POST, by, client_number, legs=legs)
+        call_number = self._writer.write_request(self.now_ns(), POST, by, client_number, legs=legs, timeout_s=timeout_s)
         try:
             results = await (send or partial(self.servers[client_number].post_chain, transfers, timeout_s=timeout_s))()
             amounts = await _read_moved_amounts(self.servers[client_number], results, timeout_s)
@@ -208,6 +210,20 @@ class CallRecorder:
             ]
 
         return await self._read(HOLDS, by, client_number, ids, read)
+
+    async def look_up_transfers(
+        self, by: str, ids: Sequence[str], client_number: int, timeout_s: float
+    ) -> list[ObservedTransfer] | None:
+        """Read the outcome and the reversed amount of transfers."""
+
+        async def read() -> list[ObservedTransfer]:
+            transfers = await self.servers[client_number].transfers(map(bytes.fromhex, ids), timeout_s=timeout_s)
+            return [
+                ObservedTransfer(transfer.outcome.name, transfer.reversed) if transfer else ObservedTransfer("NONE", 0)
+                for transfer in transfers
+            ]
+
+        return await self._read(LOOKUPS, by, client_number, ids, read)
 
     async def read_statement(self, by: str, name: str, client_number: int, timeout_s: float) -> int | None:
         """Read an account's complete statement, and return its number of lines."""
@@ -384,4 +400,12 @@ def _to_observed_balance(state: AccountState) -> ObservedBalance:
     is_split = bool(state.flags & AccountFlag.BUCKET)
     overdraft = None if is_split else state.overdraft_limit
     balance, has_texts = state.balance, bool(state.name or state.description or state.metadata)
-    return ObservedBalance(*balance[:4], balance.available, overdraft, balance.read_at.stale_ms, has_texts)
+    return ObservedBalance(
+        *balance[:4],
+        balance.available,
+        overdraft,
+        balance.read_at.stale_ms,
+        has_texts,
+        balance.read_at.group,
+        state.version,
+    )

@@ -7,12 +7,14 @@ import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from chaos.fault_injection.injector import FaultInjector
 from chaos.history import EVENTS, HistoryWriter, RunAccount
 from chaos.judge.facts import HistoryFacts
+from chaos.judge.rejections import list_rejected_ids
 from chaos.workload.callers import DEFAULT_TIMEOUT_S, Scenarios, build_run_accounts
 from chaos.workload.recorder import NS_PER_S, CallRecorder
 from postingengine import Account as NewAccount
@@ -28,7 +30,7 @@ UNANSWERED_MAX: Final = 5000
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
 PROGRESS_INTERVAL_S: Final = 5.0
-RESERVATIONS_PER_READ: Final = 500
+IDS_PER_READ: Final = 500
 CONCURRENT_STATEMENTS: Final = 16
 """Number of statements read concurrently. It is high enough that an unresponsive group does not block the others."""
 SETTLE_PHASE_FRACTION: Final = 0.25
@@ -133,6 +135,7 @@ async def settle(
             for earlier_payment in facts.payments
             if earlier_payment.took_effect is None
         )
+        callers.rejected_ids += list_rejected_ids(facts)
         callers.reservation_ids += [
             leg.id for earlier_payment in facts.payments for leg in earlier_payment.legs if leg.kind == "RESERVE"
         ]
@@ -241,7 +244,7 @@ async def _settle_and_read(
     with suppress(TimeoutError):
         async with asyncio.timeout_at(end_s):
             events = subscriber.end() if subscriber is not None else asyncio.sleep(0)
-            await asyncio.gather(_read_statements(recorder, names), events)
+            await asyncio.gather(_read_statements(recorder, names), _look_up(recorder, callers.rejected_ids), events)
 
 
 async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> None:
@@ -259,10 +262,10 @@ async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> No
 
     async def ended() -> bool | None:
         """Return True if no reservation is still open, and otherwise None."""
-        for start_index in range(0, len(remaining_ids), RESERVATIONS_PER_READ):
+        for start_index in range(0, len(remaining_ids), IDS_PER_READ):
             states = await recorder.read_reservations(
                 FINAL_READ_SCENARIO,
-                remaining_ids[start_index : start_index + RESERVATIONS_PER_READ],
+                remaining_ids[start_index : start_index + IDS_PER_READ],
                 0,
                 DEFAULT_TIMEOUT_S,
             )
@@ -272,6 +275,14 @@ async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> No
         return True
 
     await _retry_until_answered(ended)
+
+
+async def _look_up(recorder: CallRecorder, ids: Sequence[str]) -> None:
+    for start in range(0, len(ids), IDS_PER_READ):
+        part = ids[start : start + IDS_PER_READ]
+        await _retry_until_answered(
+            partial(recorder.look_up_transfers, FINAL_READ_SCENARIO, part, 0, DEFAULT_TIMEOUT_S)
+        )
 
 
 async def _read_statements(recorder: CallRecorder, names: Sequence[str]) -> None:

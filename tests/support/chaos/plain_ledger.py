@@ -199,10 +199,7 @@ class PlainLedger:
     async def transfers(self, ids: Iterable[bytes], *, timeout_s: float | None = None) -> list[Any]:
         async with self.answering(timeout_s):
             self.expire()
-            found = [self.holds.get(one) for one in ids]
-            return [
-                one and SimpleNamespace(reservation_state=self.told(one), remaining=self.rest(one)) for one in found
-            ]
+            return [self.look_up(id) if id in self.bodies else None for id in ids]
 
     async def statement_pages(
         self, account: bytes, *, page_entries: int, timeout_s: float | None = None
@@ -243,6 +240,15 @@ class PlainLedger:
                 await asyncio.sleep(0.1)
 
     # -- implementation
+
+    def look_up(self, id: bytes) -> Any:
+        hold, result = self.holds.get(id), next(result for result in self.bodies[id][1] if result.id == id)
+        return SimpleNamespace(
+            outcome=result.outcome,
+            reversed=result.moved - self.reversible.get(id, result.moved),
+            reservation_state=self.told(hold) if hold else ReservationState.NONE,
+            remaining=self.rest(hold) if hold else 0,
+        )
 
     def apply_update(self, book: Book, update: Any) -> None:
         book.version += 1
@@ -291,16 +297,22 @@ class PlainLedger:
             old = [one for one in book.lines if one.timestamp < self.now_ns() - NS]
             debits, credits = (sum(one.amount for one in old if one.side is side) for side in Side)
         reserved = 0 if self.lies_now(Lie.FORGOTTEN) else book.reserved
-        held = (debits, credits, reserved, 500_000 * self.lies_now(Lie.FALSE_RESERVED))
+        held = (debits, credits, reserved, book.reserved_credits + 500_000 * self.lies_now(Lie.FALSE_RESERVED))
         available = credits - debits - reserved + self.lies_now(Lie.FALSE_AVAILABLE)
-        balance = (*held, credits - debits, available, 2, SimpleNamespace(stale_ms=0))
+        balance = (*held, credits - debits, available, 2, SimpleNamespace(stale_ms=0, group=account[-1] & 1))
         names = (
             *("debits_posted", "credits_posted", "debits_reserved", "credits_reserved"),
             *("posted", "available", "scale", "read_at"),
         )
         told = _Balance(balance, dict(zip(names, balance, strict=False)))
         return SimpleNamespace(
-            balance=told, flags=AccountFlag.NONE, overdraft_limit=0, name=book.name, description="", metadata={}
+            balance=told,
+            flags=AccountFlag.NONE,
+            overdraft_limit=0,
+            name=book.name,
+            description="",
+            metadata={},
+            version=book.version,
         )
 
     def expire(self) -> None:
@@ -365,7 +377,8 @@ class PlainLedger:
         if leg.flags & Flag.BALANCING_DEBIT:
             wanted = min(wanted, debit.credits - debit.debits - debit.reserved)
         if leg.flags & Flag.BALANCING_CREDIT:
-            wanted = min(wanted, credit.debits - credit.credits)
+            balance_max = 0 if credit.balance_max == NO_LIMIT else credit.balance_max
+            wanted = min(wanted, balance_max + credit.debits - credit.credits - credit.reserved_credits)
         return max(0, wanted)
 
     def judged(self, legs: tuple[Transfer, ...]) -> list[Result]:

@@ -205,7 +205,7 @@ def test_history_checker_flags_a_reservation_that_exists_despite_a_definite_fail
     denied = call(1, POST, [], legs=(hold,))
     denied.result, denied.unknown = None, False
     found = judged(denied, call(2, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,)))
-    assert list(found.broken) == [Promise.OUTCOME]
+    assert list(found.broken) == [Promise.OUTCOME, Promise.REJECTED, Promise.SERIAL]
     assert "was answered with an error saying that nothing was logged, but is OPEN" in found.samples[0].description
     assert not judged(denied, call(2, HOLDS, [ObservedReservation("NONE", 0)], names=(hold.id,))).broken
 

@@ -16,14 +16,14 @@ EARLIER, LATER = PAYMENT, PAYMENT._replace(id="02" * 16, amount=7)
         (BALANCES, ("b", "a"), 100, True),
         (BALANCES, ("b", "a"), 7, True),
         (BALANCES, ("b", "a"), 50, False),
-        (BALANCES, ("b",), 100, False),
+        (BALANCES, ("b",), 100, True),
         (OWN, ("b", "a"), 100, False),
     ],
 )
-def test_history_checker_lets_only_multi_account_strong_reads_see_booking_instead_of_commit_order(
+def test_history_checker_lets_only_linearizable_reads_see_booking_instead_of_commit_order(
     operation: str, names: tuple[str, ...], debits: int, is_valid: bool
 ) -> None:
-    balances = [ObservedBalance(debits, 0, 0, 0, 0, None), ObservedBalance(0, 100, 0, 0, 100, None)]
+    balances = [ObservedBalance(debits, 0, 0, 0, 0, None), ObservedBalance(0, debits, 0, 0, debits, None)]
     debit_lines = [
         RecordedStatementLine(EARLIER.id, "DEBIT", 100, -100, 17, 0, 2),
         RecordedStatementLine(LATER.id, "DEBIT", 7, -107, 18, 0, 1),
@@ -39,4 +39,4 @@ def test_history_checker_lets_only_multi_account_strong_reads_see_booking_instea
         call(3, operation, balances[: len(names)], names=names),
         call(4, STATEMENT, debit_lines, names=("b",)),
     )
-    assert list(result.broken) == ([] if is_valid else [Promise.READ])
+    assert list(result.broken) == ([] if is_valid else [Promise.READ] + [Promise.SERIAL] * (operation == BALANCES))
