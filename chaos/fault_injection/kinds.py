@@ -3,6 +3,8 @@
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from chaos.history import CLOCK_FAULT
+
 
 class Requirement(IntEnum):
     """The control over a cluster that a kind of fault needs. Each value includes the lower ones."""
@@ -23,6 +25,7 @@ class FaultKind(NamedTuple):
 
 
 GRACEFUL_RESTART: Final = "restart all"
+OVERLOAD: Final = "overload"
 FAULT_KINDS: Final = {
     "kill": FaultKind("kill", "process", Requirement.LOCAL_CLUSTER),
     "freeze": FaultKind("freeze", "process", Requirement.LOCAL_CLUSTER),
@@ -37,9 +40,14 @@ FAULT_KINDS: Final = {
     "hang the disk of": FaultKind("hung-disk", "disk", Requirement.SANDBOX),
     "fill the disk of": FaultKind("full-disk", "disk", Requirement.COMPILER),
     "fail the disk of": FaultKind("failed-disk", "disk", Requirement.COMPILER),
-    "set the clock of": FaultKind("clock", "clock", Requirement.COMPILER),
+    CLOCK_FAULT: FaultKind("clock", "clock", Requirement.COMPILER),
+    "kill all of": FaultKind("kill-group", "outage", Requirement.LOCAL_CLUSTER),
+    "freeze all of": FaultKind("freeze-group", "outage", Requirement.LOCAL_CLUSTER),
+    OVERLOAD: FaultKind("overload", "outage", Requirement.LOCAL_CLUSTER),
 }
 """Each built-in kind, keyed by the name under which the history records it."""
+DEFAULT_KINDS: Final = tuple(key for key, kind in FAULT_KINDS.items() if kind.family != "outage")
+"""The kinds of a run without `--faults`, which are those that replication should hide from callers."""
 FAULT_OPTIONS: Final = tuple(dict.fromkeys(kind.option for kind in FAULT_KINDS.values()))
 FAULT_FAMILIES: Final = tuple(
     dict.fromkeys(kind.family for kind in FAULT_KINDS.values() if kind.family not in FAULT_OPTIONS)

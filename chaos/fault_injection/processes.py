@@ -1,4 +1,4 @@
-"""Faults that kill or freeze a process, or run a shell command supplied by the tester."""
+"""Faults that kill or freeze a process or a whole group, or run a shell command supplied by the tester."""
 
 import asyncio
 import os
@@ -16,6 +16,8 @@ COMMAND_S_MAX: Final = 120.0
 TERMINATION_GRACE_S: Final = 5.0
 """How long a fault command has to undo its fault after SIGTERM, before it receives SIGKILL."""
 POLL_INTERVAL_S: Final = 0.05
+KILL_INTERVAL_S: Final = 0.2
+"""How often the replicas of a killed group are killed again. A start and an election take longer."""
 NOT_RUNNING_MESSAGE: Final = "the process is not running, or belongs to another user"
 
 
@@ -32,6 +34,18 @@ def process_faults(processes: ProcessLister) -> Iterator[InjectableFault]:
     for name in processes():
         yield InjectableFault("kill", name, get_fault_scope(name), _build_kill_action(processes, name))
         yield InjectableFault("freeze", name, get_fault_scope(name), _build_freeze_action(processes, name))
+
+
+def group_faults(processes: ProcessLister) -> Iterator[InjectableFault]:
+    """Yield faults that kill or freeze all replicas of a group.
+
+    They overlap with no other fault, so that the report shows the effect of one outage on the healthy groups.
+    """
+    nodes = [name for name in processes() if name.startswith("node ")]
+    for group in sorted(set(map(get_fault_scope, nodes))):
+        names = [name for name in nodes if get_fault_scope(name) == group]
+        yield InjectableFault("kill all of", group, CLUSTER_SCOPE, _build_lasting_kill_action(processes, names))
+        yield InjectableFault("freeze all of", group, CLUSTER_SCOPE, _build_freeze_action(processes, *names))
 
 
 def command_faults(commands: Sequence[str]) -> Iterator[InjectableFault]:
@@ -56,15 +70,38 @@ def _build_kill_action(processes: ProcessLister, name: str) -> FaultAction:
     return kill
 
 
-def _build_freeze_action(processes: ProcessLister, name: str) -> FaultAction:
+def _build_lasting_kill_action(processes: ProcessLister, names: Sequence[str]) -> FaultAction:
+    async def kill_running() -> int:
+        running = await asyncio.to_thread(processes)
+        return sum(send_signal(running.get(name), signal.SIGKILL) for name in names)
+
+    async def keep_down(context: FaultContext) -> str:
+        """Kill the processes, and then each successor that the supervisor starts."""
+        if not await kill_running():
+            return NOT_RUNNING_MESSAGE
+        end = asyncio.ensure_future(context.sleep(context.duration_s))
+        try:
+            while not end.done():
+                await kill_running()
+                await asyncio.wait([end], timeout=KILL_INTERVAL_S)
+        finally:
+            end.cancel()
+        return ""
+
+    return keep_down
+
+
+def _build_freeze_action(processes: ProcessLister, *names: str) -> FaultAction:
     async def freeze(context: FaultContext) -> str:
-        process = processes().get(name)
-        if not send_signal(process, signal.SIGSTOP):
+        running = processes()
+        frozen = [running[name] for name in names if send_signal(running.get(name), signal.SIGSTOP)]
+        if not frozen:
             return NOT_RUNNING_MESSAGE
         try:
             await context.sleep(context.duration_s)
         finally:
-            send_signal(process, signal.SIGCONT)
+            for process in frozen:
+                send_signal(process, signal.SIGCONT)
         return ""
 
     return freeze

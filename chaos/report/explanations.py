@@ -20,6 +20,9 @@ FAULT_EXPLANATIONS: Final = {
     "fill the disk of": "A replica's disk was full, so none of its files could grow.",
     "fail the disk of": "Every sync on a replica's disk failed, and the replica was then replaced.",
     "set the clock of": "A replica's wall clock was set forward or back.",
+    "kill all of": "Every replica of a group was killed, and killed again after each restart until the fault ended.",
+    "freeze all of": "Every replica of a group was paused with SIGSTOP and resumed later.",
+    "overload": "Another client flooded the cluster with batches of transfers between its own accounts.",
 }
 """The explanation of each built-in fault, keyed by the kind under which the history records it."""
 

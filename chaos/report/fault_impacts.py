@@ -4,8 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from chaos.history import RECOVERED, REMARK, UNDONE, UNREPAIRED, History, HistoryNote
-from chaos.judge.facts import NEVER, ObservedPayment
+from chaos.history import RECOVERED, REMARK, UNDONE, UNREPAIRED, HistoryNote
+from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment
+from chaos.report.availability import Availability, measure_availability
 
 NS_PER_S: Final = 10**9
 LATENCY_DIGITS: Final = 4
@@ -35,6 +36,7 @@ class FaultImpact:
     recovery_s: float | None
     """The further time until all affected processes were healthy, or None if the history does not say."""
     details: str
+    availability: Availability
 
     @property
     def end_s(self) -> float:
@@ -52,10 +54,10 @@ class FaultImpact:
         return f"{self.note}{self.details and f' ({self.details})'}: {', '.join(parts)}"
 
 
-def measure_fault_impacts(history: History, payments: Sequence[ObservedPayment]) -> list[FaultImpact]:
+def measure_fault_impacts(facts: HistoryFacts) -> list[FaultImpact]:
     """Return the impact of each fault in a history, in the order of their starts."""
     faults = list[tuple[HistoryNote, dict[str, int]]]()
-    for note in history.notes:
+    for note in facts.history.notes:
         if note.kind not in (REMARK, UNREPAIRED):
             faults.append((note, {}))
         elif note.kind == REMARK:
@@ -64,12 +66,12 @@ def measure_fault_impacts(history: History, payments: Sequence[ObservedPayment])
                     remark_times[note.text.removeprefix(prefix)] = note.at_ns
                     break
     # A payment that was rejected without being logged does not wait for a response.
-    payments = [payment for payment in payments if payment.responses or payment.took_effect is None]
-    return [_measure_impact(start, remark_times, payments) for start, remark_times in faults]
+    payments = [payment for payment in facts.payments if payment.responses or payment.took_effect is None]
+    return [_measure_impact(facts, start, remark_times, payments) for start, remark_times in faults]
 
 
 def _measure_impact(
-    note: HistoryNote, remark_times: Mapping[str, int], payments: Sequence[ObservedPayment]
+    facts: HistoryFacts, note: HistoryNote, remark_times: Mapping[str, int], payments: Sequence[ObservedPayment]
 ) -> FaultImpact:
     start_ns, end_ns = note.at_ns, max([note.at_ns + NS_PER_S, *remark_times.values()])
     affected = [
@@ -90,6 +92,7 @@ def _measure_impact(
         duration_s=None if undone_ns is None else _to_seconds(undone_ns - start_ns),
         recovery_s=None if undone_ns is None or recovered_ns is None else _to_seconds(recovered_ns - undone_ns),
         details=", ".join(remark for remark in remark_times if remark not in (UNDONE, RECOVERED)),
+        availability=measure_availability(facts, note, end_ns),
     )
 
 

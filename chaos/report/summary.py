@@ -119,7 +119,7 @@ def summarize_run(history: History, judgement: CheckResult) -> RunSummary:
         worst_s=round(waits[-1], LATENCY_DIGITS),
         longest_gap_s=round(gap_s, LATENCY_DIGITS),
         longest_gap_at_s=round(gap_at_s, LATENCY_DIGITS),
-        faults=measure_fault_impacts(history, payments),
+        faults=measure_fault_impacts(judgement.facts),
         not_injected=[kind for kind in history.planned_faults if all(note.kind != kind for note in history.notes)],
         unmended=[note.text for note in history.notes if note.kind == UNREPAIRED],
         skipped=[f"line {line.line}, {line.text!r}" for line in history.skipped_lines],
@@ -179,6 +179,7 @@ def _format_statistics(summary: RunSummary) -> Iterator[str]:
     yield "faults in order:" if summary.faults else "no fault was noted in the history"
     for number, fault in enumerate(summary.faults, 1):
         yield f"  {number}. at {fault.at_s:.1f} s, {fault}"
+        yield f"     {fault.availability}"
     if summary.not_injected:
         kinds = ", ".join(kind.removesuffix(" of") for kind in summary.not_injected)
         yield f"not injected before the load ended: {kinds}"

@@ -17,13 +17,15 @@ from apps.common.credentials import load_operator_credentials
 from chaos.fault_injection.folders import folder_faults
 from chaos.fault_injection.injector import CLUSTER_SCOPE, FaultContext, FaultInjector, InjectableFault
 from chaos.fault_injection.kinds import FAULT_KINDS, GRACEFUL_RESTART
-from chaos.fault_injection.processes import command_faults, get_fault_scope, process_faults, send_signal
+from chaos.fault_injection.overload import build_overload_fault
+from chaos.fault_injection.processes import command_faults, get_fault_scope, group_faults, process_faults, send_signal
 from cli.chaos.sandbox_cluster import SandboxCluster
 from cli.cluster.supervisor import RELOAD
 from cli.cluster.up import LOGS_FOLDER, PROCESSES_FILE
 from cli.cluster.up_state import find_server_processes, find_supervisor_pid, wait_until_reloaded
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import AsyncClient
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription
 
 POLL_INTERVAL_S: Final = 0.1
@@ -61,6 +63,10 @@ class SupervisedCluster:
     def processes(self) -> dict[str, int]:
         """Return the process ids of the running nodes and routers by name."""
         return find_server_processes(self._supervisor)
+
+    def connect(self) -> AsyncClient:
+        """Return a new client of all routers, with the operator's credentials."""
+        return AsyncClient([router.grpc for router in self._config.routers], credentials=self._credentials)
 
     def build_restart_fault(self) -> InjectableFault:
         """Return an injectable fault that performs a rolling restart of all the cluster's processes."""
@@ -154,18 +160,19 @@ def _find_group_problem(group: GroupDescription) -> str:
     leader = next((replica for replica in group.replicas if replica.replica == group.leader), None)
     if leader is None:
         return f"group {group.group} has no leader"
+    voters = leader.voters if len(group.replicas) > 1 else [leader.replica]  # A single replica holds no elections.
     problems = (
         f"node {group.group}/{replica.replica} {problem}"
         for replica in group.replicas
-        if (problem := _find_replica_problem(replica, leader))
+        if (problem := _find_replica_problem(replica, voters))
     )
     return next(problems, "")
 
 
-def _find_replica_problem(replica: ReplicaDescription, leader: ReplicaDescription) -> str:
+def _find_replica_problem(replica: ReplicaDescription, voters: Sequence[str]) -> str:
     if replica.HasField("fault"):
         return f"does not answer: {replica.fault.message}"
-    if replica.replica not in leader.voters:
+    if replica.replica not in voters:
         return "has no vote"
     if replica.lag_records > LAG_RECORDS_MAX:
         return f"is {replica.lag_records} log records behind"
@@ -184,6 +191,8 @@ class FaultPlan(NamedTuple):
     every_s: float
     durations_s: Sequence[float]
     seed: int
+    ledger: str
+    """The code of the ledger in which an overload posts."""
 
 
 def build_injector(folder: Path | None, sandbox: SandboxCluster | None, plan: FaultPlan) -> FaultInjector | None:
@@ -201,6 +210,8 @@ def build_injector(folder: Path | None, sandbox: SandboxCluster | None, plan: Fa
         *folder_faults(cluster.folders, cluster.processes, cluster.replace, rng),
         cluster.build_restart_fault(),
         *(sandbox.faults(cluster.replace, rng) if sandbox else ()),
+        *group_faults(cluster.processes),
+        build_overload_fault(cluster.connect, plan.ledger, rng),
     ]
     faults += (fault for fault in built_in_faults if fault.kind in plan.kinds)
     if not faults:

@@ -20,7 +20,14 @@ from apps.common.output import print_json, print_line
 from apps.common.settings_changes import build_add_ledger_request, require_in_use
 from apps.common.target import ClusterTarget
 from chaos.fault_injection.injector import FAULT_DURATIONS_S
-from chaos.fault_injection.kinds import FAULT_FAMILIES, FAULT_KINDS, FAULT_OPTIONS, Requirement, parse_fault_kinds
+from chaos.fault_injection.kinds import (
+    DEFAULT_KINDS,
+    FAULT_FAMILIES,
+    FAULT_KINDS,
+    FAULT_OPTIONS,
+    Requirement,
+    parse_fault_kinds,
+)
 from chaos.history import History, InvalidHistory, RunAccount, read_history
 from chaos.judge import CheckResult, Verdict, judge
 from chaos.report.page import render_report_page
@@ -120,7 +127,7 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
     metavar="NAMES",
     multiple=True,
     help=f"Faults that --start or --break injects, separated by commas: {', '.join(FAULT_OPTIONS)}; "
-    f"or the families {', '.join(FAULT_FAMILIES)}. [default: all]",
+    f"or the families {', '.join(FAULT_FAMILIES)}. [default: all but outage]",
 )
 @click.option(
     "--fault-for",
@@ -192,7 +199,7 @@ def chaos(
         message = "--faults and --fault-for need a cluster on this machine: add --start FOLDER or --break"
         raise EngineStopped(ExitCode.USAGE, message)
     kinds = _select_fault_kinds(fault_names, commands, has_sandbox=own is not None)
-    faults = FaultPlan(kinds, commands, fault_every, (fault_for,) if fault_for else FAULT_DURATIONS_S, seed)
+    faults = FaultPlan(kinds, commands, fault_every, (fault_for,) if fault_for else FAULT_DURATIONS_S, seed, ledger)
     if own is not None:
         target = ClusterTarget(None, own, target.deadline, *(None,) * 4)
     with _handle_interrupt(path), ExitStack() as stack:
@@ -255,7 +262,7 @@ def _select_fault_kinds(names: Sequence[str], commands: Sequence[str], *, has_sa
                 f"--fault runs a shell command, but {command} is a built-in fault: use --faults {command} instead",
             )
     if not names:
-        return list(FAULT_KINDS)
+        return list(DEFAULT_KINDS)
     try:
         kinds = parse_fault_kinds(",".join(names))
     except ValueError as error:

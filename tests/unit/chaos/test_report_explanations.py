@@ -8,7 +8,8 @@ from chaos.fault_injection.bad_machine import disk_and_clock_faults
 from chaos.fault_injection.delays import delay_faults
 from chaos.fault_injection.folders import folder_faults
 from chaos.fault_injection.kinds import FAULT_KINDS
-from chaos.fault_injection.processes import process_faults
+from chaos.fault_injection.overload import build_overload_fault
+from chaos.fault_injection.processes import group_faults, process_faults
 from chaos.judge.outcomes import ORIGINAL_REFUSAL_CHECKS
 from chaos.report.explanations import FAULT_EXPLANATIONS, REFUSAL_EXPLANATIONS, explain_refusal
 from cli.chaos.cluster import SupervisedCluster
@@ -19,6 +20,8 @@ def test_chaos_report_has_an_explanation_for_every_built_in_fault_type(tmp_path:
     node, rng = "node 0/a", random.Random(1)
     faults = [
         *process_faults(Mock(return_value=[node])),
+        *group_faults(Mock(return_value=[node])),
+        build_overload_fault(Mock(), "CHAOS", rng),
         *folder_faults({node: tmp_path}, Mock(), Mock(), rng),
         *delay_faults(Mock(hosts=[node]), rng),
         *disk_and_clock_faults({node: Mock()}, Mock(), rng),
