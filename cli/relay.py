@@ -249,8 +249,8 @@ def _format_account_differences(difference: Any) -> list[tuple[str, str, str, st
         return [(id_text(difference.account), "account", mirror_value, engine_value)]
     return [
         (id_text(difference.account), name.replace("_", " "), _format_value(mirror_value), _format_value(engine_value))
-        for name, mirror_value, engine_value in zip(
-            difference.copy._fields, difference.copy, difference.engine, strict=True
+        for (name, mirror_value), engine_value in zip(
+            difference.copy.list_fields().items(), difference.engine.list_fields().values(), strict=True
         )
         if mirror_value not in (engine_value, None)
     ]

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Final, Literal, TypeAlias
 
 from postingengine import NO_LIMIT, Account, AccountFlag, AccountRevision, AccountUpdate, Amount, Limits, whole_units
+from postingengine.account_settings import CONTROL_AMOUNTS, CONTROLS
 
 SettingValue: TypeAlias = str | bool | dict[str, str | None] | None
 """The new value of a setting. Amounts are decimal strings in major units, and None means that it was removed."""
@@ -16,10 +17,10 @@ _STATUS_TEXTS: Final = {
 }
 _LABELS: Final = {
     "limit": "balance limit",
-    "balance_max": "maximum balance",
+    **{setting.name: setting.title for setting in CONTROLS},
     "limits_time_zone": "limits count days in",
 }
-_AMOUNT_SETTINGS: Final = ("overdraft_limit", "balance_max")
+_AMOUNT_SETTINGS: Final = ("overdraft_limit", *(setting.name for setting in CONTROL_AMOUNTS))
 _BLOCKED_SIDES: Final = {"debit_block": "debits", "credit_block": "credits"}
 
 
@@ -41,12 +42,11 @@ def list_changes(revision: AccountRevision, scale: int) -> dict[str, SettingValu
         "description": request.description or None,
         "metadata": dict(request.metadata or {}),
         "overdraft_limit": _format_limit(request.overdraft_limit, scale),
-        "balance_max": _format_limit(request.balance_max, scale),
+        **{setting.name: _format_limit(getattr(request, setting.name), scale) for setting in CONTROL_AMOUNTS},
         "debit_limits": _format_velocity_limits(request.debit_limits, scale),
         "credit_limits": _format_velocity_limits(request.credit_limits, scale),
         "limits_time_zone": request.limits_time_zone or None,
-        "debit_block": request.debit_block or None,
-        "credit_block": request.credit_block or None,
+        **{setting.name: getattr(request, setting.name) or None for setting in CONTROLS if not setting.is_amount},
     }
     if isinstance(request, Account):
         settings |= {"limit": name_balance_limit(request.flags), "frozen": AccountFlag.FROZEN in request.flags}

@@ -26,6 +26,7 @@ from postingengine import (
     Transfer,
     as_id,
 )
+from postingengine.account_settings import CONTROL_AMOUNTS, CONTROLS
 
 LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for reading the stored records. It is short, because the outcome is already known."""
@@ -33,8 +34,9 @@ AMBIGUOUS_CONFLICTS: Final = frozenset(
     {Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE, Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS}
 )
 """Conflicts that cover several fields of a request. Only a comparison with the stored record shows which differs."""
-_BLOCKS: Final = ("debit_block", "credit_block")
-_LIMITS: Final = ("overdraft_limit", "balance_max", *_BLOCKS, "debit_limits", "credit_limits", "limits_time_zone")
+_BLOCKS: Final = tuple(setting.name for setting in CONTROLS if not setting.is_amount)
+_AMOUNTS: Final = tuple(setting.name for setting in CONTROL_AMOUNTS)
+_LIMITS: Final = ("overdraft_limit", *_AMOUNTS, *_BLOCKS, "debit_limits", "credit_limits", "limits_time_zone")
 _ACCOUNT_FIELDS: Final = {
     Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE: ("description", "metadata", "reference", *_BLOCKS),
     Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT: _LIMITS,

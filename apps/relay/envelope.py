@@ -1,11 +1,13 @@
 """Encodes an event as a CloudEvents JSON envelope, with the event's API fields as `data`."""
 
 import json
+from collections.abc import Callable
 from typing import Any, Final
 
 from apps.common.event_stream import ACCOUNT_EVENT_KINDS
 from apps.common.values import format_timestamp, id_text
 from postingengine import AMOUNT_ALL, NO_LIMIT, Event, EventKind
+from postingengine.account_settings import list_changed_controls
 from postingengine.ids import NO_ID
 
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
@@ -63,9 +65,7 @@ def build_event_data(event: Event) -> dict[str, object]:
             fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
             for side, limits in get_changed_limits(event).items():
                 fields[side] = {name: None if limit is None else str(limit) for name, limit in limits.items()}
-            fields |= get_changed_controls(event)
-            if fields.get("balance_max") is not None:
-                fields["balance_max"] = str(fields["balance_max"])
+            fields |= get_changed_controls(event, str)
         else:
             fields |= {
                 "id": id_text(event.id),
@@ -111,14 +111,11 @@ def get_changed_limits(event: Event) -> dict[str, dict[str, int | None]]:
     }
 
 
-def get_changed_controls(event: Event) -> dict[str, object]:
+def get_changed_controls(event: Event, format_amount: Callable[[int], object] = int) -> dict[str, object]:
     """Return the blocks and other controls that an account event sets. None marks a lifted block or removed maximum."""
     if (controls := event.controls) is None:
         return {}
-    blocks = {"debit_block": controls.debit_block, "credit_block": controls.credit_block}
-    fields: dict[str, object] = {name: reason or None for name, reason in blocks.items() if reason is not None}
-    if controls.balance_max is not None:
-        fields["balance_max"] = None if controls.balance_max == NO_LIMIT else controls.balance_max
+    fields = list_changed_controls(controls, format_amount)
     if controls.added_balance_limit:
         fields["added_balance_limit"] = controls.added_balance_limit.name
     return fields | {"redacted": True} if controls.redacted else fields

@@ -45,7 +45,6 @@ from apps.relay.runner import EventMerger, Sink, SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.redaction import HIDDEN
 from postingengine import (
-    NO_LIMIT,
     AccountFlag,
     Client,
     ControlChanges,
@@ -56,6 +55,7 @@ from postingengine import (
     Flag,
     IdBytes,
 )
+from postingengine.account_settings import CONTROLS, list_changed_controls
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import BusinessDay
 
@@ -166,9 +166,8 @@ class AccountRow:
     description: str | None = None
     last_entry_ns: int = 0
     metadata: Mapping[str, str] | None = None
-    debit_block: str | None = None
-    credit_block: str | None = None
-    balance_max: int | None = None
+    controls: dict[str, str | int | None] = field(default_factory=dict)
+    """The account's blocks and maximum balance, by name."""
     name_and_limits: tuple[object, ...] = (None,)
     """The account's name and velocity limits, in the order of `LOOKED_UP_COLUMNS`.
 
@@ -183,17 +182,12 @@ class AccountRow:
             *(self.debits_posted, self.credits_posted, self.debits_reserved, self.credits_reserved, self.entries),
             *(self.reference_text, self.description, self.last_entry_ns),
             Jsonb(self.metadata) if self.metadata else None,
-            *(self.debit_block, self.credit_block, self.balance_max),
+            *(self.controls.get(setting.name) for setting in CONTROLS),
         )
 
     def apply_controls(self, controls: ControlChanges) -> None:
         """Apply the controls that an account event sets. A redaction arrives as empty texts and lifted blocks."""
-        if controls.debit_block is not None:
-            self.debit_block = controls.debit_block or None
-        if controls.credit_block is not None:
-            self.credit_block = controls.credit_block or None
-        if controls.balance_max is not None:
-            self.balance_max = None if controls.balance_max == NO_LIMIT else controls.balance_max
+        self.controls = self.controls | list_changed_controls(controls)
         self.flags |= controls.added_balance_limit
 
 
@@ -624,13 +618,12 @@ def _parse_account_row(
     for name in flags:
         bits |= AccountFlag[name]
     reference = None if reference is None else IdBytes(reference.bytes)
-    balance_max = None if other_columns[11] is None else int(other_columns[11])
-    other_fields: tuple[Any, ...] = (
-        *map(int, other_columns[:5]),
-        *other_columns[5:11],
-        balance_max,
-        other_columns[12:],
-    )
+    controls = {
+        setting.name: int(value) if setting.is_amount and value is not None else value
+        for setting, value in zip(CONTROLS, other_columns[9:], strict=False)
+    }
+    looked_up = other_columns[9 + len(CONTROLS) :]
+    other_fields: tuple[Any, ...] = (*map(int, other_columns[:5]), *other_columns[5:9], controls, looked_up)
     leading_fields = ledger, code, bits, int(overdraft_limit), reference, version, created_at
     return AccountRow(*leading_fields, *other_fields)
 

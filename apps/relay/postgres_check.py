@@ -37,6 +37,7 @@ from apps.relay.rows import TRANSFER_KINDS, build_transfer_row, get_name_and_lim
 from apps.relay.runner import SinkUnavailable, fetch_end_positions, require_same_history
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes
+from postingengine.account_settings import CONTROLS, list_changed_controls
 from postingengine.events import Place, places_of
 
 # Each transfer row is compared with its event, up to the copy's cursor. Entries derive from transfers, and their
@@ -288,12 +289,14 @@ class ComparedAccount(NamedTuple):
     description: str
     metadata: str
     """The metadata as a JSON object with sorted keys."""
-    debit_block: str
-    credit_block: str
-    balance_max: str
-    """The maximum balance in minor units, or "none"."""
+    controls: dict[str, str]
+    """The blocks, and the maximum balance in minor units or "none", by name."""
     name_and_limits: str | None
     """The name and velocity limits as text, or None if the relay has not looked them up yet."""
+
+    def list_fields(self) -> dict[str, object]:
+        """Return the compared values by name, with one entry per control."""
+        return {name: value for name, value in self._asdict().items() if name != "controls"} | self.controls
 
 
 def is_same_account(copy: ComparedAccount | None, engine: ComparedAccount | None) -> bool:
@@ -511,9 +514,9 @@ def _get_event_accounts(event: Event) -> set[bytes]:
 def _summarize_engine_account(state: AccountState) -> ComparedAccount:
     settings = state.ledger, state.code, state.flags & ~INTERNAL_FLAGS, state.overdraft_limit
     texts = state.description, _format_pairs(state.metadata)
-    controls = state.debit_block, state.credit_block, _format_maximum(state.balance_max)
+    controls = _format_controls(list_changed_controls(state))
     name_and_limits = _format_name_and_limits(get_name_and_limits(state))
-    return ComparedAccount(*settings, *state.balance[:4], *texts, *controls, name_and_limits)
+    return ComparedAccount(*settings, *state.balance[:4], *texts, controls, name_and_limits)
 
 
 def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
@@ -523,12 +526,13 @@ def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
     sums = row.debits_posted, row.credits_posted, row.debits_reserved, row.credits_reserved
     name_and_limits = None if row.name_and_limits[0] is None else _format_name_and_limits(row.name_and_limits)
     texts = row.description or "", _format_pairs(row.metadata or {})
-    controls = row.debit_block or "", row.credit_block or "", _format_maximum(row.balance_max)
-    return ComparedAccount(*settings, *sums, *texts, *controls, name_and_limits)
+    controls = _format_controls(row.controls)
+    return ComparedAccount(*settings, *sums, *texts, controls, name_and_limits)
 
 
-def _format_maximum(minor_units: int | None) -> str:
-    return "none" if minor_units is None else str(minor_units)
+def _format_controls(controls: Mapping[str, object]) -> dict[str, str]:
+    empty_values = {setting.name: "none" if setting.is_amount else "" for setting in CONTROLS}
+    return empty_values | {name: str(value) for name, value in controls.items() if value is not None}
 
 
 def _format_pairs(metadata: Mapping[str, str]) -> str:

@@ -8,6 +8,7 @@ from psycopg import sql
 from apps.relay.rows import LIMIT_COLUMNS
 from apps.relay.runner import SinkUnavailable
 from postingengine import AMOUNT_ALL
+from postingengine.account_settings import CONTROLS
 
 _MOVEMENTS_VIEW_SQL: Final = """
     SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,
@@ -265,9 +266,7 @@ ACCOUNT_COLUMNS: Final = {
     "description": "text",
     "last_entry_ns": "bigint",
     "metadata": "jsonb",
-    "debit_block": "text",
-    "credit_block": "text",
-    "balance_max": "numeric",
+    **{setting.name: "numeric" if setting.is_amount else "text" for setting in CONTROLS},
 }
 LOOKED_UP_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
 """Columns of `accounts` that the relay looks up in the engine after an account is created or updated."""

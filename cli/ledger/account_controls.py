@@ -7,8 +7,12 @@ import click
 
 from apps.common.values import format_amount
 from cli.options import ParsedParamType
-from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
-from postingengine.amounts import unsigned
+from postingengine.account_settings import (
+    BLOCK_REASON_BYTES_MAX,
+    CONTROL_AMOUNTS,
+    CONTROLS,
+)
+from postingengine.messages import decode_controls
 from postingengine.texts import fault_in
 from postingengine.v1.account_pb2 import AccountState
 
@@ -26,8 +30,9 @@ REASON: Final = ParsedParamType("reason", _parse_reason)
 
 def add_control_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that block an account or give it a maximum balance."""
-    maximum_help = "Maximum balance including incoming reservations, in major units, or `none`."
-    command = click.option("--balance-max", metavar="AMOUNT", help=maximum_help)(command)
+    for setting in reversed(CONTROL_AMOUNTS):
+        amount_help = f"{setting.summary}, in major units, or `none`."
+        command = click.option(f"--{setting.option}", metavar="AMOUNT", help=amount_help)(command)
     for side in ("credits", "debits"):
         block_help = f"Block new {side}, for this reason. Commits of earlier reservations and --force pass the block."
         command = click.option(f"--block-{side}", type=REASON, help=block_help)(command)
@@ -43,10 +48,11 @@ def choose_block(side: str, reason: str | None, *, is_lifted: bool) -> str | Non
 
 def list_controls(state: AccountState, scale: int) -> list[str]:
     """Return the labels of an account's controls for a table. The reasons of blocks are too long for a cell."""
-    account = state.account
+    controls = decode_controls(state.account)
     labels = [f"{side} blocked" for side, _ in list_blocks(state)]
-    if account.HasField("balance_max"):
-        labels.append(f"balance-max {format_amount(unsigned(account.balance_max), scale)}")
+    for setting in CONTROL_AMOUNTS:
+        if setting.name in controls:
+            labels.append(f"{setting.option} {format_amount(controls[setting.name], scale)}")
     return [*labels, "redacted"] if state.redacted else labels
 
 
@@ -58,10 +64,5 @@ def list_blocks(state: AccountState) -> list[tuple[str, str]]:
 
 def controls_to_json(state: AccountState) -> dict[str, object]:
     """Convert an account's controls to JSON output, in minor units."""
-    account = state.account
-    return {
-        "debit_block": account.debit_block or None,
-        "credit_block": account.credit_block or None,
-        "balance_max": unsigned(account.balance_max) if account.HasField("balance_max") else None,
-        "redacted": state.redacted,
-    }
+    controls = decode_controls(state.account)
+    return {**{setting.name: controls.get(setting.name) for setting in CONTROLS}, "redacted": state.redacted}

@@ -67,6 +67,7 @@ from engine.core.velocity_limits import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.rpc.faults import Reason, fault_from_status
+from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import LIMITED_SIDES, left_after
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.finding import STATE_FILTERS, filters_by_state
@@ -104,7 +105,7 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsRequest,
 )
 from postingengine.v1.statement_pb2 import PostedBalance
-from postingengine.v1.types_pb2 import Consistency, Int128, ReadPoint, Uint128
+from postingengine.v1.types_pb2 import Consistency, Int128, ReadPoint
 
 # Tables show amounts in major units of the account's ledger, and flags by name.
 
@@ -385,10 +386,13 @@ def _parse_velocity_limits(options: Mapping[str, str | None], side: str, scale: 
     return Limits(**amounts) if amounts else None
 
 
-def _parse_maximum_balance(text: str | None, scale: int) -> Uint128 | None:
-    if text is None:
-        return None
-    return uint128(NO_LIMIT if text == "none" else _parse_limit_amount(text, scale, "balance-max"))
+def _parse_control_amounts(options: Mapping[str, str | None], scale: int, *, is_creation: bool) -> dict[str, Any]:
+    """Return the fields for options such as --balance-max. A new account has no amount to remove."""
+    return {
+        setting.name: uint128(NO_LIMIT if text == "none" else _parse_limit_amount(text, scale, setting.option))
+        for setting in CONTROL_AMOUNTS
+        if (text := options[setting.name]) is not None and not (is_creation and text == "none")
+    }
 
 
 def _parse_balance_bound(server: Server, ledger: int, text: str | None, option: str) -> Int128 | None:
@@ -445,7 +449,6 @@ def create(
     frozen: bool,
     block_debits: str | None,
     block_credits: str | None,
-    balance_max: str | None,
     limits_time_zone: str,
     as_json: bool,
     **limits: str | None,
@@ -475,7 +478,7 @@ def create(
         limits_time_zone=limits_time_zone,
         debit_block=block_debits,
         credit_block=block_credits,
-        balance_max=None if balance_max == "none" else _parse_maximum_balance(balance_max, ledger_info.scale),
+        **_parse_control_amounts(limits, ledger_info.scale, is_creation=True),
     )
     answer = server.call(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[new_account]))
     _report_outcome(answer.results[0], new_account, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
@@ -668,7 +671,6 @@ def update(
     frozen: bool | None,
     block_debits: str | None,
     block_credits: str | None,
-    balance_max: str | None,
     unblock_debits: bool,
     unblock_credits: bool,
     closed: bool,
@@ -715,7 +717,7 @@ def update(
         limits_time_zone=limits_time_zone,
         debit_block=choose_block("debits", block_debits, is_lifted=unblock_debits),
         credit_block=choose_block("credits", block_credits, is_lifted=unblock_credits),
-        balance_max=_parse_maximum_balance(balance_max, scale),
+        **_parse_control_amounts(limits, scale, is_creation=False),
         add_balance_limit=BALANCE_LIMIT_FLAGS[added_limit] if added_limit else None,
         redact=redact,
     )

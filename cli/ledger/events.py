@@ -38,6 +38,7 @@ from engine.core.format_pin import is_pin
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_json_for_terminal
 from postingengine import AccountFlag, Client, Event, EventKind, Fault
+from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.following import Begin, Wanted
 from postingengine.ids import NO_ID
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, SubscriptionPlace
@@ -248,8 +249,9 @@ def _format_control(name: str, value: object, scale: int) -> str:
     """Describe a control that an account event changes. `name` is its key in the JSON output."""
     if name.endswith("_block"):
         return f"{name.removesuffix('_block')}s " + ("unblocked" if value is None else f"blocked ({value})")
-    if name == "balance_max":
-        return f"balance-max {format_amount(value, scale) if isinstance(value, int) else 'none'}"
+    for setting in CONTROL_AMOUNTS:
+        if name == setting.name:
+            return f"{setting.option} {format_amount(value, scale) if isinstance(value, int) else 'none'}"
     return name if value is True else str(value).lower().replace("_", "-")
 
 

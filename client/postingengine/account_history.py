@@ -5,7 +5,7 @@ from typing import NamedTuple
 from postingengine.accounts import Account, AccountFlag, AccountUpdate
 from postingengine.amounts import unsigned
 from postingengine.ids import NO_ID, IdBytes
-from postingengine.messages import limits_of
+from postingengine.messages import decode_controls, limits_of
 from postingengine.metadata import decode_metadata
 from postingengine.texts import reference_told
 from postingengine.v1 import account_pb2, history_pb2
@@ -49,9 +49,7 @@ def _decode_account(account: account_pb2.Account) -> Account:
         credit_limits=limits_of(account.credit_limits) if account.HasField("credit_limits") else None,
         limits_time_zone=account.limits_time_zone,
         metadata=decode_metadata(account.metadata),
-        debit_block=account.debit_block,
-        credit_block=account.credit_block,
-        balance_max=unsigned(account.balance_max) if account.HasField("balance_max") else None,
+        **decode_controls(account),
     )
 
 
@@ -72,9 +70,7 @@ def _decode_update(update: account_pb2.AccountUpdate) -> AccountUpdate:
         limits_time_zone=update.limits_time_zone,
         description=update.description if update.HasField("description") else None,
         metadata=decode_metadata(update.metadata) if update.metadata or update.clear_metadata else None,
-        debit_block=update.debit_block if update.HasField("debit_block") else None,
-        credit_block=update.credit_block if update.HasField("credit_block") else None,
-        balance_max=unsigned(update.balance_max) if update.HasField("balance_max") else None,
+        **decode_controls(update),
         add_balance_limit=AccountFlag(update.add_balance_limit),
         redact=update.redact,
     )

@@ -4,7 +4,8 @@ The servers, the gateway, the relays and the command line derive their handling 
 command that omits a setting leaves it unchanged, and a command that sets its `empty` value removes it.
 """
 
-from typing import Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 from postingengine.accounts import NO_LIMIT
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX
@@ -19,6 +20,15 @@ class Setting(NamedTuple):
     """The path of the setting's field in the API. It is permanent, because it is also the tag in log records."""
     bytes_max: int = 0
     """The longest value of a text in UTF-8, or 0 if the setting is an amount in the ledger's minor units."""
+    title: str = ""
+    """The setting's name in sentences, if that differs from `name`."""
+    summary: str = ""
+    """For an amount among the `CONTROLS`, the start of the help of its command-line option."""
+
+    @property
+    def option(self) -> str:
+        """The setting's name on the command line, without the leading dashes."""
+        return self.name.replace("_", "-")
 
     @property
     def is_amount(self) -> bool:
@@ -36,10 +46,25 @@ LABELS: Final = (Setting("name", NAME_BYTES_MAX), Setting("kept_by", KEPT_BY_BYT
 CONTROLS: Final = (
     Setting("debit_block", BLOCK_REASON_BYTES_MAX),
     Setting("credit_block", BLOCK_REASON_BYTES_MAX),
-    Setting("balance_max"),
+    Setting("balance_max", title="maximum balance", summary="Maximum balance including incoming reservations"),
 )
 """The settings that restrict transfers, and that events report as `ControlChanges`."""
+CONTROL_AMOUNTS: Final = tuple(setting for setting in CONTROLS if setting.is_amount)
 VELOCITY_LIMITS: Final = tuple(
     Setting(f"{side}_limits.{period}_max") for side in ("debit", "credit") for period in ("payment", "day", "month")
 )
 SETTINGS: Final = (*LABELS, *CONTROLS, *VELOCITY_LIMITS)
+
+
+def list_changed_controls(source: object, format_amount: Callable[[int], object] = int) -> dict[str, Any]:
+    """Return the controls that an account, an update or a `ControlChanges` sets, by name. None marks an empty value."""
+    return {
+        setting.name: None if value == setting.empty else format_amount(int(value)) if setting.is_amount else value
+        for setting in CONTROLS
+        if (value := getattr(source, setting.name)) is not None
+    }
+
+
+def list_all_controls(source: object, format_amount: Callable[[int], object] = int) -> dict[str, Any]:
+    """Return the result of `list_changed_controls`, with None for each control that `source` omits."""
+    return {setting.name: None for setting in CONTROLS} | list_changed_controls(source, format_amount)

@@ -6,11 +6,14 @@ fields that cannot be set. They slice repeated fields, because iterating over on
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import grpc
 
-from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
+from postingengine.account_settings import (
+    CONTROL_AMOUNTS,
+    CONTROLS,
+)
 from postingengine.accounts import (
     Account,
     AccountFlag,
@@ -47,7 +50,7 @@ CODE_MAX: Final = 0xFFFF
 VERSION_MAX: Final = (1 << 32) - 1
 ZONE_BYTES_MAX: Final = 64
 
-_CONTROL_FIELDS: Final = frozenset({"debit_block", "credit_block", "balance_max", "add_balance_limit", "redact"})
+_CONTROL_FIELDS: Final = frozenset({*(setting.name for setting in CONTROLS), "add_balance_limit", "redact"})
 _ABSENT_ID: Final = IdBytes(NO_ID)
 _new_tuple: Final = tuple.__new__
 # A cache finds an enum's member several times faster than a call of the enum does.
@@ -79,9 +82,7 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         credit_limits=_limits_message(account.credit_limits),
         limits_time_zone=checked(account.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
         metadata=check_metadata(account.metadata),
-        debit_block=_check_block(account.debit_block, "debit_block"),
-        credit_block=_check_block(account.credit_block, "credit_block"),
-        balance_max=None if account.balance_max is None else uint128(int(account.balance_max)),
+        **_encode_controls(account),
     )
 
 
@@ -128,18 +129,33 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         description=None if description is None else checked(description, "description", DESCRIPTION_BYTES_MAX),
         metadata=None if update.metadata is None else check_metadata(update.metadata),
         clear_metadata=update.metadata is not None and not update.metadata,
-        debit_block=_check_block(update.debit_block, "debit_block"),
-        credit_block=_check_block(update.credit_block, "credit_block"),
-        balance_max=None if update.balance_max is None else uint128(int(update.balance_max)),
+        **_encode_controls(update),
         add_balance_limit=_check_balance_rule(update.add_balance_limit),
         redact=update.redact,
     )
 
 
-def _check_block(reason: str | None, field: str) -> str | None:
-    if not isinstance(reason, str | None):  # False must not pass for "", which lifts a block.
-        raise wrong_type(f'{field} must be the reason as a text, or "" for no block; got {reason!r}', field)
-    return None if reason is None else checked(reason, field, BLOCK_REASON_BYTES_MAX)
+def _encode_controls(command: Account | AccountUpdate) -> dict[str, Any]:
+    fields = dict[str, Any]()
+    for setting in CONTROLS:
+        if (value := getattr(command, name := setting.name)) is None:
+            continue
+        if not (setting.is_amount or isinstance(value, str)):  # False must not pass for "", which lifts a block.
+            raise wrong_type(f'{name} must be the reason as a text, or "" for no block; got {value!r}', name)
+        fields[name] = uint128(int(value)) if setting.is_amount else checked(value, name, setting.bytes_max)
+    return fields
+
+
+def decode_controls(
+    message: account_pb2.Account | account_pb2.AccountUpdate | account_pb2.ControlChanges,
+) -> dict[str, Any]:
+    """Return the controls that are set in a protobuf message, by name."""
+    values = {field.name: value for field, value in message.ListFields()}
+    return {
+        setting.name: unsigned(value) if setting.is_amount else value
+        for setting in CONTROLS
+        if (value := values.get(setting.name)) is not None
+    }
 
 
 def _check_balance_rule(rule: AccountFlag) -> account_pb2.AccountFlag:
@@ -153,11 +169,9 @@ def _check_balance_rule(rule: AccountFlag) -> account_pb2.AccountFlag:
 def decode_control_changes(changes: account_pb2.ControlChanges) -> ControlChanges:
     """Decode the controls that an account event sets."""
     return ControlChanges(
-        changes.debit_block if changes.HasField("debit_block") else None,
-        changes.credit_block if changes.HasField("credit_block") else None,
-        unsigned(changes.balance_max) if changes.HasField("balance_max") else None,
-        AccountFlag(changes.added_balance_limit),
-        changes.redacted,
+        **decode_controls(changes),
+        added_balance_limit=AccountFlag(changes.added_balance_limit),
+        redacted=changes.redacted,
     )
 
 
@@ -328,8 +342,9 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
         decoded.metadata = decode_metadata(metadata)
     if account.debit_block or account.credit_block:
         decoded.debit_block, decoded.credit_block = account.debit_block, account.credit_block
-    if account.HasField("balance_max"):
-        decoded.balance_max = unsigned(account.balance_max)
+    for setting in CONTROL_AMOUNTS:
+        if account.HasField(setting.name):
+            setattr(decoded, setting.name, unsigned(getattr(account, setting.name)))
     if state.redacted:
         decoded.redacted = True
     if time_zone := account.limits_time_zone:

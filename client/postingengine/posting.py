@@ -8,8 +8,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.faults import Fault, InvalidItem, wrong_type
@@ -424,9 +425,10 @@ class Posting(ABC):
                         debit_limits=await self._resolve_limits(resolved_item.debit_limits, ledger, deadline_s),
                         credit_limits=await self._resolve_limits(resolved_item.credit_limits, ledger, deadline_s),
                     )
-                if item.balance_max is not None:
-                    balance_max, _ = await self._resolve_amount(item.balance_max, ledger, deadline_s)
-                    resolved_item = replace(resolved_item, balance_max=balance_max)
+                for setting in CONTROL_AMOUNTS:
+                    if (amount := getattr(item, setting.name)) is not None:
+                        amount, _ = await self._resolve_amount(amount, ledger, deadline_s)
+                        resolved_item = replace(resolved_item, **dict[str, Any]({setting.name: amount}))
                 resolved_items.append(resolved_item)
                 minor_amounts.append(minor)
         except InvalidItem as fault:

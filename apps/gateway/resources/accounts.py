@@ -1,7 +1,7 @@
 """Operations on accounts: creation, updates, balances, statements and search."""
 
 from itertools import filterfalse
-from typing import Final
+from typing import Any, Final
 
 from msgspec import UNSET, UnsetType
 
@@ -53,6 +53,7 @@ from postingengine import (
     Side,
     as_id,
 )
+from postingengine.account_settings import CONTROLS, list_all_controls
 
 _FLAG_BY_LIMIT: Final[dict[BalanceLimit | None, AccountFlag]] = {
     None: AccountFlag.NONE,
@@ -128,9 +129,7 @@ async def _parse_account(call: Call, body: inputs.NewAccount) -> Account:
         debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", None),
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
         limits_time_zone=body.limits_time_zone or "",
-        debit_block=body.debit_block or "",
-        credit_block=body.credit_block or "",
-        balance_max=_parse_limit(body.balance_max, ledger, "balance_max", None),
+        **_parse_controls(body, ledger, None),
     )
 
 
@@ -163,9 +162,7 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         debit_limits=_parse_limits(body.debit_limits, ledger, "debit_limits", NO_LIMIT),
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", NO_LIMIT),
         limits_time_zone=body.limits_time_zone or "",
-        debit_block=None if body.debit_block is UNSET else body.debit_block or "",
-        credit_block=None if body.credit_block is UNSET else body.credit_block or "",
-        balance_max=_parse_limit(body.balance_max, ledger, "balance_max", NO_LIMIT),
+        **_parse_controls(body, ledger, NO_LIMIT),
         add_balance_limit=_FLAG_BY_LIMIT[body.limit],
         redact=body.redact,
     )
@@ -292,6 +289,17 @@ def _parse_limits(limits: inputs.LimitsInput | None, ledger: Ledger, field: str,
     return Limits(*(_parse_limit(getattr(limits, name), ledger, f"{field}.{name}", null) for name in Limits._fields))
 
 
+def _parse_controls(
+    body: inputs.NewAccount | inputs.NewAccountUpdate, ledger: Ledger, null: int | None
+) -> dict[str, Any]:
+    """Return the controls that a request sets, as arguments for the client. `null` stands for a null amount."""
+    return {
+        setting.name: _parse_limit(text, ledger, setting.name, null) if setting.is_amount else text or ""
+        for setting in CONTROLS
+        if (text := getattr(body, setting.name)) is not UNSET
+    }
+
+
 def _parse_limit(text: str | UnsetType | None, ledger: Ledger, field: str, null: int | None) -> int | None:
     return None if text is UNSET else null if text is None else parse_amount(text, ledger, field)
 
@@ -321,9 +329,7 @@ async def _render_account(session: Session, state: AccountState) -> outputs.Acco
         limits_time_zone=state.limits_time_zone or None,
         frozen=AccountFlag.FROZEN in state.flags,
         closed=AccountFlag.CLOSED in state.flags,
-        debit_block=state.debit_block or None,
-        credit_block=state.credit_block or None,
-        balance_max=format_optional_amount(state.balance_max, scale),
+        **list_all_controls(state, lambda amount: format_amount(amount, scale)),
         redacted=state.redacted,
         code=state.code,
         reference=format_reference(state.reference),

@@ -49,6 +49,7 @@ from postingengine import (
     Limits,
     Outcome,
 )
+from postingengine.account_settings import list_changed_controls
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
@@ -263,10 +264,7 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
 
 
 def _render_controls(controls: ControlChanges, scale: int) -> dict[str, str | bool | None]:
-    blocks = {"debit_block": controls.debit_block, "credit_block": controls.credit_block}
-    fields: dict[str, str | bool | None] = {name: text or None for name, text in blocks.items() if text is not None}
-    if (maximum := controls.balance_max) is not None:
-        fields["balance_max"] = None if maximum == NO_LIMIT else format_amount(maximum, scale)
+    fields = list_changed_controls(controls, lambda amount: format_amount(amount, scale))
     return fields | {"redacted": True} if controls.redacted else fields
 
 
