@@ -232,9 +232,8 @@ crashpoints: setup ## kill nodes and routers at each step of a cross-group trans
 
 simulate: setup ## simulate the replicated log and whole clusters in virtual time: SEEDS=number SEED=first
 	$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed $(SEED) --groups 3 --both
-	$(BIN)/python -m tests.equality --seeds $(SEEDS) --seed $(SEED)
-	$(BIN)/python -m tests.equality.lifecycle --seeds $(SEEDS) --seed $(SEED)
-	$(BIN)/python -m tests.interleavings --seeds $(SEEDS) --seed $(SEED)
+	for mode in contention interleavings lifecycle placements; do \
+		$(BIN)/python -m tests.checker $$mode --seeds $(SEEDS) --seed $(SEED) --jobs $(PROCESSES) || exit 1; done
 
 clean: ## remove .venv and all generated files, but keep ./data
 	rm -rf $(VENV) $(BUILD) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -5,6 +5,7 @@
 - `limits` lists the documented limits, and draws sizes at them and just beyond them.
 - `transfers` and `reads` draw single requests.
 - `flows` combines requests into short sequences, and sequences into histories.
+- `contests` draws rounds of concurrent callers on a few accounts with random controls.
 - `additions` adds the operations that move no money to a history.
 
 The generator sends nothing and predicts no response. Each checker plays the operations and validates them itself.

@@ -30,7 +30,7 @@
     back 1                                        # restores the group to normal
     expire 2                                      # skips two expiry periods of 1,000 seconds
 
-Only `tests.equality.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `crash 0`, `move-history 1`, `backup`,
+Only `tests.checker.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `crash 0`, `move-history 1`, `backup`,
 `restore -1`, `promote -1`, `consume mirror` and `near-ids a`.
 
 The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=`,

@@ -47,6 +47,8 @@ class Layout(NamedTuple):
     """For each `acts.Grow` in turn, the source group from which the new group takes half of the accounts."""
     unique_ids: bool = False
     """The cluster setting. With it, the unused slots are spread over all groups, so that each group keeps claims."""
+    limits: tuple[tuple[str, int], ...] = ()
+    """The fields of `LimitsConfig` that differ from the usual values."""
 
     def __str__(self) -> str:
         at = [" ".join(name for name, home in self.homes if home == group) or "-" for group in range(self.groups)]
@@ -154,6 +156,10 @@ class Cluster:
         if by_s:
             self.wire.late[address] = by_s
 
+    def reconnect(self) -> None:
+        """Let every slow or unresponsive group respond normally again."""
+        self.wire.late.clear()
+
     def lateness(self, group: int) -> float:
         """Return the delay of a group's responses in seconds."""
         return self.wire.late.get(self.nodes[group].address, 0.0)
@@ -255,7 +261,7 @@ def config_of(layout: Layout) -> ClusterConfig:
     for group, source in enumerate(layout.grows, layout.groups):
         new = ReplicaConfig(id="a", peer=f"peer-{group}:1", grpc=f"node-{group}:1", folder="")
         groups = (*groups, GroupConfig(group=group, replicas=(new,), splits=source))
-    limits = LimitsConfig(log_record_bytes_target=8 << 10, store_map_bytes_max=64 << 20)
+    limits = LimitsConfig(**{"log_record_bytes_target": 8 << 10, "store_map_bytes_max": 64 << 20} | dict(layout.limits))
     return ClusterConfig(
         cluster_id="5a" * 16,
         hash_seed=HASH_SEED,

@@ -1,6 +1,5 @@
 """Loads scripts, which are short histories with expected responses, and plays them under several layouts."""
 
-import re
 from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path
@@ -27,17 +26,14 @@ class Wrong(NamedTuple):
         return f"{self.line}\n    found {self.answer or 'nothing'}\n    where {self.layout}"
 
 
-def wrong_answers(lines: Sequence[Line], forgiven: str = "") -> Iterator[Wrong]:
-    """Play a script under each layout and yield the wrong responses.
-
-    `forgiven` is a regular expression for parts of a response to ignore.
-    """
+def wrong_answers(lines: Sequence[Line]) -> Iterator[Wrong]:
+    """Play a script under each layout and yield the wrong responses."""
     for layout in places(lines):
         answers = play(lines, layout)
         found = (
             Wrong(layout, line, answer)
             for line, answer in zip(lines, answers, strict=True)
-            if line.right is not None and line.right not in (answer, re.sub(forgiven, "", answer))
+            if line.right not in (None, answer)
         )
         yield from found
 

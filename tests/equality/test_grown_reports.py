@@ -10,10 +10,10 @@ from engine.storage.sums.day_totals import ReportWindow, compute_day_totals
 from postingengine import wire
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse
+from tests.checker.lifecycle.backups import restore_cluster
+from tests.checker.lifecycle.deployment import Shape, deploy
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
-from tests.equality.lifecycle.backups import restore_cluster
-from tests.equality.lifecycle.deployment import Shape, deploy
 from tests.equality.play import CALL_S, DATE, Player, id_of, signed
 
 Told: TypeAlias = tuple[list[tuple[int, int]], int]

@@ -2,11 +2,11 @@
 
 import pytest
 
+from tests.checker.known_differences import KNOWN_DIFFERENCES
 from tests.equality.acts import read_lines
-from tests.equality.open_differences import OPEN
 from tests.equality.scripts import FOLDER, script, wrong_answers
 
-STILL_OPEN = {difference.script for difference in OPEN if not difference.needs_race}
+STILL_OPEN = {known.name for known in KNOWN_DIFFERENCES if not known.needs_race}
 SCRIPTS = [
     pytest.param(path.stem, marks=[pytest.mark.xfail(strict=True)] if path.stem in STILL_OPEN else [])
     for path in sorted(FOLDER.glob("*.txt"))
@@ -16,8 +16,7 @@ SCRIPTS = [
 @pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_scripts_get_the_expected_responses_under_every_account_placement(name):
-    forgiven = "|".join(one.words for one in OPEN if one.words and one.script != name)
-    wrong = list(wrong_answers(script(name), forgiven))
+    wrong = list(wrong_answers(script(name)))
     assert not wrong, "\n".join(map(str, wrong))
 
 

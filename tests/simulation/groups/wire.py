@@ -110,6 +110,8 @@ class Wire:
         self.late: dict[str, float] = {}
         """Extra delay in seconds for all messages from a sender. An infinite delay makes the sender unresponsive."""
         self.calls = 0
+        self.cancels_handlers = False
+        """Whether a server learns that its caller has cancelled a call."""
 
     def heal(self) -> None:
         """Remove all partitions and random network faults."""
@@ -137,6 +139,10 @@ class Wire:
             if self.rng.random() < 0.5:
                 serving.cancel()  # gRPC cancels the handler if the server learns of the deadline.
             raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline") from None
+        except asyncio.CancelledError:
+            if self.cancels_handlers:
+                self.loop.call_later(self.rng.uniform(0.0001, self.weather.delay_s), serving.cancel)
+            raise
         await self._travel(address, caller, until_s)
         return data
 

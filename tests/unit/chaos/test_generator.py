@@ -12,9 +12,9 @@ from chaos.generator.features import FIRST_CONTROL_SEED, Feature, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.transfers import AccountEstimate, TransferGenerator, draw_accounts
 from postingengine.v1 import account_pb2, posting_service_pb2, transfer_pb2
-from tests.equality import histories as placement_histories
-from tests.equality.lifecycle import histories as lifecycle_histories
-from tests.equality.lifecycle.reads import CHECKS
+from tests.checker.lifecycle import histories as lifecycle_histories
+from tests.checker.lifecycle.reads import CHECKS
+from tests.checker.placements import histories as placement_histories
 from tests.equality.play import build_account, build_update, transfers_of
 
 OPERATIONS_BY_METHOD = {
@@ -37,7 +37,7 @@ OPERATIONS_BY_METHOD = {
     "Subscribe": operations.Consume,
 }
 METHODS_WITHOUT_OPERATION = {"ListLedgers", "ListAccountChanges"}
-"""The method that does not depend on accounts, and the one that `tests.equality.lifecycle.reports` always checks."""
+"""The method that does not depend on accounts, and the one that `tests.checker.lifecycle.reports` always checks."""
 ENGINE_ACCOUNT_FLAGS = {
     account_pb2.ACCOUNT_FLAG_TRANSIT,
     account_pb2.ACCOUNT_FLAG_BUCKET,
@@ -86,8 +86,8 @@ def test_history_generator_covers_every_account_flag_that_a_caller_can_set():
 
 
 def test_history_generator_covers_every_account_control():
-    histories = [lifecycle_histories.generate_history(FIRST_CONTROL_SEED + offset) for offset in (1, 3, 5, 7)]
-    updates = [act for history in histories for act in history.operations if isinstance(act, operations.Update)]
+    histories = [lifecycle_histories.generate_scenario(FIRST_CONTROL_SEED + offset) for offset in (1, 3, 5, 7)]
+    updates = [act for history in histories for act in history.commands() if isinstance(act, operations.Update)]
     fields = {field.name for update in updates for field, _ in build_update(update).ListFields()}
     assert {"debit_block", "credit_block", "balance_max", "add_balance_limit", "redact"} <= fields
 

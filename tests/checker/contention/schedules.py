@@ -1,0 +1,86 @@
+"""Arranges generated contests as a scenario, by choosing routers, deadlines, cancellations and interruptions."""
+
+import random
+from dataclasses import replace
+from typing import Final
+
+from chaos.generator.contests import ContestGenerator, Theme
+from chaos.generator.features import Feature, draw_features
+from chaos.generator.operations import Act, Wait
+from tests.checker.limits import SHEDDING_LIMITS, draw_limits
+from tests.checker.model import LedgerModel
+from tests.checker.scenario import Action, Audit, Interruption, Operation, Scenario, Start
+from tests.equality.cluster import OTHER_ROUTER, ROUTER
+
+FEATURES: Final = frozenset(
+    {
+        Feature.RESERVATIONS,
+        Feature.ADJUSTMENTS,
+        Feature.REVERSALS,
+        Feature.CHAINS,
+        Feature.BATCHES,
+        Feature.BALANCING,
+        Feature.SOURCES,
+        Feature.FORCE,
+        Feature.VELOCITY_LIMITS,
+        Feature.UNIQUE_IDS,
+    }
+)
+CONTESTS: Final = 5
+SHORT_TIMES_MS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 25, 60)
+"""The times after which an impatient caller gives up. An undisturbed request takes 5 to 30 ms."""
+
+
+def get_theme(seed: int) -> Theme:
+    """Return the theme of most of a seed's contests. Consecutive seeds take the themes in turn."""
+    return list(Theme)[seed % len(Theme)]
+
+
+def generate_scenario(seed: int) -> Scenario:
+    """Return the scenario of a seed."""
+    rng, model, theme = random.Random(seed), LedgerModel(), get_theme(seed)
+    limits = draw_limits(seed, overload_chance=0.9 if theme is Theme.FLOODS else 0.15)
+    features, groups = draw_features(rng, FEATURES, chance=0.6 if theme is Theme.MIXED else 0.2), rng.choice((2, 2, 3))
+    if rng.random() < (0.8 if theme is Theme.FLOODS else 0.3):
+        features = features._replace(enabled=features.enabled | {Feature.SPLITS})
+    contests = ContestGenerator(rng, features, groups, model, theme)
+    impatience, interruption_chance = rng.choice(((0, 0), (0, 0), (0, 0), (0.3, 0), (0.5, 0), (0.1, 0.5)))
+    may_fail = bool(impatience or SHEDDING_LIMITS & dict(limits).keys())
+    operations: list[Operation] = []
+
+    def add(operation: Operation) -> None:
+        operations.append(operation)
+        model.predict(operation.command)
+        contests.transfers.note_sent(operation.command)
+
+    for command in contests.open_accounts():
+        add(Operation(command))
+    for contest_index in range(CONTESTS):
+        if may_fail and contest_index:
+            add(Operation(Audit()))
+        preparation, callers = contests.draw_contest(theme if rng.random() < 0.8 else rng.choice(list(Theme)))
+        for command in preparation:
+            add(Operation(command, rng.choice((ROUTER, OTHER_ROUTER))))
+        if rng.random() < 0.5:  # The routers send their last commits meanwhile.
+            add(Operation(Wait(0.15)))
+        first = len(operations)
+        for commands in callers:
+            pauses = [Wait(rng.choice(SHORT_TIMES_MS[:7]) / 1000)] * (rng.random() < 0.15)
+            for index, command in enumerate(pauses + commands):
+                start = Start.SAME_CALLER if index else Start.NEW_CALLER
+                add(replace(_draw_operation(rng, command, impatience, may_fail=may_fail), start=start))
+        interruption = None
+        if rng.random() < interruption_chance:
+            interruption = Interruption(rng.choice(list(Action)), rng.randint(1, 8), (Operation(Wait(0.1)),))
+        operations[first] = replace(operations[first], start=Start.NEW_ROUND, interruption=interruption)
+    return Scenario(groups, tuple(operations), Feature.UNIQUE_IDS in features.enabled, limits)
+
+
+def _draw_operation(rng: random.Random, command: Act, impatience: float, *, may_fail: bool) -> Operation:
+    """Choose how to send a command. `impatience` is the probability that the caller cuts its first attempt short."""
+    if isinstance(command, Wait):
+        return Operation(command)
+    operation = Operation(command, rng.choice((ROUTER, OTHER_ROUTER)), is_sent_once=may_fail and rng.random() < 0.6)
+    if rng.random() < impatience:
+        return replace(operation, **{rng.choice(("timeout_ms", "cancel_ms")): rng.choice(SHORT_TIMES_MS)})
+    return operation

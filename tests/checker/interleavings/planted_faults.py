@@ -1,0 +1,99 @@
+"""Past faults across groups, each of which can be planted again to show that the checker would find it.
+
+Each entry reverts one fix, and has a script of the same name in `planted/` that then fails. To search for the fault
+with random scenarios, run `python -m tests.checker interleavings --plant NAME`.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+
+from engine.core.formats.log_record import (
+    ADJUSTMENT_RULES,
+    BUCKET_RULES,
+    CALL_ORDER_RULES,
+    FORMAT_VERSION,
+    WITHDRAWAL_RULES,
+    RecordKind,
+    encode_log_record,
+    encode_single_step,
+)
+from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
+from engine.core.formats.versions import VERSION_TABLE
+from engine.core.split.marks import AccountMark, build_mark
+from engine.service.recall.needs import Need
+from engine.service.recall.peers import Reading
+from engine.service.recall.rounds import Rounds
+from router.posting.batch_results import BatchResults
+
+_STEP_QUEUE: Final = "engine.service.writing.step_queue"
+
+
+def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
+    return encode_log_record(kind, rows, version=CALL_ORDER_RULES if version == BUCKET_RULES else version, **fields)
+
+
+def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, object]:
+    """Return encoders of steps that avoid format version 9, for records with reversals or for those without.
+
+    The short path has an encoder of its own, and a repeated step can take either path.
+    """
+
+    def choose_version(version: int, rows: bytes) -> int:
+        return FORMAT_VERSION if version == BUCKET_RULES and for_reversals == _has_reversal(as_words(rows)) else version
+
+    def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
+        return encode_log_record(kind, rows, version=choose_version(version, rows), **fields)
+
+    def encode_single(row: bytes, payload: bytes, sender: Any, time_ns: int, version: int, duplicates: bytes) -> bytes:
+        return encode_single_step(row, payload, sender, time_ns, choose_version(version, row), duplicates)
+
+    return {f"{_STEP_QUEUE}.encode_log_record": encode, f"{_STEP_QUEUE}.encode_single_step": encode_single}
+
+
+def _has_reversal(rows: Words) -> bool:
+    return bool((extract_kinds(rows[:, LAST_WORD]) == Kind.REVERSE).any())
+
+
+def _hide_other_buckets(rounds: Rounds, mark: AccountMark, need: Need, reading: Reading, _: object) -> AccountMark:
+    """Return a mark that lets the home close an account by its own bucket alone."""
+    if not need.closed_version:
+        return mark
+    home = reading.reports[mark.account][rounds._group].bucket
+    return build_mark(mark.account, home.group, [home], [home], is_exclusive=True)
+
+
+async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object) -> tuple[object, BatchResults]:
+    return np.arange(len(transfers)), BatchResults(len(transfers))
+
+
+_NO_WITHDRAWALS: Final = {
+    "engine.core.formats.versions.VERSION_TABLE": [
+        (ADJUSTMENT_RULES if version == WITHDRAWAL_RULES else version, features) for version, features in VERSION_TABLE
+    ]
+}
+
+PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
+    "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),
+    "outdated-route-is-refused": _log_steps_without_bucket_rules(for_reversals=False),
+    "batch-overtakes-underfunded-transfer": {
+        "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules
+    },
+    "chains-wait-for-each-other": {
+        "engine.service.recovery.deadlocks.DeadlockDetector.is_deadlock_victim": lambda *_: False,
+        "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
+        "router.posting.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
+    },
+    "deadlock-hides-refusal": {
+        "engine.service.recovery.refusal_proofs.RefusalProver.request_proof": lambda *_: None,
+        **_NO_WITHDRAWALS,
+    },
+    "deadlock-aborts-chain": _NO_WITHDRAWALS,
+    "changed-remainder-aborts-chain": _NO_WITHDRAWALS,
+    "outdated-amount-is-refused": {"engine.core.cross_group.driver.may_refuse_wrongly": lambda *_: False},
+    "retry-ignores-recorded-plan": {"engine.core.cross_group.driver._plans_to_drive": lambda own, _: [own]},
+    "closing-sees-one-bucket": {"engine.service.recall.rounds.Rounds._guard_closing": _hide_other_buckets},
+    "ids-are-not-claimed": {"router.posting.id_claims.IdClaimer.claim": _claim_nothing},
+}
+"""The replacements that revert each fix, by the dotted name of their target."""

@@ -1,0 +1,89 @@
+"""The known ways in which several groups respond unlike one group. The checker fails on every other difference.
+
+Each entry has a script of the same name in `tests/equality/scripts`. After a difference is fixed, the test of that
+script fails until the entry is deleted. The manual must state each difference too.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from chaos.generator.operations import Split, legs_of
+from postingengine import Flag
+from tests.checker.scenario import Command
+
+
+class Mismatch(NamedTuple):
+    """A response that differs from the response of one group."""
+
+    command: Command
+    response: str
+    expected: str
+    commands: Sequence[Command] = ()
+    """All commands of the scenario."""
+
+
+class KnownDifference(NamedTuple):
+    """A kind of mismatch that the checker accepts."""
+
+    name: str
+    response: str
+    """A regular expression for the whole response."""
+    expected: str
+    """A regular expression for the whole response of one group."""
+    condition: Callable[[Mismatch], bool]
+    needs_race: bool = False
+    """Whether one request must overtake another. A script with one caller then shows no difference."""
+
+
+def list_astray_ids(commands: Iterable[Command]) -> set[str]:
+    """Return the ids of the transfers that name other accounts than their original transfer."""
+    legs = [leg for command in commands for leg in legs_of(command)]
+    pairs = ((leg, original) for leg in legs if leg.of for original in legs if original.id == leg.of)
+    return {leg.id for leg, original in pairs if (original.debit, original.credit) != (leg.debit, leg.credit)}
+
+
+def _is_astray(mismatch: Mismatch) -> bool:
+    return not list_astray_ids(mismatch.commands).isdisjoint(leg.id for leg in legs_of(mismatch.command))
+
+
+def _uses_split_account(mismatch: Mismatch) -> bool:
+    split = {other.name if isinstance(other, Split) else getattr(other, "then", "") for other in mismatch.commands}
+    return any(split & {leg.debit, leg.credit} for leg in legs_of(mismatch.command))
+
+
+def _balances_inside_chain(mismatch: Mismatch) -> bool:
+    """Return whether a chain has a balancing leg, and is not a payment from several sources."""
+    legs = legs_of(mismatch.command)
+    is_balancing = any(leg.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) for leg in legs)
+    return is_balancing and not legs[-1].flags & Flag.REMAINDER
+
+
+_ACCOUNT: Final = "(CREDIT|DEBIT)_ACCOUNT"
+
+KNOWN_DIFFERENCES: Final = (
+    KnownDifference("what-is-followed-is-far-away", "FOLLOWED_MISSING", rf"(FOLLOWED|{_ACCOUNT})_\w+", _is_astray),
+    KnownDifference(
+        "an-account-is-unknown-where-it-follows", r"FOLLOWED_\w+", f"{_ACCOUNT}_(UNKNOWN|OF_ANOTHER_LEDGER)", _is_astray
+    ),
+    KnownDifference(
+        "what-was-refused-is-followed-with-other-accounts",
+        f"FOLLOWED_{_ACCOUNT}_DIFFERS",
+        "FOLLOWED_MISSING",
+        _is_astray,
+        needs_race=True,  # The reversal must reach the payer's group before the RELEASE of the refused original.
+    ),
+    # `placements.comparing` omits these refusals from lists, so that it can compare the other transfers.
+    KnownDifference("a-refusal-is-listed-where-it-follows", "", "", lambda _: False),
+    KnownDifference("each-bucket-overflows-by-itself", "POSTED", f"{_ACCOUNT}_OVERFLOW", _uses_split_account),
+    KnownDifference("two-groups-need-a-balanced-amount", ".*BALANCING_IN_CHAIN", ".*", _balances_inside_chain),
+)
+
+
+def find_known_difference(mismatch: Mismatch) -> KnownDifference | None:
+    """Return the known difference that explains a mismatch, if any."""
+    for known in KNOWN_DIFFERENCES:
+        has_texts = re.fullmatch(known.response, mismatch.response) and re.fullmatch(known.expected, mismatch.expected)
+        if has_texts and known.condition(mismatch):
+            return known
+    return None

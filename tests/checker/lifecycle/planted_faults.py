@@ -1,0 +1,62 @@
+"""Faults that can be planted in the servers, to show that seeds alone find them."""
+
+from collections.abc import Mapping
+from itertools import islice
+from unittest import mock
+
+from engine.service.recall.needs import BucketUse
+from engine.service.recall.recalls import Recalls
+from engine.service.restore import choose_store_limits
+from engine.storage import transfer_status
+
+_list_needs, _find_indebted_sides = BucketUse.list_needs, Recalls.find_indebted_sides
+
+
+def _list_first_needs(use):
+    return dict(islice(_list_needs(use).items(), 64))
+
+
+def _ignore_debts_in_shared_rounds(recalls, use, *marks):
+    return _find_indebted_sides(recalls, use, *marks) & (not marks or len(use.list_needs()) < 2)
+
+
+_apply_reservation_totals = transfer_status.apply_reservation_totals
+
+
+def _total_foreign_reservations(rows, details, statuses, indexes, group, *totals):
+    """Compute the amounts of reservations whose adjustments the group cannot see, and fail on a negative amount."""
+    own_details, own_statuses = details.copy(), statuses.copy()
+    own_details[:, transfer_status.COORDINATOR] = group
+    _apply_reservation_totals(rows, own_details, own_statuses, indexes, group, *totals)
+    if (own_statuses[indexes, transfer_status.GIVEN_BACK + 1].astype("i8") < 0).any():
+        raise ValueError("a reservation has given back a negative amount")
+    _apply_reservation_totals(rows, details, statuses, indexes, group, *totals)
+
+
+async def _skip_wait(*_: object) -> None:
+    """Return at once."""
+
+
+PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
+    "deposed-leader-serves-reads": {"engine.service.consistent_reads.ConsistentReader.barrier": _skip_wait},
+    "recall-covers-64-accounts": {"engine.service.recall.needs.BucketUse.list_needs": _list_first_needs},
+    "long-chain-is-rejected-across-groups": {"engine.core.cross_group.step_checks.CHAIN_LEGS_MAX": 7596},
+    "indebted-account-pays-in-batch": {
+        "engine.service.recall.recalls.Recalls.find_indebted_sides": _ignore_debts_in_shared_rounds
+    },
+    "adjustment-event-lacks-change": {"engine.storage.events._EventCollector._append_adjustments": lambda *_: None},
+    "lookup-misses-foreign-adjustment": {
+        "engine.storage.transfer_status.apply_reservation_totals": _total_foreign_reservations
+    },
+    "search-ignores-moved-accounts": {
+        "router.reading.search.Reason": mock.Mock(),
+        "router.reading.search._list_with_successors": lambda _, group: [group],
+    },
+    "new-group-overtakes-its-source": {"router.subscriptions._GroupEventStream._must_wait_for": lambda *_: False},
+    "promotion-ignores-cold-history": {
+        "engine.service.restore.choose_store_limits": lambda group, *_: choose_store_limits(group)
+    },
+    "restore-keeps-dependent-closing": {"engine.storage.archive.reader.read_encoded_marks": lambda _: b""},
+    "released-plan-has-no-outcome": {"engine.core.cross_group.driver._ABANDONED_STATES": ()},
+}
+"""The replacements that plant each fault, by the dotted name of their target."""

@@ -1,0 +1,132 @@
+"""Runs the lifecycle checker on fixed seeds, and checks that seeds alone find each planted fault."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from chaos.generator.features import FIRST_CONTROL_SEED
+from engine.core.formats.log_record import decode_log_record
+from engine.core.runs.request import decode_runs
+from engine.core.runs.results import RunResults
+from tests.checker.__main__ import main
+from tests.checker.lifecycle.deployment import Deployment
+from tests.checker.lifecycle.histories import draw_seed_features, generate_scenario
+from tests.checker.lifecycle.planted_faults import PLANTED_FAULTS
+from tests.checker.lifecycle.runner import find_violation
+from tests.checker.modes import plant
+from tests.checker.scenario import parse_script
+from tests.support.seeds import seeds as list_seeds
+
+FINDING_SEEDS = {
+    "deposed-leader-serves-reads": ("wrong ", (1, 9, 24)),
+    "recall-covers-64-accounts": ("PostTransfers fails", (426,)),
+    "long-chain-is-rejected-across-groups": ("more than 7596 legs", (2477,)),
+    "indebted-account-pays-in-batch": ("wrong result", (370, 747)),
+    "adjustment-event-lacks-change": ("wrong ADJUST event", (3,)),
+    "search-ignores-moved-accounts": ("PLACED_ELSEWHERE", (611,)),
+    "new-group-overtakes-its-source": ("mirror", (93, 44)),
+    "promotion-ignores-cold-history": ("promote fails", (5,)),
+    "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
+    "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
+    "lookup-misses-foreign-adjustment": ("negative amount", (887,)),
+}
+"""For each planted fault, a part of its report and the seeds that find it."""
+QUICK_SEEDS = (4, 18, 39)
+LONG_SEEDS = sorted({60, 385, 400}.union(*(seeds for _, seeds in FINDING_SEEDS.values())))
+"""The seeds that found faults, and seeds with large batches."""
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize(
+    "seed",
+    [*QUICK_SEEDS, *(pytest.param(seed, marks=[pytest.mark.long, pytest.mark.extra_seed]) for seed in LONG_SEEDS)],
+)
+def test_randomized_histories_produce_the_responses_and_events_of_the_reference_model(seed):
+    assert main(["lifecycle", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("seed", list_seeds(6, 60, first=FIRST_CONTROL_SEED + 1))
+def test_every_response_and_event_matches_the_model_with_account_controls(seed):
+    assert main(["lifecycle", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_randomized_model_checker_detects_each_injected_bug_with_known_seeds(name):
+    report, seeds = FINDING_SEEDS[name]
+    scenarios = {seed: replace(generate_scenario(seed), limits=()) for seed in seeds}
+    with plant(name):
+        # A fault that needs a certain timing gets further runs of the same histories, with other message delays.
+        violations = (find_violation(scenarios[seed], seed + offset) for offset in range(4) for seed in seeds)
+        violation = next(filter(None, violations), None)
+    assert report in str(violation)
+
+
+@pytest.mark.long
+def test_model_checker_seeds_cover_settled_and_skipped_transfers_of_cross_group_batches(monkeypatch):
+    counts = Counter()
+
+    def count_runs(_cluster, _process, _machine, committed, results):
+        if isinstance(results, RunResults):
+            record = decode_log_record(committed.record)
+            counts.update(settled=decode_runs(record.rows, record.extra).settled_count, skipped=len(results.skipped))
+
+    monkeypatch.setattr(Deployment, "watched", count_runs)
+    for seed in (seed for seed in range(1, 20) if "bulk" in draw_seed_features(seed).enabled):
+        assert find_violation(generate_scenario(seed), seed) is None
+        if counts["settled"] and counts["skipped"]:
+            return
+    pytest.fail(f"the seeds do not exercise runs: {counts}")
+
+
+def test_model_checker_history_round_trips_through_its_text_format():
+    for history in map(generate_scenario, range(1, 6)):
+        assert parse_script(str(history)) == history
+
+
+@pytest.mark.long
+def test_model_checker_shrinks_a_failing_history_to_the_relevant_operations(tmp_path, capsys):
+    script = tmp_path / "script.txt"
+    lines = [
+        "groups 1",
+        "account a",
+        "account b",
+        "reserve a b 1 id=h",
+        "post a b 1 id=other",
+        "adjust a b 2 id=t of=h",
+    ]
+    script.write_text("\n".join(lines))
+    assert main(["lifecycle", "--script", str(script), "--plant", "adjustment-event-lacks-change", "--minimize"]) == 1
+    assert capsys.readouterr().out.splitlines()[:-3] == [line for line in lines if "other" not in line]
+
+
+@pytest.mark.long
+def test_transfer_id_conflict_between_two_coordinator_groups_emits_no_event():
+    script = """
+        groups 3
+        account a home=0
+        account b home=1
+        account c home=2
+        post a b 1 id=t
+        post a c 1 id=t
+    """
+    assert find_violation(parse_script(script), seed=1) is None
+
+
+@pytest.mark.long
+def test_recovery_may_refuse_a_surviving_prepare_whose_reservations_were_lost():
+    script = """
+        groups 3
+        account a home=0
+        account b home=1
+        account c home=2
+        account fund home=2
+        backup
+        reserve fund a 13 id=h1
+        reserve fund c 4 id=h2
+        commit fund a all id=t1 of=h1 + commit fund c 2 id=t2 of=h2 + post fund b 4 id=t3
+        promote 2
+    """
+    assert find_violation(parse_script(script), seed=1) is None

@@ -1,0 +1,61 @@
+"""The checker's modes, and the faults that can be planted in any of them."""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Final, NamedTuple
+from unittest import mock
+
+from tests.checker import runner
+from tests.checker.contention import planted_faults as contention_faults
+from tests.checker.contention import schedules as contention
+from tests.checker.history import History
+from tests.checker.interleavings import planted_faults as interleaving_faults
+from tests.checker.interleavings import schedules as interleavings
+from tests.checker.lifecycle import histories as lifecycle
+from tests.checker.lifecycle import planted_faults as lifecycle_faults
+from tests.checker.lifecycle.runner import find_violation
+from tests.checker.placements import histories as placements
+from tests.checker.placements.comparing import compare_placements
+from tests.checker.scenario import Scenario
+
+
+class Mode(NamedTuple):
+    """A way to draw a seed's scenario, and to run it."""
+
+    generate: Callable[[int], Scenario]
+    run: Callable[[Scenario, int], Iterable[History]]
+    """Yields the checked history of each run. The seed determines the delays of all messages."""
+
+    def check(self, scenario: Scenario, seed: int) -> History:
+        """Return the first run with a violation, or else the last run, with the known differences of all runs."""
+        known = set[str]()
+        for history in self.run(scenario, seed):
+            known = history.known = known | history.known
+            if history.violation is not None:
+                break
+        return history
+
+
+MODES: Final = {
+    "contention": Mode(contention.generate_scenario, runner.sweep),
+    "interleavings": Mode(interleavings.generate_scenario, runner.sweep),
+    "lifecycle": Mode(
+        lifecycle.generate_scenario,
+        lambda scenario, seed: [History(scenario, violation=find_violation(scenario, seed))],
+    ),
+    "placements": Mode(placements.generate_scenario, compare_placements),
+}
+PLANTED_FAULTS: Final = {
+    **contention_faults.PLANTED_FAULTS,
+    **interleaving_faults.PLANTED_FAULTS,
+    **lifecycle_faults.PLANTED_FAULTS,
+}
+
+
+@contextmanager
+def plant(name: str | None) -> Iterator[None]:
+    """Revert the fix of a fault inside the block. `None` plants nothing."""
+    with ExitStack() as patches:
+        for target, replacement in PLANTED_FAULTS[name].items() if name else ():
+            patches.enter_context(mock.patch(target, replacement))
+        yield

@@ -1,0 +1,122 @@
+"""Checks that the model gives every recorded response, to writes and reads alike, in one serial order.
+
+The order must respect real time. Two steps of one batch keep their order if either can affect the other's outcome
+(`batch_contract`). A known difference overrules the model for one step, and the search then continues, so that a known
+difference cannot hide an unknown one later in the same run.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from chaos.generator import operations
+from chaos.generator.operations import Transfer
+from chaos.serial_order import Conclusion, Span, find_serial_order
+from tests.checker.batch_contract import are_ordered, list_limited_resources
+from tests.checker.history import CheckedRead, History, Step, StepItem, to_command
+from tests.checker.known_differences import Mismatch, find_known_difference
+from tests.checker.model import INVALID, LedgerModel, Snapshot
+from tests.checker.responses import FAULT, ID_REUSED, POSTED, agrees, predict_response
+from tests.checker.violations import Violation
+
+ATTEMPTS_MAX: Final = 100_000
+
+Predictor = Callable[[LedgerModel, StepItem], str]
+
+
+def check_order(history: History, predict: Predictor = predict_response) -> None:
+    """Raise `Violation` unless a valid order exists, and add the known differences that it uses to the history."""
+    rules = _Rules(history, predict)
+    result = find_serial_order(
+        list(_build_spans(history)),
+        rules.initial_state,
+        rules.apply,
+        fingerprint=lambda state: state.snapshot.fingerprint,
+        attempts_max=ATTEMPTS_MAX,
+    )
+    history.known |= result.state.known
+    if result.conclusion is not Conclusion.SERIALIZABLE:
+        step = result.blocked[0]
+        got, expected = (set(text.split("; ")) for text in (step.response, rules.predict(result.state, step)))
+        subject = "write" if step.chain else str(step).split()[0]
+        raise Violation(
+            "search is undecided" if result.conclusion is Conclusion.UNDECIDED else f"{subject} fits no serial order",
+            f"`{step}` got {sorted(got - expected)} at {step.end_s:.4f} s; "
+            f"in the longest valid order, one group responds {sorted(expected - got)}",
+        )
+
+
+class _State(NamedTuple):
+    snapshot: Snapshot
+    known: frozenset[str] = frozenset()
+
+
+class _Rules:
+    """Applies steps to one model, which moves between the states of the search."""
+
+    def __init__(self, history: History, predict: Predictor) -> None:
+        self._commands, self._predict, self._model = list(history.scenario.commands()), predict, LedgerModel()
+        self.initial_state = _State(self._model.take_snapshot())
+        self._current: Snapshot | None = None
+
+    def predict(self, state: _State, step: Step) -> str:
+        if state.snapshot is not self._current:
+            self._model.restore(state.snapshot)
+        self._current = state.snapshot if isinstance(step.item, CheckedRead) else None
+        return self._predict(self._model, step.item)
+
+    def apply(self, state: _State, step: Step) -> _State | None:
+        expected = self.predict(state, step)
+        if not agrees(step.response, expected):
+            known = find_known_difference(Mismatch(to_command(step.item), step.response, expected, self._commands))
+            if known is None:
+                return None
+            state = state._replace(known=state.known | {known.name})
+            if not step.chain or step.response.startswith((INVALID, FAULT)):
+                return state
+            self._model.restore(state.snapshot)
+            self._model.apply(step.chain, is_refused=True)
+        self._current = self._current or self._model.take_snapshot()
+        return state._replace(snapshot=self._current)
+
+
+def _build_spans(history: History) -> Iterator[Span[Step]]:
+    limited = list_limited_resources(history.scenario.commands())
+    ids = {step: _list_ids(step) for step in history.steps if step.response is not None}
+    for request in history.requests:
+        spans: list[Span[Step]] = []
+        # A batch promises no order to a caller who has given up, and whose items the audit has resent one by one.
+        is_ordered = not (request.operation.is_sent_once and request.faults)
+        for step in filter(ids.__contains__, request.steps):
+            concurrent = (other for other in ids if other.start_s < step.end_s and step.start_s < other.end_s)
+            sharing_ids = [other for other in concurrent if other is not step and ids[other] & ids[step]]
+            is_posted, end_s = step.response.startswith(POSTED), step.end_s
+            if history.scenario.unique_ids and step.response.startswith(ID_REUSED):
+                # A conflict promises only that the id belongs to another transfer, which may still be pending.
+                end_s = max([end_s, *(other.end_s for other in sharing_ids if other.chain)])
+            earlier = tuple(
+                span
+                for span in spans
+                if is_ordered
+                and are_ordered(limited, span.operation.chain, step.chain, is_later_posted=step.response == POSTED)
+            )
+            # Only a step that names the id of a refusal can observe that refusal.
+            is_read_only = isinstance(step.item, CheckedRead) or bool(step.chain and not is_posted and not sharing_ids)
+            # In virtual time, a caller's next request starts at the very instant of the last response.
+            start_s = max([math.nextafter(step.start_s, math.inf), *(span.start for span in earlier)])
+            spans.append(Span(step, start_s, end_s, is_read_only, keys=_list_keys(step), after=earlier))
+        yield from spans
+
+
+def _list_ids(step: Step) -> set[str]:
+    names = [name for leg in step.chain for name in (leg.id, leg.of)] or getattr(step.item, "id", "").split(",")
+    return set(filter(None, names))
+
+
+def _list_keys(step: Step) -> frozenset[str] | None:
+    """Return the accounts and ids that a step uses, or None if it can use any."""
+    if hasattr(step.item, "name"):
+        return frozenset({*step.item.name.split(","), *_list_ids(step)})
+    if step.chain or isinstance(step.item, Transfer | operations.History):
+        return frozenset({*(name for leg in step.chain for name in (leg.debit, leg.credit)), *_list_ids(step)})
+    return None

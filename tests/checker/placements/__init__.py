@@ -1,0 +1,1 @@
+"""Plays one history with its accounts in one, two and three groups, and compares the responses."""
