@@ -11,7 +11,7 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
-from engine.config import ClusterConfig, initial_settings
+from engine.config import ClusterConfig, GroupConfig, initial_settings
 from engine.core.placement import compute_account_slots
 from engine.core.roles import Roles
 from engine.core.settings import LEGACY_HASH_VERSION, Ledger, Settings, SlotRange, list_slot_owners
@@ -73,6 +73,12 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
+def _create_client(config: ClusterConfig, section: GroupConfig, security: Security | None) -> GroupClient:
+    client = create_group_client(config, section, security)
+    client.detect_outages(withholds_requests=True)
+    return client
+
+
 class ClusterDirectory:
     """Holds the group clients, the current placement and the roles, and refreshes them from the nodes.
 
@@ -87,7 +93,7 @@ class ClusterDirectory:
         client_to: Callable[..., GroupClient] | None = None,
     ) -> None:
         """Create a client for every group, using `client_to` if it is given. No request is sent yet."""
-        self._make_client, self._security = client_to or create_group_client, security
+        self._make_client, self._security = client_to or _create_client, security
         self.config = config
         self.placement = Placement(initial_settings(config))
         self.clients = dict[int, GroupClient]()

@@ -28,6 +28,8 @@ PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"
 CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 UNKNOWN: Final = grpc.StatusCode.UNKNOWN
 OUT_OF_RANGE: Final = "VALUE_OUT_OF_RANGE"
+OUTAGE_RETRY_MS: Final = 500
+"""The retry delay of GROUP_UNREACHABLE if the group is known to be down, and has not just missed one deadline."""
 IDS_IN_MESSAGE_MAX: Final = 3
 """Most ids listed in a fault's message."""
 
@@ -172,6 +174,8 @@ class ErrorStatus(NamedTuple):
     item: int | None = None
     field: str = ""
     retry_after_s: float | None = None
+    down_group: int | None = None
+    """The group that the request needs, if the engine knows that it is down."""
 
     @property
     def may_be_logged(self) -> bool:
@@ -268,7 +272,8 @@ def decode_status(status: Status) -> ErrorStatus:
     code = CODES.get(status.code, UNKNOWN)
     if info.domain != DOMAIN:
         return ErrorStatus(code, status.message, retry_after_s=retry_after_s)
-    item = info.metadata.get("item", "")
+    item, group = info.metadata.get("item", ""), info.metadata.get("group", "")
+    is_outage = info.reason == "GROUP_UNREACHABLE" and retry_after_s == OUTAGE_RETRY_MS / 1000
     return ErrorStatus(
         code,
         status.message,
@@ -277,6 +282,7 @@ def decode_status(status: Status) -> ErrorStatus:
         int(item) if item.isdecimal() else None,
         info.metadata.get("field", ""),
         retry_after_s,
+        int(group) if is_outage and group.isdecimal() else None,
     )
 
 

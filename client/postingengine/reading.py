@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from enum import Enum
+from functools import partial
 from math import inf
 from typing import Any, Final, TypeVar
 
@@ -19,8 +20,8 @@ from postingengine.ids import Id, as_id
 from postingengine.ledger_codes import LedgerCodes
 from postingengine.messages import account_state, at_least
 from postingengine.sending.balancer import Endpoints
-from postingengine.sending.load_shedding import LoadShedder
-from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
+from postingengine.sending.load_shedding import LoadShedder, Ticket
+from postingengine.sending.retry import Attempts, pause_s
 from postingengine.statements import Basis
 from postingengine.transfers import Time, inclusive_time_ns
 from postingengine.v1 import posting_service_pb2 as messages
@@ -117,6 +118,11 @@ class _ReadWindow:
                     return
                 turn.set_result(None)
             self._waiting.popleft()
+
+    def set_aside(self, ticket: Ticket, read: Attempts) -> None:
+        """Stop counting a read that waits for a group that is down."""
+        self.shedder.discard(ticket)
+        self.leave(read)
 
     def _drop_slow_reads(self) -> None:
         now_s = self._loop.time()
@@ -234,11 +240,13 @@ class ClientReader(Reader):
 
         Raise `Fault` for other per-item errors, except NOT_FOUND.
         """
-        shedder = self._windows[path].shedder
+        window = self._windows[path]
+        shedder = window.shedder
         shedder.reject_if_overloaded(deadline_s)
-        ticket = shedder.start(deadline_s)
+        ticket, attempts = shedder.start(deadline_s), Attempts(self._endpoints, deadline_s, changes=False)
+        attempts.on_outage = partial(window.set_aside, ticket)
         try:
-            response = await self._read_with_retries(path, request, kind, deadline_s)
+            response = await self._read_with_retries(path, request, kind, attempts)
         except BaseException as error:
             shedder.finish(ticket, error)
             raise
@@ -246,10 +254,9 @@ class ClientReader(Reader):
         return response
 
     async def _read_with_retries(
-        self, path: str, request: Message, kind: type[ResponseType], deadline_s: float
+        self, path: str, request: Message, kind: type[ResponseType], attempts: Attempts
     ) -> ResponseType:
-        attempts, serialized_request = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
-        rounds, window = 0, self._windows[path]
+        rounds, window, serialized_request = 0, self._windows[path], request.SerializeToString()
         while True:
             try:
                 if not window.try_enter(attempts):
@@ -265,11 +272,9 @@ class ClientReader(Reader):
             if status is None:
                 return response
             rounds += 1
-            pause = pause_s(status, rounds, 1)
-            if not status.is_transient or pause + ATTEMPT_S_MIN >= attempts.left_s():
+            pause = pause_s(status, rounds, 1) if status.down_group is None else 0.0
+            if not await attempts.back_off_after_item_error(status, pause):
                 raise fault_of(status, outcome_unknown=False, attempts=attempts.count)
-            attempts.record_item_error(status)
-            await asyncio.sleep(pause)
 
 
 def find_item_error(response: Message) -> ErrorStatus | None:

@@ -171,6 +171,7 @@ class Client:
         queue_transfers_max: int = QUEUE_TRANSFERS_MAX,
         tracer: Tracer | None = None,
         spread_load: bool = True,
+        fail_fast: bool = False,
     ) -> None:
         """Create a client. It connects and starts its thread on first use. `AsyncClient` explains the arguments."""
         tls_credentials = chosen(credentials, ca, cert, key)
@@ -191,6 +192,7 @@ class Client:
             queue_transfers_max=queue_transfers_max - direct_slots,
             tracer=tracer,
             spread_load=spread_load,
+            fail_fast=fail_fast,
         )
         self._spread_load = spread_load
         self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else ClientTracing(tracer)

@@ -23,22 +23,28 @@ from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
 from engine.rpc.cut_off import CutOffDetector
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.message_parts import MessageParts, count_bytes, join_parts
+from engine.rpc.outages import SHORT_DEADLINE_S_MAX, SHORT_PROBE_S, OutageDetector, ProbeResult
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
-from engine.rpc.reads.near_replicas import NearReplicas, accepts_follower
+from engine.rpc.reads.near_replicas import NearReplicas, accepts_follower, is_linearizable
 from engine.rpc.reads.queue import Read
 from engine.rpc.reads.sender import ReadSender
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
 from engine.rpc.tcp_transport.client import FailedCall, ReplicaConnectionPool, StartedCall, TransportCallFailed
-from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_FRAME, READ_METHODS, Metadata, encode_greeting
+from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX, READ_FRAME, READ_METHODS, STEP, Metadata, encode_greeting
 from postingengine import read_frames
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest
+from postingengine.wire import GET_TRANSFERS, POST_TRANSFERS
 
 LINK_REQUEST_BYTES_MAX: Final = FRAME_BYTES_MAX - 192
 """A larger request goes by gRPC, because it does not fit into a frame of the binary transport with a usual header."""
 _READS: Final = frozenset(READ_METHODS)
 _NO_RESULTS: Final = read_frames.encode_results((), ())
 _RESPONSE_TOO_LARGE: Final = (Reason.VALUE_OUT_OF_RANGE, "page_size")
+_ADMIN_SERVICE: Final = "/postingengine.v1.AdminService/"
+_POSTING_METHODS: Final = (STEP, POST_TRANSFERS)
+_PROBE: Final = GetTransfersRequest(ids=[bytes(15) + b"\1"]).SerializeToString()
 
 # Detecting an unresponsive leader.
 #
@@ -85,6 +91,8 @@ class LeaderWatch:
         self._query_leader, self.addresses, self._on_new_leader = query_leader, tuple(addresses), on_new_leader
         self.on_unresponsive_leader: Callable[[str], None] = lambda _: None
         """Called with the address of an unresponsive replica that the other replicas still follow."""
+        self.on_silence: Callable[[], None] = lambda: None
+        """Called repeatedly while calls wait for an unresponsive replica."""
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
         self._last_response_s: dict[str, float] = {}
         self._check_timer: asyncio.TimerHandle | None = None
@@ -118,6 +126,8 @@ class LeaderWatch:
         loop = asyncio.get_running_loop()
         self._check_timer = loop.call_later(LEADER_CHECK_INTERVAL_S, self._check_replicas) if self._waiting else None
         unresponsive_addresses = self._find_unresponsive(loop.time() - REPLICA_UNRESPONSIVE_S)
+        if unresponsive_addresses:
+            self.on_silence()
         if unresponsive_addresses and (self._query_task is None or self._query_task.done()):
             self._query_task = loop.create_task(self._switch_to_new_leader(unresponsive_addresses))
 
@@ -140,6 +150,10 @@ class LeaderWatch:
         """Return the address of the leader according to the other replicas, or an empty string."""
         claims = [claim for claim in await self._collect_claims(unresponsive) if claim.address]
         return max(claims).address if claims else ""
+
+    def record_response(self, address: str) -> None:
+        """Record a replica's response to a call that this watch did not track."""
+        self._last_response_s[address] = asyncio.get_running_loop().time()
 
     def has_responded(self, address: str, since_s: float) -> bool:
         """Return whether a replica has responded to a call after the event loop time `since_s`."""
@@ -208,16 +222,13 @@ class ResponsivenessTracker:
         response.
         """
         self._has_warned = self._has_unanswered_calls = False
+        self.on_warning: Callable[[], None] = lambda: None
+        """Called when the group is logged as unresponsive."""
 
     @property
     def is_suspected(self) -> bool:
         """Whether a request went unanswered and no response has arrived since."""
         return self._since_s is not None
-
-    @property
-    def is_down(self) -> bool:
-        """Whether the group has been unresponsive for longer than an election takes."""
-        return self._has_warned
 
     def record_timeout(self, since_s: float, *, is_call: bool = True) -> None:
         """Record that a request sent at `since_s` got no response. `is_call` is False for a status probe."""
@@ -227,6 +238,7 @@ class ResponsivenessTracker:
         if not self._has_warned and time.monotonic() - self._since_s >= self._timeout_s(UNRESPONSIVE_WARNING_S_MIN):
             self._has_warned = True
             LOG.warning("group %d does not answer", self._group, extra={"silent_group": self._group})
+            self.on_warning()
 
     def record_response(self, *, is_call: bool = True) -> None:
         """Record a response.
@@ -256,6 +268,8 @@ FOLLOWER_READ_S_MAX: Final = 1.0
 """Time after which a stale read that went to a follower is sent to the leader instead."""
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
+DOWN_PAUSE_S: Final = 3.0
+"""The pause between attempts while the group is down. It ends as soon as a probe finds a leader."""
 CHANNEL_DRAIN_S_MAX: Final = 30.0
 """Time that calls in flight get to finish on a channel that has been replaced."""
 GROUP_UNRESPONSIVE_S: Final = 0.4
@@ -313,10 +327,9 @@ class GroupClient:
         credentials: grpc.ChannelCredentials | None = None,
     ) -> None:
         """Open one channel per replica, without sending anything. Without credentials the channels use plain text."""
-        self.group, self.responsiveness = (
-            group,
-            ResponsivenessTracker(group, lambda minimum_s: self.probe_timeout_s(self._leader, minimum_s)),
-        )
+        self.group, self.responsiveness = group, ResponsivenessTracker(group, self._adapt_timeout_s)
+        self.outage = OutageDetector(group, lambda: self.addresses, self._probe, self._adapt_timeout_s)
+        self._withholds_requests = False
         self._call_timeout = AdaptiveTimeout()
         """Adaptive timeout for calls to the leader, which may have to wait for replication or for other groups."""
         self._round_trips = defaultdict[str, AdaptiveTimeout](AdaptiveTimeout)
@@ -335,13 +348,17 @@ class GroupClient:
         self._credentials = credentials
         self._refresh_task: asyncio.Task[None] | None = None
         self._near_replicas: NearReplicas | None = None
-        self._cut_off = CutOffDetector(
-            self._is_reachable, self._is_followed, lambda leader: self._watch.interrupt({leader})
-        )
+        self._cut_off = CutOffDetector(self._is_reachable, self._is_followed, self._on_cut_off)
+        self._watch.on_silence = self.responsiveness.on_warning = self._suspect_outage
+
+    def detect_outages(self, *, withholds_requests: bool) -> None:
+        """Keep `outage` up to date. With `withholds_requests`, also apply its rules to this client's requests."""
+        self.outage.is_enabled, self._withholds_requests = True, withholds_requests
 
     def configure_for_router(self, *, has_other_routers: bool) -> None:
         """Send stale reads to a near replica. With other routers, fail quickly while cut off from the leader."""
         self._near_replicas = NearReplicas(self._query_leader)
+        self.detect_outages(withholds_requests=True)
         if has_other_routers:
             self._watch.on_unresponsive_leader = self._cut_off.suspect
 
@@ -361,6 +378,8 @@ class GroupClient:
         """Close every channel."""
         self._watch.close()
         self._cut_off.close()
+        self.outage.is_enabled = False
+        self.outage.end()
         if self._near_replicas is not None:
             self._near_replicas.close()
         if self._refresh_task is not None:
@@ -393,15 +412,18 @@ class GroupClient:
         """The addresses on which each replica, while it is the leader, accepts posts from clients without a router."""
         return [endpoints.callers for endpoints in self._endpoints.values() if endpoints.callers]
 
-    @property
-    def is_down(self) -> bool:
-        """Whether the group has been logged as unresponsive, and has not responded since."""
-        return self.responsiveness.is_down
+    def is_down_for(self, method: str, request: MessageParts) -> bool:
+        """Return whether a request needs a part of the group that is down. Operators' requests are always tried."""
+        if not (self.outage.is_down and self._withholds_requests) or method.startswith(_ADMIN_SERVICE):
+            return False
+        may_use_follower = self.outage.has_follower and is_read_only(method)
+        return not may_use_follower or is_linearizable(method, join_parts(request))
 
     @property
     def is_unresponsive(self) -> bool:
-        """Whether requests that are normally fast are pending, and none was answered for `GROUP_UNRESPONSIVE_S`."""
-        return self._pending_count > 0 and time.monotonic() - self._served_s >= GROUP_UNRESPONSIVE_S
+        """Whether the group is down, or has answered none of its normally fast requests for `GROUP_UNRESPONSIVE_S`."""
+        is_silent = self._pending_count > 0 and time.monotonic() - self._served_s >= GROUP_UNRESPONSIVE_S
+        return is_silent or self.outage.is_down
 
     @contextmanager
     def expect_prompt_response(self) -> Iterator[None]:
@@ -472,7 +494,9 @@ class GroupClient:
 
     def can_send_frames(self, metadata: Metadata) -> bool:
         """Return whether the presumed leader is connected and accepts frames of reads."""
-        return self._links is not None and self._links.get_ready_connection(self._leader, READ_FRAME) is not None
+        if self._links is None or self.outage.is_down:
+            return False
+        return self._links.get_ready_connection(self._leader, READ_FRAME) is not None
 
     async def send_frame(
         self, frame: bytes, timeout_s: float, metadata: Metadata, on_part: Callable[[bytes], None]
@@ -502,7 +526,7 @@ class GroupClient:
 
         Unless the call gets a response promptly, its sender must pass it to `request`, which waits and retries.
         """
-        if self._links is None or self.responsiveness.is_suspected or self._cut_off.address:
+        if self._links is None or self.responsiveness.is_suspected or self.outage.is_suspected or self._cut_off.address:
             return None
         connection = self._links.get_ready_connection(self._leader, method)
         if connection is None:
@@ -524,6 +548,19 @@ class GroupClient:
         deadline, with a fault that says whether anything may have been logged. `started` is the first attempt, if
         `start_request` has already sent it.
         """
+        if started is not None or not self.is_down_for(method, request):
+            return await self._send_with_retries(method, request, deadline_s, metadata, started)
+        with self.outage.admit(deadline_s, self.outage.build_fault(is_write=not is_read_only(method))):
+            return await self._send_with_retries(method, request, deadline_s, metadata, None)
+
+    async def _send_with_retries(
+        self,
+        method: str,
+        request: MessageParts,
+        deadline_s: float,
+        metadata: Metadata,
+        started: StartedCall | FailedCall | None,
+    ) -> LeaderResponse:
         pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
         is_read = is_read_only(method)
         started_s = started.sent_s if is_read and started is not None else started_s
@@ -553,9 +590,7 @@ class GroupClient:
             )
             try:
                 response = await self._watch.wait_for_response(address, pending_response)
-                self._call_timeout.record_response(time.monotonic() - sent_s)
-                if self.responsiveness.is_suspected:
-                    self.responsiveness.record_response()
+                self._record_response(method, sent_s)
                 return LeaderResponse(response, may_be_logged)
             except grpc.aio.AioRpcError as error:
                 fault = faults.fault_from_rpc_error(error)
@@ -580,8 +615,26 @@ class GroupClient:
             may_be_logged = may_be_logged or (is_sent if fault is None else fault.logged is Logged.UNKNOWN)
             time_needed_s = 0.0 if may_be_logged else ATTEMPT_S_MIN
             if not self._choose_next_replica(address, fault):
-                await asyncio.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
+                is_short = time.monotonic() + PAUSE_S_MAX < deadline_s <= started_s + SHORT_DEADLINE_S_MAX
+                if is_short and self.is_down_for(method, request):
+                    raise CallFailed(self.outage.build_fault(is_write=not is_read, may_be_logged=may_be_logged))
+                await self._pause(method, request, pause_s, deadline_s)
                 pause_s = min(pause_s * 2, PAUSE_S_MAX)
+
+    def _record_response(self, method: str, sent_s: float) -> None:
+        self._call_timeout.record_response(time.monotonic() - sent_s)
+        if self.responsiveness.is_suspected:
+            self.responsiveness.record_response()
+        if self.outage.is_suspected and method in _POSTING_METHODS:
+            self.outage.end()
+
+    async def _pause(self, method: str, request: MessageParts, pause_s: float, deadline_s: float) -> None:
+        """Wait after a failed attempt, and suspect the group."""
+        self._suspect_outage()
+        if self.is_down_for(method, request):
+            await self.outage.wait_for_change(min(deadline_s, time.monotonic() + DOWN_PAUSE_S))
+        else:
+            await asyncio.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
 
     async def call_replica(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata = ()
@@ -737,6 +790,40 @@ class GroupClient:
             )
         except grpc.aio.AioRpcError:
             return None
+
+    def _adapt_timeout_s(self, minimum_s: float) -> float:
+        return self.probe_timeout_s(self._leader, minimum_s)
+
+    def _suspect_outage(self) -> None:
+        if self._cut_off.address != self._leader:
+            self.outage.suspect()
+
+    def _on_cut_off(self, leader: str) -> None:
+        self.outage.end()  # The group works, so its callers must try another router instead of waiting.
+        self._watch.interrupt({leader})
+
+    async def _probe(self, address: str, timeout_s: float) -> ProbeResult:
+        """Send a linearizable read to one replica. A long probe uses gRPC, where no other timeout can abort it."""
+        send = self._send if timeout_s <= SHORT_PROBE_S else self._send_by_grpc
+        if self.outage.is_down:  # Rejected requests never time out, so they would not get the outage logged.
+            self.responsiveness.record_timeout(time.monotonic() - UNRESPONSIVE_WARNING_S_MIN)
+            self._watch.on_unresponsive_leader(self._leader)
+        try:
+            await send(address, GET_TRANSFERS, _PROBE, timeout_s, ())
+            self._leader = address
+        except (grpc.aio.AioRpcError, TransportCallFailed) as error:
+            if isinstance(error, grpc.aio.AioRpcError) and _NOT_SENT.match(error.details() or ""):
+                return ProbeResult.REFUSED
+            fault = error.fault if isinstance(error, TransportCallFailed) else faults.fault_from_rpc_error(error)
+            if fault is None:
+                return ProbeResult.LOST
+            if _is_retryable(fault) or fault.reason == Reason.DEADLINE_PASSED:
+                self._refresh_if_unknown(fault.leader)
+                return ProbeResult.FOLLOWS
+        self._watch.record_response(address)
+        if self.outage.is_down:
+            self.responsiveness.record_response()
+        return ProbeResult.LEADS
 
     async def _is_reachable(self, address: str) -> bool:
         """Probe a replica, and return whether it responded to the probe or to any call meanwhile."""

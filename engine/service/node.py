@@ -518,6 +518,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
             worker.drive_now(map(RecoverableTransaction.from_stored, transactions))
 
     replica.transaction_waiter.drive = drive_on
+    replica.transaction_waiter.list_outages = group_clients.list_outages
     replica.recalls.connect(Connections(group_clients.client, partial(read_for_recall, replica)))
     return worker
 

@@ -1,7 +1,7 @@
 """Serves batches of ListTransfers requests for accounts that are not split.
 
 1. Each account's home group returns its page, and says that the account is not split.
-2. The coordinators return their records of the transfers that they decided, which replace the home group's records.
+2. If the home group's record of a transfer is incomplete (`home_records`), its coordinator's record replaces it.
 
 Each stage sends one frame per group for the whole batch. Any other search leaves the batch for `router.reading.search`,
 and so does the second stage of a page whose records need the evidence of further groups.
@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.outages import is_outage
 from engine.rpc.page_tokens import make_token, read_token, token_arguments
 from engine.rpc.reads.queue import Read, ReadResult
 from postingengine.amounts import unsigned
@@ -23,6 +24,7 @@ from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResp
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.reading.fan_out import MOVED_REASONS, UNAVAILABLE_CODES, CallerContext, has_passed
+from router.reading.home_records import add_reversed_amounts, is_known_at_home
 from router.reading.read_batches import GroupRequest
 from router.reading.reads import ReadHandlers, denies_split
 
@@ -89,17 +91,21 @@ class AccountListRouter:
             response.next_page_token = make_token(token_arguments(query), (home, token, 0, False))
             # The last value of a field wins, so the transfers need not be serialized again.
             data += ListTransfersResponse(next_page_token=response.next_page_token).SerializeToString()
-        for transfer in response.transfers[:]:
-            if transfer.coordinator != home:
+        if not (remote := [transfer for transfer in response.transfers[:] if transfer.coordinator != home]):
+            read.finish(data)
+            return
+        if query.consistency.HasField("stale"):  # A stale read does not wait for an unavailable coordinator.
+            self._batches.continue_alone(read, partial(self._consult_all_groups, _Page(query, response, 0, 0)))
+            return
+        snapshot_ns = 0 if has_passed(query.to_time - 1) else point.as_of
+        add_reversed_amounts(query, response)
+        for transfer in remote:
+            if not (transfer.HasField("reversed") and is_known_at_home(transfer, query, snapshot_ns)):
                 listed_by_coordinator[transfer.coordinator].append(transfer)
         if not listed_by_coordinator:
-            read.finish(data)
-        elif query.consistency.HasField("stale"):  # A stale read does not wait for an unavailable coordinator.
-            self._batches.continue_alone(read, partial(self._consult_all_groups, _Page(query, response, 0, 0)))
+            read.finish(response.SerializeToString())
         else:
-            page = _Page(
-                query, response, 0 if has_passed(query.to_time - 1) else point.as_of, len(listed_by_coordinator)
-            )
+            page = _Page(query, response, snapshot_ns, len(listed_by_coordinator))
             for group, listed in listed_by_coordinator.items():
                 lookup = GetTransfersRequest(ids=[item.transfer.id for item in listed], consistency=query.consistency)
                 request = read, lookup.SerializeToString(), (page, group, listed)
@@ -114,9 +120,10 @@ class AccountListRouter:
             is_resolved = _are_conclusive(page, group, pairs)
         else:
             is_resolved = result.code in UNAVAILABLE_CODES and result.reason not in MOVED_REASONS
-            # A participant that has moved money knows the outcome. Only the coordinator knows any other result.
-            if is_resolved and not all(item.outcome == _POSTED and not item.reservation_state for item in listed):
-                raise CallFailed(result)
+            if is_resolved and not all(is_known_at_home(item, page.query, page.snapshot_ns) for item in listed):
+                if not is_outage(result):  # No time is left for the other groups.
+                    raise CallFailed(result)
+                is_resolved = False
         page.awaited_count -= 1
         if not is_resolved:
             self._batches.continue_alone(read, partial(self._consult_all_groups, page))

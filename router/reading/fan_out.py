@@ -25,6 +25,8 @@ ADMIN_METHOD_PREFIX: Final = "/postingengine.v1.AdminService/"
 POSTING_METHOD_PREFIX: Final = "/postingengine.v1.PostingService/"
 SLOW_GROUP_WAIT_S: Final = 0.5
 """How long a read waits for a group whose response it can do without."""
+NEXT_GROUP_DELAY_S: Final = 0.1
+"""How long a read that any group can serve waits before it also tries the next group."""
 LEADER_CHECK_DELAY_S: Final = 0.1
 """How long to wait for a response before checking whether the group has a leader."""
 LEADER_CHECK_INTERVAL_S: Final = 0.25
@@ -176,9 +178,10 @@ class GroupFanOut:
     ) -> bytes:
         """Return the first response from any of `groups`, for data that every group has.
 
-        The next group is tried if the earlier ones are slow or fail. If all fail, this raises the first group's
-        `CallFailed`.
+        The next group is tried if the earlier ones are slow or fail, and groups that seem to be down come last. If all
+        fail, this raises the first group's `CallFailed`.
         """
+        groups = sorted(groups, key=self._is_suspected)
         tasks, pending_tasks = list[asyncio.Task[bytes]](), set[asyncio.Task[bytes]]()
         with cancel_on_exit(tasks):
             while pending_tasks or len(tasks) < len(groups):
@@ -187,7 +190,7 @@ class GroupFanOut:
                         asyncio.create_task(self.call_leader(groups[len(tasks)], method, request, caller, wait_policy))
                     )
                     pending_tasks.add(tasks[-1])
-                wait_s = SLOW_GROUP_WAIT_S if len(tasks) < len(groups) else None
+                wait_s = NEXT_GROUP_DELAY_S if len(tasks) < len(groups) else None
                 finished_tasks, pending_tasks = await asyncio.wait(
                     pending_tasks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -196,6 +199,12 @@ class GroupFanOut:
                     if not isinstance(error, CallFailed) or error.fault.code == faults.INVALID_ARGUMENT:
                         return task_done.result()
             return tasks[0].result()
+
+    def _is_suspected(self, group: int) -> bool:
+        try:
+            return self.client_of(group).outage.is_suspected
+        except CallFailed:
+            return True
 
     async def has_leader(self, group: int) -> bool:
         """Return whether a replica reports that it leads the group.

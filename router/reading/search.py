@@ -54,6 +54,7 @@ from router.reading.fan_out import (
     require_all,
     separate_faults,
 )
+from router.reading.home_records import is_known_at_home
 from router.reading.paging import (
     SNAPSHOT_KEY,
     PendingPage,
@@ -297,6 +298,13 @@ class SearchHandlers:
             await _rewind_to_snapshot(listed, coordinator_response, query, snapshot_ns, call_group, self._directory)
         for index, response in zip(remote_indexes, coordinator_response.transfers, strict=True):
             fault = faults.fault_from_status(response.fault) if response.HasField("fault") else None
+            is_unconfirmed = fault is not None or not response.stored.HasField("reversed")
+            if (
+                is_unconfirmed
+                and _is_search_by_account(query)
+                and is_known_at_home(transfers[index], query, snapshot_ns)
+            ):
+                continue
             if fault is not None and fault.code in UNAVAILABLE_CODES and not partial:
                 raise CallFailed(fault)
             listed_transfer, listed_fields = transfers[index], serialize_transfer_fields(transfers[index])

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from engine.rpc.faults import Fault, fault_to_status, with_item_index
+from engine.rpc.outages import is_outage
 from engine.rpc.reads.queue import Read, ReadResult
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from router.directory import Placement
@@ -177,5 +178,7 @@ def merge_transfers(
                 continue
             message = f"group {waits_for}, which knows the transfer's outcome, does not answer"
             fault = unreachable_fault(waits_for, f"{message}; retry when it is back, or use a stale read")
+            if is_outage(fault_by_group[waits_for]):
+                fault = fault_by_group[waits_for]._replace(message=fault.message)
             best_response = TransferAnswer(fault=fault_to_status(with_item_index(fault, item)))
         yield best_response

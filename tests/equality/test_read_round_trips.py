@@ -74,7 +74,8 @@ class SlowGroupReader:
         """Read accounts, none of which may have a fault, and count the round trips from zero."""
         self.round_trips, self._read_number = 0, self._read_number + 1
         request = GetAccountsRequest(ids=map(id_of, names), with_buckets=with_buckets)
-        response = await self._simulated.call("GetAccounts", request, GetAccountsResponse, CALL_S, OTHER_ROUTER)
+        timeout_s = CALL_S + 3 * DELAY_S  # The read may also wait for a payment that needs the slow group.
+        response = await self._simulated.call("GetAccounts", request, GetAccountsResponse, timeout_s, OTHER_ROUTER)
         assert [account.fault.message for account in response.accounts] == [""] * len(names)
         return list(response.accounts)
 

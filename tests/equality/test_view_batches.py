@@ -32,7 +32,7 @@ from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN
 from router.reading import account_lists
 from tests.equality.cluster import Layout
 from tests.equality.play import id_of
-from tests.support.router.paging import TWO, lived
+from tests.support.router.paging import TWO, lived, without_location
 
 HISTORY = """
 post a b 10 id=t1 ref=r
@@ -99,7 +99,7 @@ def test_batched_reads_equal_single_reads(layout):
             mock.patch.object(account_lists, "_build_home_request", return_value=None),
         ):
             for request, items in zip(requests, batched, strict=True):
-                assert items == await read_all(caller, request), request
+                assert without_location(items) == without_location(await read_all(caller, request)), request
 
     lived(layout, HISTORY, scenario)
 
@@ -180,7 +180,8 @@ def test_transfer_list_page_excludes_the_effects_of_later_reversals_and_captures
             caller.interrupt(monkeypatch, StatementReader, "catch_up", later)
         else:
             caller.overtake("GetTransfers", later)
-        payment, reservation = await read_all(caller, ListTransfersRequest(account=id_of("a")))
+        # With a filter, the router needs the coordinator for the reversed amount.
+        payment, reservation = await read_all(caller, ListTransfersRequest(account=id_of("a"), amount_min=uint128(1)))
         assert (payment.reversed.low, reservation.reservation_state) == (0, RESERVATION_STATE_OPEN)
         assert len(await read_all(caller, ListTransfersRequest(account=id_of("a")))) == 4
 

@@ -23,6 +23,7 @@ from typing import Final
 from postingengine.certificates import Shown
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.link import RouterProcess
+from postingengine.sending.outages import OutageQueue
 from postingengine.sending.stream import REDIALS_PER_PROCESS_MAX
 from postingengine.tracing import ClientTracing
 
@@ -109,11 +110,14 @@ class Endpoints:
         traces: ClientTracing | None = None,
         *,
         spread_load: bool = True,
+        fail_fast: bool = False,
     ) -> None:
         if not addresses:
             raise ValueError("no address given: name at least one router or node as host:port")
         self._credentials, self._traces, self._spreads_load = credentials, traces, spread_load
         self._loop = asyncio.get_running_loop()
+        self.outages = None if fail_fast else defaultdict[int, OutageQueue](OutageQueue)
+        """The calls that wait for each group that is down, or None if such calls must fail at once."""
         self._by_address = [[Endpoint(address, credentials, traces)] for address in addresses]
         for (endpoint,) in self._by_address if len(addresses) > 1 else ():
             endpoint.enable_liveness_checks()

@@ -2,7 +2,6 @@
 deadline.
 """
 
-import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -13,10 +12,12 @@ from postingengine.faults import ErrorStatus, Fault, fault_of
 from postingengine.results import MOVED_BYTES, PACKED_RESULT, UNREPORTED, BatchResults, require_answers
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
-from postingengine.sending.retry import ATTEMPT_S_MIN, Attempts, pause_s
+from postingengine.sending.retry import Attempts, pause_s
 from postingengine.sending.stream import AttemptFailed
 
 RESULT_BYTES: Final = PACKED_RESULT.size
+OUTAGE_PAUSE_S_PER_ITEM: Final = 0.0005
+"""Makes a large batch a rare probe of a group that is down, because the router rejects each item separately."""
 _UNREPORTED: Final = UNREPORTED.to_bytes(MOVED_BYTES, "little")
 
 
@@ -82,8 +83,9 @@ class BatchCall:
                 break
             rounds += 1
             pending_items = self._retryable_items()
-            status = next((self._statuses[item] for item in pending_items if item in self._statuses), None)
-            if status is None or not await self._back_off(status, rounds):
+            statuses = (self._statuses[item] for item in pending_items if item in self._statuses)
+            status = min(statuses, key=lambda status: status.down_group is not None, default=None)
+            if status is None or not await self._back_off(status, rounds, len(pending_items)):
                 break
         return BatchResults(self._items.ids, bytes(self._packed), self._faults(), bytes(self._moved))
 
@@ -135,14 +137,12 @@ class BatchCall:
     def _all_transient(self, chain: Iterable[int]) -> bool:
         return all(self._statuses[item].is_transient for item in chain if item in self._statuses)
 
-    async def _back_off(self, status: ErrorStatus, rounds: int) -> bool:
-        """Sleep before the next attempt, or return False if there is no time for one."""
+    async def _back_off(self, status: ErrorStatus, rounds: int, item_count: int) -> bool:
+        """Wait before the next attempt, or return False if there will be none."""
         pause = pause_s(status, rounds, 1)
-        if pause + ATTEMPT_S_MIN >= self._attempts.left_s():
-            return False
-        self._attempts.record_item_error(status)
-        await asyncio.sleep(pause)
-        return True
+        if status.down_group is not None:
+            pause = min(OUTAGE_PAUSE_S_PER_ITEM * item_count, self._attempts.left_s() / 2)
+        return await self._attempts.back_off_after_item_error(status, pause)
 
     def _faults(self) -> dict[int, Fault]:
         """Return the fault of each item without an outcome, by ascending index."""

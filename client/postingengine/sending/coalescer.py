@@ -24,7 +24,7 @@ from postingengine.faults import ErrorStatus, NotAdmitted, Unavailable, decode_s
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, read_moved, require_answers, result_of
 from postingengine.sending.balancer import Endpoints
-from postingengine.sending.batch import Batch, Waiter
+from postingengine.sending.batch import NO_DEADLINE_S, Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.gathering import Gathering
 from postingengine.sending.leader_links import LeaderLinks
@@ -83,6 +83,8 @@ class Coalescer:
         self._ready: deque[Batch] = deque()
         self._retry_batch = Batch()
         """Transfers that got a transient error and are waiting together for their next attempt."""
+        self.suspended = set[Batch]()
+        """The transfers and chains that wait for a group that is down. They take no room in the queue."""
         self._sending: dict[Batch, asyncio.Task[None] | None] = {}
         """The batches in flight, each with its task. A single post on the short path has no task."""
         self._sender: asyncio.Task[None]
@@ -189,7 +191,9 @@ class Coalescer:
         self._closed = True
         self._admit_waiters(len(self._waiting_for_room))  # Wake the waiters, so that they see the client is closed.
         while any(
-            not waiter.done() for batch in (*self._waiting_batches(), *self._sending) for waiter in batch.waiters
+            not waiter.done()
+            for batch in (*self._waiting_batches(), *self._sending, *self.suspended)
+            for waiter in batch.waiters
         ):
             await asyncio.sleep(SWEEP_INTERVAL_S / 2)
         for send_task in filter(None, self._sending.values()):
@@ -417,6 +421,9 @@ class Coalescer:
             chain_statuses = {row: statuses[row] for row in chain if row in statuses}
             batch.last_status = chain_statuses[min(chain_statuses)]._replace(item=None)
             if all(status.is_transient for status in chain_statuses.values()):
+                if batch.last_status.down_group is not None:
+                    self._suspend(batch, chain, batch.last_status.down_group, batch.last_status)
+                    continue
                 self._schedule_retry(batch, chain, chain_statuses)
                 retried_count += len(chain)
                 continue
@@ -425,6 +432,26 @@ class Coalescer:
                 leg_status = status._replace(item=row - chain.start)
                 batch.fail(row, leg_status, outcome_unknown=is_outcome_unknown)
         return retried_count
+
+    def _suspend(self, batch: Batch, chain: range, group: int, status: ErrorStatus) -> None:
+        """Let a transfer or chain wait for a group that is down. The caller must release its rows."""
+        waiting = Batch()
+        waiting.extend(batch, chain)
+        waiting.may_be_logged |= status.may_be_logged
+        if self._endpoints.outages is None:
+            waiting.expire(NO_DEADLINE_S, status, outcome_unknown=waiting.may_be_logged)
+        else:
+            self.suspended.add(waiting)
+            turn = self._endpoints.outages[group].wait(waiting.first_deadline_s)
+            turn.add_done_callback(partial(self._end_suspension, waiting, status))
+
+    def _end_suspension(self, batch: Batch, status: ErrorStatus, turn: "asyncio.Future[bool]") -> None:
+        self.suspended.remove(batch)
+        if not turn.result():
+            batch.expire(NO_DEADLINE_S, status, outcome_unknown=batch.may_be_logged)
+        elif batch.waiting_rows():
+            self._rows += len(batch)
+            self._schedule_retry(batch, range(len(batch)), {0: status._replace(retry_after_s=0.0)})
 
     def _schedule_retry(self, batch: Batch, chain: range, statuses: dict[int, ErrorStatus]) -> None:
         if len(self._retry_batch) + len(chain) > BATCH_TRANSFERS_MAX:
@@ -469,8 +496,13 @@ class Coalescer:
                 batch.fail(row, status, outcome_unknown=batch.may_be_logged)
             self._release_rows(len(batch))
             return
-        self._failures += 1
         self._endpoints.fail_over(endpoint)
+        if status.down_group is not None:
+            for chain in batch.chains(range(len(batch))):
+                self._suspend(batch, chain, status.down_group, status)
+            self._release_rows(len(batch))
+            return
+        self._failures += 1
         self._resume_s = self._loop.time() + pause_s(status, self._failures, len(self._endpoints))
         batch.expire(self._resume_s + ATTEMPT_S_MIN, status, outcome_unknown=batch.may_be_logged)
         self._ready.appendleft(batch)

@@ -76,9 +76,12 @@ class LoadShedder:
         load. A commit can therefore follow its reservation.
         """
 
-    def reject_if_overloaded(self, deadline_s: float) -> None:
-        """Raise `NotAdmitted` if a new call must not join the queue."""
-        if len(self._backlog) < BACKLOG_CALLS_MIN or self._count_backlog() < BACKLOG_CALLS_MIN:
+    def reject_if_overloaded(self, deadline_s: float, ignored_count: int = 0) -> None:
+        """Raise `NotAdmitted` if a new call must not join the queue.
+
+        `ignored_count` calls wait for a group that is down, and have not been passed to `discard`.
+        """
+        if len(self._backlog) < BACKLOG_CALLS_MIN or self._count_backlog() - ignored_count < BACKLOG_CALLS_MIN:
             return
         now_s, wait_limit_s = self._loop.time(), self._backlog_s_max
         if now_s < self._shedding_until_s and deadline_s - now_s < LONGER_TIMEOUT_FACTOR * self._missed_timeout_s:
@@ -99,6 +102,10 @@ class LoadShedder:
         self._call_count = number = self._call_count + 1
         self._backlog[number] = now_s
         return number, now_s, deadline_s - now_s
+
+    def discard(self, ticket: Ticket) -> None:
+        """Remove a call from the backlog, because it waits for a group that is down."""
+        self._backlog.pop(ticket[0], None)
 
     def finish(self, ticket: Ticket, error: BaseException | None = None) -> None:
         """Record the end of a call, with the exception that it raised if it failed."""

@@ -57,6 +57,9 @@ def describe_timeout(status: ErrorStatus, before: ErrorStatus | None) -> ErrorSt
 class Attempts:
     """Runs and counts the attempts of one call. `deadline_s` uses the event loop's clock."""
 
+    on_outage: "Callable[[Attempts], None] | None" = None
+    """Called before the call starts to wait for a group that is down."""
+
     def __init__(
         self,
         endpoints: Endpoints,
@@ -111,14 +114,31 @@ class Attempts:
             # Outside the `except` block, so that the fault has no chained exception.
             await self._back_off_or_raise(status, endpoint, failures, limit_s)
 
-    def record_item_error(self, status: ErrorStatus) -> None:
-        """Prepare to retry after the last response had the transient error `status` for an item.
+    async def back_off_after_item_error(self, status: ErrorStatus, pause: float) -> bool:
+        """Wait after the last response had the error `status` for an item, and return whether to retry.
 
         The next attempt prefers another server. If it times out, the fault still reports this error.
         """
+        if not self._may_retry(status, pause):
+            return False
         self._last_engine_status, self._connection_error = status, None
         if self._last_endpoint is not None:
             self._endpoints.handle_item_error(self._last_endpoint, status.reason)
+        return await self._wait(status, pause)
+
+    def _may_retry(self, status: ErrorStatus, pause: float) -> bool:
+        return status.is_transient and pause + ATTEMPT_S_MIN < self.left_s()
+
+    async def _wait(self, status: ErrorStatus, pause: float) -> bool:
+        """Wait for `pause` seconds, and then for a group that is down. Return whether to retry."""
+        if status.down_group is None:
+            return await asyncio.sleep(pause, True)
+        if self._endpoints.outages is None:
+            return False
+        if self.on_outage is not None:
+            self.on_outage(self)
+        await asyncio.sleep(pause)
+        return await self._endpoints.outages[status.down_group].wait(self._deadline_s)
 
     def left_s(self) -> float:
         """Return the seconds left until the deadline."""
@@ -138,12 +158,16 @@ class Attempts:
         """Back off and switch to the next server, or raise the fault if it is permanent or time has run out."""
         self.may_be_logged |= self._is_write and status.may_be_logged
         pause = pause_s(status, failures, len(self._endpoints))
-        status = self._choose_status(status, limit_s)
+        if status.down_group is None:
+            status = self._choose_status(status, limit_s)
+        else:
+            pause = 0.0
         self._connection_error = status if not status.reason and status.code is grpc.StatusCode.UNAVAILABLE else None
         if status.reason:
             self._last_engine_status = status
-        if not status.is_transient or pause + ATTEMPT_S_MIN >= self.left_s():
-            status = describe_timeout(status, self._last_engine_status)
-            raise fault_of(status, outcome_unknown=self.may_be_logged, attempts=self.count)
-        self._endpoints.fail_over(endpoint)
-        await asyncio.sleep(pause)
+        if self._may_retry(status, pause):
+            self._endpoints.fail_over(endpoint)
+            if await self._wait(status, pause):
+                return
+        status = describe_timeout(status, self._last_engine_status)
+        raise fault_of(status, outcome_unknown=self.may_be_logged, attempts=self.count)

@@ -1,8 +1,8 @@
 """Determines a transfer's outcome from the records of several groups. All reads use this module for that purpose.
 
-Only the coordinator knows how a transfer or reservation ended. A participant knows only its own part. If it moved
-money, the transfer took effect. If it refused, the transfer will never take effect, but the coordinator may record a
-different reason.
+Only the coordinator knows whether an open transfer or reservation has ended. If a participant moved money or ended a
+reservation, the coordinator has done so before. If it refused, the transfer will never take effect, but the coordinator
+may record a different reason.
 """
 
 from collections.abc import Collection, Sequence
@@ -13,6 +13,7 @@ from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, is_conflict, took_effect
 
 UNDECIDED_OUTCOMES: Final = frozenset({Outcome.UNSPECIFIED, Outcome.SECURED})
+_ENDED_STATES: Final = (State.COMMITTED, State.RELEASED, State.EXPIRED)
 
 
 class GroupRecord(NamedTuple):
@@ -94,6 +95,8 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
     may_be_duplicate |= record.outcome == Outcome.CHAIN_FAILED and not set(record.homes).isdisjoint(unresponsive)
     if may_be_duplicate:
         certainty = OutcomeCertainty.OPEN
+    if record.is_posted and record.reservation_state in _ENDED_STATES:
+        unresponsive = [group for group in unresponsive if group != record.coordinator]
     still_reserved_index = None
     if has_expired:  # A group that has not applied the expiry, or is unresponsive, may still hold the money.
         still_reserved_index = None if set(record.homes).isdisjoint(unresponsive) else best_index

@@ -28,6 +28,7 @@ from engine.rpc.driver.latency import PROCESSING_S_MAX, LatencyEstimate
 from engine.rpc.driver.sender import GroupSender, StepFailpoints, build_bug_fault, build_timeout_fault
 from engine.rpc.faults import CALLER_CANCELLED, Fault, Logged, Reason, after_unknown, overloaded
 from engine.rpc.group_client import GroupClient
+from engine.rpc.outages import is_outage
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -85,6 +86,7 @@ class Lane:
 
     def __init__(self, lanes: "Lanes", client: GroupClient, cluster_id: str, failpoints: StepFailpoints) -> None:
         self.group, self._lanes, self._loop = client.group, lanes, asyncio.get_running_loop()
+        self.client = client
         self.sender = GroupSender(client, cluster_id, failpoints, self._end_items)
         self._live, self._bulk = self._queues = _Queue(), _Queue()
         self._deadlines = DeadlineWatch[Item](self._loop, self._expire)
@@ -99,7 +101,9 @@ class Lane:
 
     @property
     def overload_fault(self) -> Fault | None:
-        """The reason to start no transaction that needs this group, or None if the lane has room."""
+        """The reason to start no transaction that needs this group, or None if the group is up and has room."""
+        if self.client.outage.is_down:
+            return self.client.outage.build_fault(is_write=True, may_be_logged=True)
         is_full = self._live.waiting_load + self._bulk.waiting_load >= WAITING_LOAD_MAX
         return self._build_overload_fault() if is_full else None
 
@@ -212,6 +216,7 @@ class Lane:
         item.may_be_logged |= fault.logged is not Logged.NO
         item.attempt += 1
         is_temporary = fault.retry_after_ms is not None and fault.reason != Reason.PLACEMENT_STALE
+        is_temporary = is_temporary and not is_outage(fault)
         return item.is_retried and is_temporary and self._loop.time() + _compute_pause_s(item) < item.deadline_s
 
     def _end(self, item: Item, response: object) -> None:

@@ -7,12 +7,14 @@ and repeats. It stops with an exception if the transaction needs another plan, b
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from functools import partial
 from typing import Final, TypeAlias
 
 from engine.core.cross_group.driver import ROUTER_CONTEXT, build_reserve_step
 from engine.core.cross_group.plan import PlannedTransaction, contains_original
 from engine.core.cross_group.prepare_order import is_ordered
-from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState, took_effect
 from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, OTHER_TRANSACTION, SHORT
@@ -31,6 +33,7 @@ from engine.rpc.faults import (
     stale_placement,
     unavailable,
 )
+from engine.rpc.outages import OutageDetector, is_outage
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -227,10 +230,42 @@ class TransactionDriver:
         elif not commands:
             self._has_news = False
             self._continue()
+        elif not (self.states or self.is_begun) and (outage := self._find_outage()) is not None:
+            self.lanes[outage.group].sender.spawn(self._wait_for_group(outage))
         elif self.revise_decision is not None and any(command.step is Step.DECIDE for command in commands):
             self.lanes[self.own.coordinator].sender.spawn(self._send_revised(self.revise_decision, commands))
         else:
             self._send_round(commands)
+
+    def _find_outage(self) -> OutageDetector | None:
+        for group in self.own.groups:
+            if (outage := self.lanes[group].client.outage).is_suspected:
+                return outage
+        return None
+
+    async def _wait_for_group(self, outage: OutageDetector) -> None:
+        """Withhold the prepares until a suspected group responds, because they would lock money during its outage.
+
+        The request may be a retry. Its fault therefore never says "not logged", and a coordinator that is up is first
+        queried for the outcome.
+        """
+        origin, coordinator = self.origin, self.own.coordinator
+        build_fault = partial(outage.build_fault, is_write=True, may_be_logged=True)
+        try:
+            if outage.is_down and not self.lanes[coordinator].client.outage.is_suspected:
+                replayed = self.replayed
+                await self.run_round([StepCommand(Step.ASK, coordinator, self.own)])
+                if not any(state.transaction is self.own and took_effect(state) for state in self.states.values()):
+                    self.states, self.replayed = {}, replayed  # Any other outcome needs the records of all groups.
+            if outage.is_suspected and not self.states:
+                with outage.admit(origin.deadline_s, build_fault(), origin) if outage.is_down else nullcontext():
+                    if not await outage.wait_for_change(origin.deadline_s):
+                        raise CallFailed(build_fault())
+        except CallFailed as error:
+            self._errors += (CallFailed(after_unknown(error.fault)),)
+        except Exception as error:
+            self._errors += (error,)
+        self._continue(has_paused=True)
 
     def _pause(self) -> bool:
         """Return whether the next round must wait, and if so schedule it. Raises `CallFailed` if no time is left."""
@@ -284,7 +319,7 @@ class TransactionDriver:
         """Queue steps. Raises `CallFailed` before it queues any if a group is unknown, or too busy for new work."""
         lanes, self._has_news = self.lanes, False
         for group in () if self.states or self.is_begun else self.own.groups:
-            if (fault := lanes[group].overload_fault) is not None:
+            if (fault := lanes[group].overload_fault) is not None and not is_outage(fault):  # See `_wait_for_group`.
                 raise CallFailed(fault)
         if len(commands) == 1:
             self._send(lanes[commands[0].group], commands[0])

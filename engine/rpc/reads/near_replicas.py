@@ -43,6 +43,15 @@ def reading_from_leaders() -> Iterator[None]:
         _NEEDS_LEADER.reset(token)
 
 
+def is_linearizable(method: str, request: bytes) -> bool:
+    """Return whether a serialized read needs a leader's confirmation. A malformed request does not."""
+    try:
+        query = _REQUEST_TYPES[method].FromString(request)
+    except (KeyError, DecodeError):
+        return False
+    return query.consistency.WhichOneof("level") in (None, "linearizable")
+
+
 def accepts_follower(method: str, request: bytes) -> bool:
     """Return whether a serialized request is a stale read that a follower may serve."""
     if method not in _REQUEST_TYPES or _NEEDS_LEADER.get():

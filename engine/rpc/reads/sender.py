@@ -7,7 +7,8 @@ from typing import Final, Protocol
 
 from google.rpc.status_pb2 import Status
 
-from engine.rpc.faults import Reason, fault_from_status, unavailable
+from engine.rpc.faults import fault_from_status
+from engine.rpc.outages import OutageDetector
 from engine.rpc.reads.queue import QueueLimits, Read, ReadQueue
 from engine.rpc.tcp_transport.client import FailedCall, TransportCallFailed
 from engine.rpc.tcp_transport.frames import Metadata
@@ -22,22 +23,15 @@ from postingengine.read_frames import (
 
 _LIMITS: Final = QueueLimits(FRAME_READS_MAX, 1 << 16)
 """The number of running reads is hardly limited here, because this process has already admitted their callers."""
-DOWN_GROUP_READS_MAX: Final = 128
-"""The most new reads that wait for a group that is down.
-
-Further reads fail at once, because they would fill their clients' streams and block the reads for the other groups.
-"""
-DOWN_GROUP_RETRY_MS: Final = 500
 
 
 class ReadCarrier(Protocol):
     """The part of `GroupClient` that carries reads."""
 
-    group: int
+    outage: OutageDetector
 
-    @property
-    def is_down(self) -> bool:
-        """Whether the group has been unresponsive for longer than an election takes."""
+    def is_down_for(self, method: str, request: bytes) -> bool:
+        """Return whether a request needs a part of the group that is down."""
 
     @property
     def leader(self) -> str:
@@ -79,14 +73,13 @@ class ReadSender:
         self.on_wait: Callable[[], None] = lambda: None
         """Called if the leader reports that a read may be waiting for a cross-group transaction."""
         self._queues: dict[str, ReadQueue] = {}
-        self._reads_while_down: list[Read] = []
 
     def submit(self, method: str, reads: Sequence[Read]) -> None:
         """Send reads that have equal metadata. Each finishes with the group's response or a fault."""
         if self._carrier.is_leader_far:
             reads = [read for read in reads if not self._divert_to_follower(method, read)]
-        if self._carrier.is_down:
-            reads = self._reject_excess(reads)
+        if self._carrier.outage.is_down:
+            reads = [read for read in reads if not self._reject(method, read)]
         if not reads:
             return
         is_framed = method in METHOD_NUMBERS and self._carrier.can_send_frames(reads[0].metadata)
@@ -105,16 +98,12 @@ class ReadSender:
             queue = self._queues[method] = ReadQueue(partial(self._send, method), _LIMITS, expire=expire)
         return queue
 
-    def _reject_excess(self, reads: Sequence[Read]) -> Sequence[Read]:
-        """Return the reads that may wait for the group to come back, and fail the others."""
-        waiting, group = [read for read in self._reads_while_down if not read.is_finished], self._carrier.group
-        room = DOWN_GROUP_READS_MAX - len(waiting)
-        self._reads_while_down = [*waiting, *reads[:room]]
-        message = f"group {group} is unresponsive, and too many reads are waiting for it; retry when it is back"
-        fault = unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group, retry_after_ms=DOWN_GROUP_RETRY_MS)
-        for read in reads[room:]:
-            read.finish(fault)
-        return reads[:room]
+    def _reject(self, method: str, read: Read) -> bool:
+        """Fail a read that must not wait for the group, which saves its task. Return whether it has failed."""
+        outage = self._carrier.outage
+        if is_rejected := outage.rejects(read.deadline_s) and self._carrier.is_down_for(method, read.request):
+            read.finish(outage.build_fault())
+        return is_rejected
 
     def _divert_to_follower(self, method: str, read: Read) -> bool:
         carrier = self._carrier

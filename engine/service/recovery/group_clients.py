@@ -12,6 +12,7 @@ from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.group_client import CALLER_KEY, GroupClient, LeaderResponse, create_group_client
 from engine.rpc.message_parts import MessageParts, join_parts
+from engine.rpc.outages import OutageDetector
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.api.transaction_steps import handle_steps
 from engine.service.background_tasks import cancel_and_wait, start_background_task
@@ -74,7 +75,12 @@ class PeerGroupClients:
                 raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, str(error))) from error
             identity = self._replica.identity
             self._clients[group] = create_group_client(identity.config, section, identity.security)
+            self._clients[group].detect_outages(withholds_requests=False)
         return self._clients[group]
+
+    def list_outages(self) -> list[OutageDetector]:
+        """Return the detectors of the groups that are down."""
+        return [client.outage for client in self._clients.values() if client.outage.is_down]
 
     def start(self) -> None:
         """Start refreshing the replica addresses of other groups, including groups that receive no requests."""

@@ -7,6 +7,7 @@ a log record arrives, because only a record can finish a transaction.
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Final
 
@@ -14,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.rpc.faults import CallFailed, deadline_passed, time_to_answer_s
+from engine.rpc.outages import OutageDetector
 from engine.service.cold.open_references import run_on_readable
 from engine.service.writing.applier import Applier
 from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction
@@ -76,6 +78,8 @@ RECOVERIES_PER_CHECK_MAX: Final = 32
 
 Larger numbers come from big batches, which their routers finish sooner.
 """
+STUCK_AGE_NS: Final = 3_000_000_000
+"""During an outage, an open transaction of this age is assumed to have a participant that is down."""
 
 
 _STILL_OPEN_MESSAGE: Final = (
@@ -108,6 +112,8 @@ class TransactionWaiter:
 
         It may be called repeatedly for the same transaction.
         """
+        self.list_outages: Callable[[], list[OutageDetector]] = list
+        """Returns the detectors of the other groups that are down."""
         self.on_next_wait: dict[Callable[[], None], None] = {}
         """Callbacks that are called and removed when the next wait starts."""
         self._drive_at_s = 0.0
@@ -143,14 +149,27 @@ class TransactionWaiter:
     async def require_finished(self, chains: OpenReferences, deadline_s: float) -> None:
         """Wait until the given transactions have finished.
 
-        Shortly before the deadline, raise `CallFailed` naming the groups that have not reported an outcome.
+        Shortly before the deadline, raise `CallFailed` naming the groups that have not reported an outcome. If such a
+        group is down, the rules of `engine.rpc.outages` apply.
         """
         now_s = asyncio.get_running_loop().time()
-        still_open = await self.wait_until_finished(chains, now_s + time_to_answer_s(deadline_s - now_s))
+        with self._admit(chains, deadline_s):
+            still_open = await self.wait_until_finished(chains, now_s + time_to_answer_s(deadline_s - now_s))
         if len(still_open):
             groups = sorted(set(still_open[:, 2].tolist()))
             names = f"group {groups[0]} has" if len(groups) == 1 else f"groups {', '.join(map(str, groups))} have"
             raise CallFailed(deadline_passed(_STILL_OPEN_MESSAGE.format(names))._replace(group=groups[0]))
+
+    def _admit(self, chains: OpenReferences, deadline_s: float) -> AbstractContextManager[None]:
+        """Count a request as waiting for a group that is down, if its transactions need such a group."""
+        if not (outages := self.list_outages()):
+            return nullcontext()
+        awaited = [outage for outage in outages if outage.group in chains[:, 2]]
+        if not awaited and not ((chains[:, 0] >= 0) & (chains[:, 3] < self._now_ns() - STUCK_AGE_NS)).any():
+            return nullcontext()
+        outage = (awaited or outages)[0]
+        message = _STILL_OPEN_MESSAGE.format(f"group {outage.group} has")
+        return outage.admit(deadline_s, outage.build_fault()._replace(message=message))
 
     async def _poll(self) -> None:
         """Poll while any request is waiting. An error during a poll fails all of its waiters."""

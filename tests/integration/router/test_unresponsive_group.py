@@ -231,9 +231,11 @@ async def test_only_stale_reads_return_state_that_a_down_coordinator_may_contrad
             for one in (held, refused):
                 with pytest.raises(GAVE_UP, match="group 1, which knows the transfer's outcome, does not answer"):
                     await client.transfers([one.id])
-            for asked in ({"open_holds": True}, {"kinds": [Kind.RESERVE]}, {"refusals": True}):
+            for asked in ({"open_holds": True}, {"refusals": True}):
                 with pytest.raises(GAVE_UP, match="group 1"):
                     _ = [one async for one in client.find_transfers(account=payer, **asked)]
+            holds = client.find_transfers(account=payer, kinds=[Kind.RESERVE])
+            assert [hold.transfer.id async for hold in holds] == [held.id]
             stale = await client.transfers([held.id, refused.id], consistency=Consistency.STALE)
             assert [one and one.outcome for one in stale] == [Outcome.POSTED, Outcome.UNSPECIFIED]
         told = await asyncio.to_thread(

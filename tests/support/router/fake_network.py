@@ -114,6 +114,7 @@ class FakeNetwork:
             request=partial(self._request, group),
             start_request=lambda *_: None,
             expect_prompt_response=nullcontext,
+            outage=SimpleNamespace(is_suspected=False, is_down=False),
         )
 
     def _splits(self, split: Sequence[str]) -> SplitAccountServices:

@@ -12,6 +12,7 @@ from postingengine.v1.posting_service_pb2 import (
     UpdateAccountsRequest,
     UpdateAccountsResponse,
 )
+from postingengine.v1.transfer_pb2 import StoredTransfer
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
 from tests.equality.play import (
@@ -93,6 +94,14 @@ class Caller(Player):
         ]
         told = await self.ask(UpdateAccountsRequest(updates=updates), UpdateAccountsResponse)
         return [outcome_of(one) for one in told.results]
+
+
+def without_location(items: list[Any]) -> list[Any]:
+    """Clear the journal location of each transfer among `items`, because any of its groups may report a transfer."""
+    for item in items:
+        if isinstance(item, StoredTransfer):
+            item.group = item.position = 0
+    return items
 
 
 def lived(layout: Layout, beginning: str, live: Callable[[Caller], Awaitable[Any]]) -> Any:

@@ -68,7 +68,7 @@ def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[Clus
             return directory, loop.time() - began_s
 
         made: Callable[[Any, Any], Any] = lambda config, section, _=None: None  # noqa: E731
-        monkeypatch.setattr("router.directory.create_group_client", made)
+        monkeypatch.setattr("router.directory._create_client", made)
         return virtually(work())
 
     return run

@@ -49,6 +49,7 @@ class Client:
         """Of each request: how long its answer was waited for."""
         self.is_free, self.is_unresponsive = asyncio.Event(), False
         self.is_free.set()
+        self.outage = SimpleNamespace(is_suspected=False, is_down=False)
 
     def expect_prompt_response(self) -> nullcontext[None]:
         return nullcontext()

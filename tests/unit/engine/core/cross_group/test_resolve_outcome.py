@@ -58,7 +58,7 @@ expired    expired  expired    -        -
 expired    held     expired    other    -
 expired    silent   expired    decider  other
 silent     held     held       -        decider
-silent     expired  expired    other    decider
+silent     expired  expired    -        -
 none       held     held       -        -
 """
 """A reservation that took effect. `held-by`: whose word tells how much of it still holds money, though it has expired;
