@@ -413,7 +413,7 @@ class HotAccountsConfig(_Section, frozen=True):
     share_percent_min: int = 10
     """Minimum percentage of its group's transfers in which an account must take part to count as hot.
 
-    Lower it to find more candidates for splitting.
+    Lower it to find more candidates for splitting. With 0, only the rate counts, which suits many busy merchants.
     """
     transfers_per_s_min: int = 1000
     """Minimum transfers per second in which an account must take part to count as hot.
@@ -856,11 +856,11 @@ _LIMIT_UPPER_BOUNDS: Final = {
 
 
 def _hot_accounts_problems(hot: HotAccountsConfig) -> Iterator[str]:
-    for key in ("window_s", "share_percent_min", "transfers_per_s_min", "windows_min", "accounts_max"):
+    for key in ("window_s", "transfers_per_s_min", "windows_min", "accounts_max"):
         if not 1 <= getattr(hot, key) <= COUNT_MAX:
             yield f"hot_accounts: {key} must be at least 1, and at most {COUNT_MAX}"
-    if hot.share_percent_min > 100:
-        yield "hot_accounts: share_percent_min must be at most 100"
+    if not 0 <= hot.share_percent_min <= 100:
+        yield "hot_accounts: share_percent_min must be at most 100, and not negative"
     if hot.window_s > HOT_WINDOW_S_MAX:
         yield f"hot_accounts: window_s must be at most {HOT_WINDOW_S_MAX}"
 

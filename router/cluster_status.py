@@ -175,7 +175,9 @@ class ClusterStatusReader:
         self, request: messages.ReportHeatRequest, caller: CallerContext
     ) -> messages.ReportHeatResponse:
         """Collect each leader's hot-account statistics. A group that fails is included with its fault."""
-        query = messages.ReportHeatRequest(groups=request.groups, accounts_per_group=request.accounts_per_group)
+        query = messages.ReportHeatRequest(
+            groups=request.groups, accounts_per_group=request.accounts_per_group, only_unsplit=request.only_unsplit
+        )
         results = await self._call_each_group("ReportHeat", query, caller, choose_wait(request))
         response = messages.ReportHeatResponse(unreachable=self._describe_unreachable(results))
         for group, result in results.items():

@@ -6,6 +6,7 @@ array operations per batch, and nothing if no account was ever split.
 """
 
 from collections.abc import Iterable
+from copy import copy
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -58,6 +59,21 @@ class SplitMap:
         self._epoch_by_account = {split.account: split.epoch for split in self.splits}
         self._limited_side_by_account = {split.account: split.limited_side for split in self.splits}
         self._build_index()
+
+    def with_splits(self, later_splits: Iterable[SplitEntry]) -> "SplitMap":
+        """Return a map that also has these splits. It copies this map's index, which is far cheaper than a new one."""
+        added, joined = SplitMap(later_splits), copy(self)
+        positions = np.searchsorted(self._sorted_keys, added._sorted_keys)
+        keys = joined._sorted_keys = np.insert(self._sorted_keys, positions, added._sorted_keys)
+        joined.splits, joined.epoch = self.splits + added.splits, max(self.epoch, added.epoch)
+        if added._seed != self._seed or (keys[1:] == keys[:-1]).any():
+            return SplitMap(joined.splits)
+        joined._ids = np.insert(self._ids, positions, added._ids, axis=0)
+        joined._epochs_by_key = np.insert(self._epochs_by_key, positions, added._epochs_by_key)
+        joined._filter = self._filter | added._filter
+        joined._epoch_by_account = self._epoch_by_account | added._epoch_by_account
+        joined._limited_side_by_account = self._limited_side_by_account | added._limited_side_by_account
+        return joined
 
     def __len__(self) -> int:
         """Return the number of accounts that were ever split."""

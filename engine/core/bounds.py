@@ -18,10 +18,12 @@ A chain of linked transfers is never divided, so a record can be larger.
 """
 SHARED_RECORD_BYTES_MAX: Final = (1 << 20) + (256 << 10)
 """The maximum size, without marks, of a log record that several requests share."""
+RECALL_ACCOUNTS_MAX: Final = 4096
+"""The most split accounts for which a batch is funded at once. The later transfers of the batch wait."""
 LOG_RECORD_BYTES_MAX: Final = (2 << 20) + (256 << 10)
 """The maximum size of any log record.
 
-It holds the longest chain with an amount for each leg and a mark for each split account, so every step of an accepted
+It holds the longest chain with an amount for each leg and `RECALL_ACCOUNTS_MAX` marks, so every step of an accepted
 chain can be logged. Replicas of earlier releases cannot receive a larger record.
 """
 LOG_RECORD_CALLERS_MAX: Final = 4096

@@ -46,6 +46,7 @@ from router.request_context import (
     MessageHandler,
     build_handlers,
 )
+from router.split.balance_batches import SplitBalanceBatch, can_share_snapshot
 from router.split.buckets import BucketManager
 from router.split.reads import (
     BucketReading,
@@ -144,14 +145,21 @@ class ReadHandlers:
         is_single = placement.single_group is not None
         homes = placement.groups * len(all_ids) if is_single else placement.groups_of_ids(all_ids).tolist()
         requests_by_group, end = defaultdict[int, list[GroupRequest]](list), 0
+        split_reads = list[tuple[Read, bytes]]()
         for read, query, ids in zip(reads, queries, id_lists, strict=True):
             start, end = end, end + len(ids)
             if len(ids) <= REQUEST_ITEMS_MAX and len(set(homes[start:end])) == 1 and split_map.has_none_of(ids):
                 requests_by_group[homes[start]].append((read, read.request, query))
+            elif can_share_snapshot(query):
+                split_reads.append((read, ids[0]))
             else:
                 self.batches.continue_alone(read, partial(self.combine_accounts, query))
         for group, requests in requests_by_group.items():
             self.batches.send("GetAccounts", group, requests, self._finish_accounts, metadata=())
+        if split_reads:
+            SplitBalanceBatch(self._directory, self.batches, self.split_reader, self.combine_accounts).start(
+                split_reads
+            )
 
     def _finish_accounts(self, read: Read, query: api.GetAccountsRequest, result: ReadResult) -> None:
         """Pass on a home group's result, unless an account has moved or was split without this router's knowledge."""

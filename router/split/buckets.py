@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import chain
 from typing import Final
 
@@ -160,27 +161,31 @@ class BucketManager:
     async def _refresh(self) -> None:
         deadline_s = time.monotonic() + READ_S_MAX
         try:
-            entries = await self._list_buckets(DIRECTORY_GROUP, self.map.epoch + 1, deadline_s)
+            states = await self.list_buckets(DIRECTORY_GROUP, deadline_s, self.map.epoch + 1)
         except CallFailed as error:
             logger.info("the directory of split accounts could not be read: %s", error)
             return
         self._is_read = True
-        if entries:
-            self.map = SplitMap((*self.map.splits, *map(_parse_split, entries)))
+        if len(states):
+            sides = map(cache(limited_side), states["flags"].tolist())
+            self.map = self.map.with_splits(map(SplitEntry, states["id"].tolist(), states["epoch"].tolist(), sides))
 
-    async def list_bucket_versions(self, group: int, deadline_s: float) -> dict[bytes, int]:
-        """Return the account version of each bucket in `group`, by account id. Raises `CallFailed`."""
-        return {
-            entry["id"].tobytes(): int(entry["version"]) for entry in await self._list_buckets(group, 1, deadline_s)
-        }
+    async def read_digests(self, group: int, deadline_s: float) -> bytes:
+        """Return the digests of a group's buckets, or b"" if it runs an earlier release. Raises `CallFailed`."""
+        request = ReadBucketsRequest(page_size=1, with_digests=True)
+        return (await self._send_read(group, request, deadline_s)).digests
 
-    async def _list_buckets(self, group: int, from_epoch: int, deadline_s: float) -> list[np.void]:
-        entries = list[np.void]()
+    async def list_buckets(
+        self, group: int, deadline_s: float, from_epoch: int = 1, sections: bytes = b""
+    ) -> npt.NDArray[np.void]:
+        """Return the `BUCKET_STATE` of a group's buckets, or of those in some `sections`. Raises `CallFailed`."""
+        pages = list[bytes]()
         while from_epoch:
-            response = await self._read(group, (), deadline_s, from_epoch)
-            entries.extend(view_bucket_states(response.buckets))
+            request = ReadBucketsRequest(from_epoch=from_epoch, sections=sections)
+            response = await self._send_read(group, request, deadline_s)
+            pages.append(response.buckets)
             from_epoch = response.next_epoch
-        return entries
+        return view_bucket_states(b"".join(pages))
 
     # ---- Reading buckets ----
 
@@ -304,17 +309,14 @@ class BucketManager:
         return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored_transfers}
 
     async def _read(
-        self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, waiter: bytes | None = None
+        self, group: int, accounts: Sequence[bytes], deadline_s: float, waiter: bytes | None = None
     ) -> ReadBucketsResponse:
-        epoch = self._directory.placement.epoch if accounts else None
-        request = ReadBucketsRequest(
-            cluster_id=self._directory.config.cluster_id,
-            group=group,
-            ids=b"".join(accounts),
-            from_epoch=from_epoch,
-            whole=waiter is not None,
-            asking=waiter,
-        )
+        request = ReadBucketsRequest(ids=b"".join(accounts), whole=waiter is not None, asking=waiter)
+        return await self._send_read(group, request, deadline_s)
+
+    async def _send_read(self, group: int, request: ReadBucketsRequest, deadline_s: float) -> ReadBucketsResponse:
+        request.cluster_id, request.group = self._directory.config.cluster_id, group
+        epoch = self._directory.placement.epoch if request.ids else None
         response = ReadBucketsResponse.FromString(await self._call(group, READ_BUCKETS, request, deadline_s, epoch))
         self._seen_ns = max(self._seen_ns, response.as_of)
         self._recalling_groups.update([group] if response.allows_marks else ())
@@ -380,7 +382,3 @@ def _remaining_amount(stored: StoredTransfer) -> int:
     if stored.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE:
         return unsigned(stored.remaining)
     return unsigned(stored.moved) - unsigned(stored.reversed)
-
-
-def _parse_split(entry: np.void) -> SplitEntry:
-    return SplitEntry(entry["id"].tobytes(), int(entry["epoch"]), limited_side(int(entry["flags"])))

@@ -1,6 +1,7 @@
 """Background maintenance of split accounts: finishing interrupted splits and updates, and splitting hot accounts.
 
 Every router runs these rounds and keeps no state that it cannot lose. The leaders advise which accounts to split.
+A round lists buckets only in the sections whose digests differ between groups, so idle accounts are not listed.
 """
 
 import asyncio
@@ -8,7 +9,10 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import Final
 
+import numpy as np
+
 from engine.config import HotAccountsPolicy
+from engine.core.split.bucket_digests import SECTIONS, find_differing_sections, find_sections, hash_buckets
 from engine.rpc.faults import CallFailed
 from postingengine.v1.admin_service_pb2 import HotAccount, ReportHeatRequest, ReportHeatResponse
 from router.directory import ClusterDirectory
@@ -29,7 +33,9 @@ This work continues between maintenance rounds.
 BUCKETS_PER_REQUEST_MAX: Final = 1024
 """The maximum number of buckets that one request creates."""
 LISTING_WAIT_S: Final = 0.25
-"""How long a group's list of buckets waits for those of other groups, which may show newer account versions."""
+"""How long a group's digests or buckets wait for those of other groups, which may show newer account versions."""
+ADVISED_ACCOUNTS_MAX: Final = 100
+"""The most accounts per group that one round splits."""
 REPORT_HEAT: Final = "/postingengine.v1.AdminService/ReportHeat"
 
 logger = logging.getLogger(__name__)
@@ -41,8 +47,10 @@ class SplitMaintenance:
     def __init__(self, directory: ClusterDirectory, buckets: BucketManager, splitter: AccountSplitter) -> None:
         """Store the dependencies. No round runs until `run` is called."""
         self._directory, self._buckets, self._splitting = directory, buckets, splitter
-        self._versions = dict[bytes, int]()
-        """The newest version of each split account that any group has reported."""
+        self._digests = dict[int, bytes]()
+        """The latest digests of each group's buckets."""
+        self._versions = [dict[bytes, int]() for _ in range(SECTIONS)]
+        """The newest version that any group has listed for each split account, by section."""
         self._backfill_tasks = dict[int, asyncio.Task[Set[bytes]]]()
         """The running task that creates each group's missing buckets."""
         self._failed_split_attempts = dict[bytes, int]()
@@ -91,7 +99,7 @@ class SplitMaintenance:
         }
         if interrupted_accounts:
             await self._buckets.refresh()  # Another router may have finished them.
-        interrupted_accounts -= {split.account for split in self._buckets.map.splits}
+        interrupted_accounts = {account for account in interrupted_accounts if account not in self._buckets.map}
         self._failed_split_attempts = {
             account: tries for account, tries in self._failed_split_attempts.items() if account in interrupted_accounts
         }
@@ -113,21 +121,23 @@ class SplitMaintenance:
                 logger.warning("finished the interrupted split of account %s", account.hex())
 
     async def _backfill_buckets(self, group: int) -> Set[bytes]:
-        """Create or update the buckets that are missing or outdated in `group`, and return the accounts that it had.
+        """Create or update the buckets that are missing or outdated in `group`, and return the listed accounts.
 
         The result is empty if the group is unavailable.
         """
         deadline_s, versions = asyncio.get_running_loop().time() + BUCKET_BACKFILL_S_MAX, dict[bytes, int]()
         try:
-            versions = await self._buckets.list_bucket_versions(group, deadline_s)
-            self._versions.update(
-                {account: max(version, self._versions.get(account, 0)) for account, version in versions.items()}
-            )
+            self._digests[group] = await self._buckets.read_digests(group, deadline_s)
+            await asyncio.sleep(LISTING_WAIT_S)
+            if not (sections := find_differing_sections(self._digests.values())):
+                return set()
+            versions = await self._list_versions(group, sections, deadline_s)
             await asyncio.sleep(LISTING_WAIT_S)
             outdated_accounts = [
-                split.account
-                for split in self._buckets.map.splits
-                if versions.get(split.account, 0) < self._versions.get(split.account, 1)
+                account
+                for section in sections
+                for account, newest_version in self._versions[section].items()
+                if versions.get(account, 0) < newest_version and account in self._buckets.map
             ]
             for start_index in range(0, len(outdated_accounts), BUCKETS_PER_REQUEST_MAX):
                 await self._buckets.sync_buckets(
@@ -136,6 +146,15 @@ class SplitMaintenance:
         except CallFailed as error:
             logger.info("could not create the missing buckets of group %d in this round: %s", group, error)
         return versions.keys()
+
+    async def _list_versions(self, group: int, sections: bytes, deadline_s: float) -> dict[bytes, int]:
+        """Return the versions of a group's buckets in some sections, and record the newest. Raises `CallFailed`."""
+        states = await self._buckets.list_buckets(group, deadline_s, sections=sections)
+        ids, entries = states["id"].copy().view(np.uint64).reshape(-1, 2), states[["id", "version"]].tolist()
+        hashes = hash_buckets(ids, self._directory.placement.hash_seed)
+        for (account, version), section in zip(entries, find_sections(hashes).tolist(), strict=True):
+            self._versions[section][account] = max(version, self._versions[section].get(account, 0))
+        return dict(entries)
 
     # ---- Automatic splitting ----
 
@@ -171,7 +190,8 @@ class SplitMaintenance:
         deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
         advised_accounts = list[HotAccount]()
         for group in self._directory.groups:
-            request, client = ReportHeatRequest(groups=[group]).SerializeToString(), self._directory.client(group)
+            query = ReportHeatRequest(groups=[group], accounts_per_group=ADVISED_ACCOUNTS_MAX, only_unsplit=True)
+            request, client = query.SerializeToString(), self._directory.client(group)
             response = ReportHeatResponse.FromString(await client.call(REPORT_HEAT, request, deadline_s, CALLER))
             advised_accounts += [
                 candidate

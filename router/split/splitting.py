@@ -37,7 +37,7 @@ from router.request_context import (
 )
 from router.split.buckets import CALLER, DIRECTORY_GROUP, BucketManager
 
-SPLITS_MAX: Final = 4096
+SPLITS_MAX: Final = 65_536
 """The maximum number of accounts that one cluster can ever split, because every router keeps them in memory."""
 MERGE_BUCKETS: Final = "/engine.peer.v1.PeerService/MergeBuckets"
 MERGE_S_MAX: Final = 60.0

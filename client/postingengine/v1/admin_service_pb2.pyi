@@ -484,14 +484,16 @@ class ChangeReplicasResponse(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., waits_for: _Optional[str] = ...) -> None: ...
 
 class ReportHeatRequest(_message.Message):
-    __slots__ = ("groups", "accounts_per_group", "return_partial_success")
+    __slots__ = ("groups", "accounts_per_group", "return_partial_success", "only_unsplit")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
+    ONLY_UNSPLIT_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     accounts_per_group: int
     return_partial_success: bool
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., accounts_per_group: _Optional[int] = ..., return_partial_success: _Optional[bool] = ...) -> None: ...
+    only_unsplit: bool
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., accounts_per_group: _Optional[int] = ..., return_partial_success: _Optional[bool] = ..., only_unsplit: _Optional[bool] = ...) -> None: ...
 
 class HotAccount(_message.Message):
     __slots__ = ("account", "debits", "credits", "crossing", "missed_max", "share_percent", "transfers_per_s", "split_advised", "reason")

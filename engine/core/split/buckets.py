@@ -9,6 +9,7 @@ of those two groups, where a retry meets any earlier attempt with the same id.
 import hashlib
 from collections.abc import Sequence
 from enum import IntEnum
+from functools import reduce
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -59,6 +60,11 @@ RESUMING_FLAG: Final = 32
 """The flags of the BUCKET records that pause and resume a bucket. These also apply to a bucket of the same version."""
 FIRST_AMOUNT_WORD: Final = 7
 """The index of `overdraft_low` among the 64-bit words of a `BUCKET_STATE`. All later fields are amounts too."""
+_SPENDABLE_SIGNS: Final = {
+    AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS: np.array([1, 0, *(1, -1, 0, -1) * 2]),
+    AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS: np.array([1, 0, *(-1, 1, -1, 0) * 2]),
+}
+"""The sign with which each of the ten amounts of a `BUCKET_STATE` counts toward the spendable amount, by limit."""
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _PARTNER_SHIFT: Final = np.uint64(32)
 _GROUP_SHIFT: Final = np.uint64(48)
@@ -194,6 +200,17 @@ def read_states_at(accounts: Words, group: int, rows: npt.NDArray[np.int64]) -> 
     )
     words[is_split, 19:27] = shares[:, DEBITS_POSTED : CREDITS_RESERVED + 2]
     return words.view(BUCKET_STATE).reshape(-1)
+
+
+def mask_debts(states: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+    """Return which `BUCKET_STATE` entries are negative on their limited side, as `pools.is_in_debt` does for one."""
+    amounts = states.view(np.uint32).reshape(-1, BUCKET_STATE.itemsize // 4)[:, 2 * FIRST_AMOUNT_WORD :]
+    limbs, is_in_debt = amounts.reshape(len(states), 10, 4), np.zeros(len(states), np.bool_)
+    for flag, signs in _SPENDABLE_SIGNS.items():
+        is_limited = states["flags"] & int(flag) != 0
+        sums = signs @ limbs[is_limited].astype(np.int64)
+        is_in_debt[is_limited] = reduce(lambda lower, limb: limb + (lower >> 32), sums.T) < 0
+    return is_in_debt
 
 
 def add_balance_maxima(states: npt.NDArray[np.void], controls: Words) -> None:

@@ -120,7 +120,7 @@ class MakeBucketsResponse(_message.Message):
     def __init__(self, results: _Optional[bytes] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class ReadBucketsRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "ids", "from_epoch", "page_size", "whole", "asking", "recall")
+    __slots__ = ("cluster_id", "group", "ids", "from_epoch", "page_size", "whole", "asking", "recall", "with_digests", "sections", "only_debts")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
@@ -129,6 +129,9 @@ class ReadBucketsRequest(_message.Message):
     WHOLE_FIELD_NUMBER: _ClassVar[int]
     ASKING_FIELD_NUMBER: _ClassVar[int]
     RECALL_FIELD_NUMBER: _ClassVar[int]
+    WITH_DIGESTS_FIELD_NUMBER: _ClassVar[int]
+    SECTIONS_FIELD_NUMBER: _ClassVar[int]
+    ONLY_DEBTS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     ids: bytes
@@ -137,7 +140,10 @@ class ReadBucketsRequest(_message.Message):
     whole: bool
     asking: bytes
     recall: Recall
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[bytes] = ..., from_epoch: _Optional[int] = ..., page_size: _Optional[int] = ..., whole: _Optional[bool] = ..., asking: _Optional[bytes] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ...) -> None: ...
+    with_digests: bool
+    sections: bytes
+    only_debts: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[bytes] = ..., from_epoch: _Optional[int] = ..., page_size: _Optional[int] = ..., whole: _Optional[bool] = ..., asking: _Optional[bytes] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ..., with_digests: _Optional[bool] = ..., sections: _Optional[bytes] = ..., only_debts: _Optional[bool] = ...) -> None: ...
 
 class Recall(_message.Message):
     __slots__ = ("group", "ticket", "is_judging", "seals", "unseals", "owing_ids")
@@ -156,7 +162,7 @@ class Recall(_message.Message):
     def __init__(self, group: _Optional[int] = ..., ticket: _Optional[int] = ..., is_judging: _Optional[bool] = ..., seals: _Optional[bool] = ..., unseals: _Optional[bool] = ..., owing_ids: _Optional[bytes] = ...) -> None: ...
 
 class ReadBucketsResponse(_message.Message):
-    __slots__ = ("buckets", "log_index", "as_of", "next_epoch", "supports_recall", "undecided", "is_busy", "allows_marks")
+    __slots__ = ("buckets", "log_index", "as_of", "next_epoch", "supports_recall", "undecided", "is_busy", "allows_marks", "digests")
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
     LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
     AS_OF_FIELD_NUMBER: _ClassVar[int]
@@ -165,6 +171,7 @@ class ReadBucketsResponse(_message.Message):
     UNDECIDED_FIELD_NUMBER: _ClassVar[int]
     IS_BUSY_FIELD_NUMBER: _ClassVar[int]
     ALLOWS_MARKS_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_FIELD_NUMBER: _ClassVar[int]
     buckets: bytes
     log_index: int
     as_of: int
@@ -173,7 +180,8 @@ class ReadBucketsResponse(_message.Message):
     undecided: bytes
     is_busy: bool
     allows_marks: bool
-    def __init__(self, buckets: _Optional[bytes] = ..., log_index: _Optional[int] = ..., as_of: _Optional[int] = ..., next_epoch: _Optional[int] = ..., supports_recall: _Optional[bool] = ..., undecided: _Optional[bytes] = ..., is_busy: _Optional[bool] = ..., allows_marks: _Optional[bool] = ...) -> None: ...
+    digests: bytes
+    def __init__(self, buckets: _Optional[bytes] = ..., log_index: _Optional[int] = ..., as_of: _Optional[int] = ..., next_epoch: _Optional[int] = ..., supports_recall: _Optional[bool] = ..., undecided: _Optional[bytes] = ..., is_busy: _Optional[bool] = ..., allows_marks: _Optional[bool] = ..., digests: _Optional[bytes] = ...) -> None: ...
 
 class MergeBucketsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "account")

@@ -117,7 +117,9 @@ async def report_hot_accounts(replica: Replica, request: ReportHeatRequest, dead
             groups=[GroupHeat(group=group, fault=fault_to_status(statistics_disabled(_NOT_MEASURED_MESSAGE)))]
         )
     accounts_max = request.accounts_per_group or ACCOUNTS_DEFAULT
-    report = await replica.read(_STALE_READ, deadline_s, lambda: replica.hot_accounts.report(accounts_max))
+    report = await replica.read(
+        _STALE_READ, deadline_s, lambda: replica.hot_accounts.report(accounts_max, only_unsplit=request.only_unsplit)
+    )
     window = report.window
     group_report = GroupHeat(
         group=group,

@@ -18,6 +18,7 @@ from engine.core.formats.records import (
     FLAGS_WORD,
     ID,
     LAST_WORD,
+    LEDGER_WORD,
     RECORD_BYTES,
     RECORD_DTYPE,
     AccountFlag,
@@ -25,18 +26,20 @@ from engine.core.formats.records import (
     extract_kinds,
 )
 from engine.core.formats.records import Kind as RecordKind
-from engine.core.formats.words import LOW_16_MASK
+from engine.core.formats.words import LOW_16_MASK, SHIFT_32
 from engine.core.kernel.accounts import BUCKET
 from engine.core.kernel.open_transactions import PLAN
 from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.split.bucket_digests import compute_digests, find_sections, hash_buckets
 from engine.core.split.buckets import (
     BUCKET_COPIED_FLAGS,
     BUCKET_STATE,
     PAUSING_FLAG,
     AccountPresence,
     add_balance_maxima,
+    mask_debts,
     read_states_at,
 )
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
@@ -93,36 +96,53 @@ class BucketIndex:
     """
 
     def __init__(self) -> None:
-        self._ledger_state: LedgerState | None = None
-        self._scanned_count = 0
-        self._shares: npt.NDArray[np.int64] = np.empty(0, np.int64)
+        self._reset(None)
+
+    def _reset(self, ledger_state: LedgerState | None) -> None:
+        self._ledger_state, self._scanned_count = ledger_state, 0
+        self._heads: npt.NDArray[np.int64] = np.empty(0, np.int64)
+        self._epochs: npt.NDArray[np.uint64] = np.empty(0, np.uint64)
+        self._hashes: npt.NDArray[np.uint64] = np.empty(0, np.uint64)
 
     def scan_more(self, ledger_state: LedgerState) -> bool:
         """Scan the next chunk of the account table for buckets, and return whether the whole table is now indexed."""
         if ledger_state is not self._ledger_state or ledger_state.account_count < self._scanned_count:
-            self._ledger_state, self._scanned_count, self._shares = ledger_state, 0, np.empty(0, np.int64)
-        end = min(self._scanned_count + ACCOUNTS_PER_SCAN, ledger_state.account_count)
-        share_flags = ledger_state.account_rows()[self._scanned_count : end, FLAGS_WORD] & _SHARE
-        self._shares = np.concatenate((self._shares, np.flatnonzero(share_flags) + self._scanned_count))
-        self._scanned_count = end
-        return end == ledger_state.account_count
+            self._reset(ledger_state)
+        rows = ledger_state.account_rows()
+        chunk = rows[self._scanned_count : self._scanned_count + ACCOUNTS_PER_SCAN]
+        if len(shares := chunk[chunk[:, FLAGS_WORD] & _SHARE != 0]):
+            heads = (shares[:, FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1
+            # Only a bucket's first share counts. A new group creates second shares, which all have the same epoch.
+            first = np.sort(np.unique(heads, return_index=True)[1])
+            first = first[~np.isin(heads[first], self._heads)]
+            self._heads = np.append(self._heads, heads[first])
+            self._epochs = np.append(self._epochs, shares[first, CREATION_POSITION])
+            self._hashes = np.append(
+                self._hashes, hash_buckets(rows[heads[first], ID : ID + 2], ledger_state.hash_seed)
+            )
+        self._scanned_count += len(chunk)
+        return self._scanned_count == ledger_state.account_count
 
-    def shares(self, ledger_state: LedgerState) -> npt.NDArray[np.int64]:
-        """Return the account table indexes of all share accounts (one internal account per bucket), in order of
-        creation.
-        """
+    def _scan_all(self, ledger_state: LedgerState) -> None:
         while not self.scan_more(ledger_state):
             pass
-        return self._shares
 
-    def page(self, ledger_state: LedgerState, from_epoch: int, size: int) -> BucketPage:
-        """Return up to `size` buckets of split accounts that were created at or after journal position `from_epoch`."""
-        rows, shares = ledger_state.account_rows(), self.shares(ledger_state)
-        epochs = rows[shares, CREATION_POSITION]
-        start_index = int(np.searchsorted(epochs, np.uint64(from_epoch)))
-        heads = (rows[shares[start_index : start_index + size], FLAGS_WORD] >> _PARTNER_SHIFT).astype(np.int64) - 1
-        end = start_index + size
-        return BucketPage(read_states_at(rows, ledger_state.group, heads), int(epochs[end]) if end < len(epochs) else 0)
+    def compute_digests(self, ledger_state: LedgerState) -> bytes:
+        """Return the digests of this group's buckets (`engine.core.split.bucket_digests`)."""
+        self._scan_all(ledger_state)
+        return compute_digests(self._hashes, ledger_state.account_rows()[self._heads, LEDGER_WORD] >> SHIFT_32)
+
+    def page(self, ledger_state: LedgerState, from_epoch: int, size: int, sections: bytes = b"") -> BucketPage:
+        """Return up to `size` buckets of split accounts that were created at or after journal position `from_epoch`.
+
+        If `sections` is not empty, only the buckets in those sections are listed.
+        """
+        self._scan_all(ledger_state)
+        indexes = np.arange(np.searchsorted(self._epochs, np.uint64(from_epoch)), len(self._epochs))
+        if sections:
+            indexes = indexes[np.isin(find_sections(self._hashes[indexes]), np.frombuffer(sections, np.uint8))]
+        states = read_states_at(ledger_state.account_rows(), ledger_state.group, self._heads[indexes[:size]])
+        return BucketPage(states, int(self._epochs[indexes[size]]) if size < len(indexes) else 0)
 
 
 async def make_buckets(
@@ -186,17 +206,23 @@ async def read_buckets(
             CURRENT_STATE, deadline_s, lambda: directory.scan_more(replica.machine.ledger_state)
         ):
             pass  # the first scan may cover millions of accounts, so records are applied in between
-        return await replica.read(
-            Consistency(),
-            deadline_s,
-            lambda: _build_response(replica, directory.page(replica.machine.ledger_state, request.from_epoch, size)),
-        )
+
+        def list_page() -> ReadBucketsResponse:
+            ledger_state = replica.machine.ledger_state
+            response = _build_response(
+                replica, directory.page(ledger_state, request.from_epoch, size, request.sections)
+            )
+            response.digests = directory.compute_digests(ledger_state) if request.with_digests else b""
+            return response
+
+        return await replica.read(Consistency(), deadline_s, list_page)
     ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
     require_count(len(ids), "ids")
 
     def job() -> ReadBucketsResponse:
         replica.recalls.record_reading(_split_ids(request.ids))
-        return _build_response(replica, BucketPage(read_bucket_states(replica.machine.ledger_state, ids), 0))
+        states = read_bucket_states(replica.machine.ledger_state, ids)
+        return _build_response(replica, BucketPage(states[mask_debts(states)] if request.only_debts else states, 0))
 
     if request.HasField("recall"):
         return await read_for_recall(replica, request, deadline_s)

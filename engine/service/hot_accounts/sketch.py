@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import CREDIT, DEBIT, KIND_SHIFT, LAST_WORD, STEP_SHIFT, Kind, Words
+from engine.core.formats.records import CREDIT, DEBIT, KIND_SHIFT, LAST_WORD, LINKED_BIT, STEP_SHIFT, Kind, Words
 from engine.core.formats.words import BYTE_MASK, SHIFT_32
 from engine.core.kernel.tables import find_hashed, insert_entry
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
@@ -40,7 +40,7 @@ _CROSS_GROUP_ENTRIES: Final = 5
 """Indexes of the 64-bit words in one account's counter.
 
 Words 0 and 1 hold the account id. They are followed by the weight, the debits, the credits, and the number of entries
-whose other account is in another group. The counts start when the account last entered the table.
+that were part of a cross-group transaction. The counts start when the account last entered the table.
 """
 
 _COUNT: Final = 0
@@ -48,11 +48,12 @@ _OFFSET: Final = 1
 _TRANSFERS: Final = 2
 _CROSS_GROUP_TRANSFERS: Final = 3
 _SAMPLES_DRAWN: Final = 4
-TOTALS_WORDS: Final = 5
+_LINKED_LEGS: Final = 5
+TOTALS_WORDS: Final = 6
 """Length of the sketch's array of 64-bit totals.
 
 The totals are: counters in use, total weight subtracted by purges, transfers counted, cross-group transfers counted,
-and samples drawn.
+samples drawn, and legs that do not end their chains.
 """
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
@@ -193,9 +194,11 @@ def _count_rows(
         credit_here = slot_is_ours[
             slot_from_hash(credit, rows[row, CREDIT], rows[row, CREDIT + 1], seed, placement_hash)
         ]
-        # A row without a step ran in one group, because the other account has a bucket here.
-        cross_group_weight = sample_weight if debit_here != credit_here and step != _STEP_NONE else ZERO
+        # A row without a step ran in one group, because the other account has a bucket here. A leg between two
+        # local accounts crosses groups if its chain does.
+        cross_group_weight = sample_weight if step != _STEP_NONE else ZERO
         totals[_TRANSFERS] += sample_weight
+        totals[_LINKED_LEGS] += sample_weight if rows[row, LAST_WORD] & LINKED_BIT else ZERO
         totals[_CROSS_GROUP_TRANSFERS] += cross_group_weight
         if debit_here:
             low, high = rows[row, DEBIT], rows[row, DEBIT + 1]
@@ -225,8 +228,13 @@ class HeavyHitterSketch:
         return int(self._totals[_TRANSFERS])
 
     @property
+    def linked_legs(self) -> int:
+        """The estimated number of those transfers that another leg of their chain follows."""
+        return int(self._totals[_LINKED_LEGS])
+
+    @property
     def cross_group_transfers(self) -> int:
-        """The estimated number of transfers between an account of this group and an account of another group."""
+        """The estimated number of transfers that were part of a cross-group transaction."""
         return int(self._totals[_CROSS_GROUP_TRANSFERS])
 
     def count_rows(

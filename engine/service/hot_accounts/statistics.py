@@ -5,18 +5,21 @@ They are updated and read on the apply thread.
 
 import time
 from collections.abc import Callable, Mapping
+from itertools import takewhile
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from engine.config import HotAccountsConfig, HotAccountsPolicy
-from engine.core.formats.records import AccountFlag, Words
+from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import is_internal_id
-from engine.service.hot_accounts.sketch import AccountActivity, HeavyHitterSketch
+from engine.service.hot_accounts.sketch import COUNTERS_MAX, AccountActivity, HeavyHitterSketch
 
 # Measurement windows.
 
 WINDOW_ACCOUNTS_MAX: Final = 100
-"""Maximum number of accounts kept per measurement window.
+"""Maximum number of accounts reported per measurement window.
 
 About this many can each take part in one percent of the transfers.
 """
@@ -36,10 +39,15 @@ class ActivityWindow(NamedTuple):
     """The number of transfers that also involved an account of another group."""
     accounts: tuple[AccountActivity, ...]
     """The busiest accounts, in descending order of their number of debits and credits."""
+    linked_legs: int = 0
+    """The number of transfers that another leg of their chain follows."""
 
     def share_percent(self, activity: AccountActivity) -> int:
-        """Return the whole percentage of the window's transfers in which an account took part."""
-        return 100 * activity.entries // self.transfers if self.transfers else 0
+        """Return the whole percentage of the window's transfers in which an account took part.
+
+        A chain counts as one of those transfers, because a single leg on a hot account makes the whole chain cross.
+        """
+        return min(100, 100 * activity.entries // max(1, self.transfers - self.linked_legs)) if self.transfers else 0
 
     def per_s(self, count: int) -> int:
         """Convert a count in this window to a rate per second."""
@@ -50,7 +58,9 @@ def read_window(sketch: HeavyHitterSketch, length_ns: int) -> ActivityWindow:
     """Return the current counts of the heavy-hitters sketch as the activity of a time window that lasted
     `length_ns`.
     """
-    return ActivityWindow(length_ns, sketch.transfers, sketch.cross_group_transfers, sketch.top(WINDOW_ACCOUNTS_MAX))
+    return ActivityWindow(
+        length_ns, sketch.transfers, sketch.cross_group_transfers, sketch.top(COUNTERS_MAX), sketch.linked_legs
+    )
 
 
 # Split advice: pure functions that apply the `hot_accounts` section of cluster.yml to a window, and explain the
@@ -76,10 +86,9 @@ class SplitAdvice(NamedTuple):
 def find_hot_accounts(window: ActivityWindow, policy: HotAccountsConfig) -> list[bytes]:
     """Return the ids of the accounts that reach the configured share of all transfers and the configured transfer rate,
     busiest first.
-
-    There are at most 2 × 100 / `share_percent_min` of them, because each transfer has two accounts.
     """
-    return [activity.account for activity in window.accounts if _reason_not_hot(activity, window, policy) is None]
+    hot_accounts = takewhile(lambda activity: _reason_not_hot(activity, window, policy) is None, window.accounts)
+    return [activity.account for activity in hot_accounts]
 
 
 def advise(
@@ -218,15 +227,16 @@ class HotAccountStatistics:
         if self._buffered_rows >= BUFFERED_ROWS_MAX:
             self._flush_buffer()
 
-    def report(self, accounts_max: int) -> HotAccountReport:
+    def report(self, accounts_max: int, *, only_unsplit: bool = False) -> HotAccountReport:
         """Return the statistics and advice for the `accounts_max` hottest accounts."""
         window = (self._update_window() and self._last_window) or self._current_window()
-        reported_window = window._replace(accounts=window.accounts[:accounts_max])
+        flags = self._read_account_flags(window)
+        omitted_flags = int(AccountFlag.BUCKET) if only_unsplit else 0
+        accounts = tuple(activity for activity in window.accounts if not flags.get(activity.account, 0) & omitted_flags)
+        reported_window = window._replace(accounts=accounts[: min(accounts_max, WINDOW_ACCOUNTS_MAX)])
         return HotAccountReport(
             reported_window,
-            advise(
-                reported_window, self._windows_hot, self._read_account_flags(reported_window), self.groups, self.policy
-            ),
+            advise(reported_window, self._windows_hot, flags, self.groups, self.policy),
         )
 
     def _update_window(self) -> bool:
@@ -275,7 +285,7 @@ class HotAccountStatistics:
         return read_window(self._sketch, self._clock_ns() - start_ns)
 
     def _read_account_flags(self, window: ActivityWindow) -> dict[bytes, int]:
-        account_rows = (
-            (activity.account, self._ledger_state().account(activity.account)) for activity in window.accounts
-        )
-        return {account: int(row["flags"][0]) for account, row in account_rows if row is not None}
+        ledger_state = self._ledger_state()
+        ids = np.frombuffer(bytearray().join(activity.account for activity in window.accounts), np.uint64)
+        rows = ledger_state.find_accounts(ids.reshape(-1, 2))
+        return dict(ledger_state.account_rows()[rows[rows >= 0]].view(ACCOUNT_DTYPE)[["id", "flags"]].ravel().tolist())

@@ -4,6 +4,7 @@ The audit also reports the amounts that open cross-group transactions will add t
 transactions must explain the transit balances (invariant I9).
 """
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
@@ -44,6 +45,7 @@ from postingengine.v1.admin_service_pb2 import (
     TransitBalance,
 )
 
+BUCKETS_PER_YIELD: Final = 64
 _TRANSIT_TAG: Final = np.uint64(1)
 """The tag that identifies a transit account's id. It is stored in the low 16 bits of the id's second 64-bit word."""
 _SYSTEM_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
@@ -245,7 +247,11 @@ async def audit(replica: Replica, request: AuditRequest, deadline_s: float) -> A
     """Audit this replica's group with a linearizable read."""
     if request.groups and replica.identity.group not in request.groups:
         return AuditResponse()
-    return AuditResponse(groups=[await replica.read(LINEARIZABLE, deadline_s, lambda: _compute_audit(replica))])
+    group_audit, buckets = await replica.read(
+        LINEARIZABLE, deadline_s, lambda: (_compute_audit(replica), _copy_buckets(replica.machine.ledger_state))
+    )
+    await _add_buckets(group_audit, buckets)
+    return AuditResponse(groups=[group_audit])
 
 
 def _compute_audit(replica: Replica) -> GroupAudit:
@@ -275,22 +281,29 @@ def _compute_audit(replica: Replica) -> GroupAudit:
         reused_ids=replica.reused_ids.report.reused_ids,
         lists_buckets=True,
     )
-    unenforced, buckets = _find_unenforced_overdrafts(machine.ledger_state), _list_buckets(machine.ledger_state)
+    unenforced = _find_unenforced_overdrafts(machine.ledger_state)
     for message in group_audit.trial_balances:
-        message.buckets.extend(buckets[message.ledger])
         ids = unenforced["id"][unenforced["ledger"] == message.ledger]
         message.unenforced_overdrafts = len(ids)
         message.unenforced_overdraft_accounts.extend(ids[:LISTED_ACCOUNTS_MAX].tolist())
     return group_audit
 
 
-def _list_buckets(ledger_state: LedgerState) -> defaultdict[int, list[AuditedBucket]]:
-    """Return, by ledger, this group's buckets that are closed or not empty."""
-    rows, buckets = ledger_state.account_rows(), defaultdict[int, list[AuditedBucket]](list)
+def _copy_buckets(ledger_state: LedgerState) -> npt.NDArray[np.void]:
+    """Return the `BUCKET_STATE` of each bucket of this group."""
+    rows = ledger_state.account_rows()
     indexes = np.flatnonzero(rows.reshape(-1).view(ACCOUNT_DTYPE)["flags"] & int(AccountFlag.BUCKET))
-    for state in read_states_at(
+    return read_states_at(
         rows, ledger_state.group, indexes[ledger_state.locate_accounts(rows[indexes, ID : ID + 2]) == indexes]
-    ):
+    )
+
+
+async def _add_buckets(group_audit: GroupAudit, states: npt.NDArray[np.void]) -> None:
+    """Add the buckets that are closed or not empty to an audit, and let payments run in between."""
+    buckets = {message.ledger: message.buckets for message in group_audit.trial_balances}
+    for count, state in enumerate(states, 1):
+        if not count % BUCKETS_PER_YIELD:
+            await asyncio.sleep(0)
         report = parse_bucket_report(state)
         head = report.bucket.head
         bucket = AuditedBucket(
@@ -301,7 +314,6 @@ def _list_buckets(ledger_state: LedgerState) -> defaultdict[int, list[AuditedBuc
         )
         if bucket.closed or bucket.has_reservations or head.credits_posted != head.debits_posted:
             buckets[report.ledger].append(bucket)
-    return buckets
 
 
 def _find_unenforced_overdrafts(ledger_state: LedgerState) -> npt.NDArray[np.void]:

@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.bounds import RECALL_ACCOUNTS_MAX
 from engine.core.code_sets import is_one_of
+from engine.core.cross_group.plan import chain_starts
 from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
@@ -155,6 +157,15 @@ class BucketUse:
         if not (wanted_ids := b"".join(accounts)):
             return np.zeros_like(self.is_bucket)
         return np.isin(np.ascontiguousarray(self._ids).view("V16")[:, :, 0], np.frombuffer(wanted_ids, "V16"))
+
+    def count_rows_for_recall(self) -> int:
+        """Return how many of the first rows have marks that fit one log record. The first chain always counts."""
+        _, first_uses = np.unique(self._ids[self.is_bucket].view("V16"), return_index=True)
+        if len(first_uses) <= RECALL_ACCOUNTS_MAX:
+            return len(self._rows)
+        first_excess_row = np.nonzero(self.is_bucket)[0][np.sort(first_uses)[RECALL_ACCOUNTS_MAX]]
+        chain_ends = np.append(chain_starts(self._rows)[1:], len(self._rows))
+        return int(chain_ends[chain_ends <= first_excess_row].max(initial=chain_ends[0]))
 
     def list_needs(self) -> Needs:
         """Return the needs of the rows for all accounts that they draw on, because a chain needs them all at once."""

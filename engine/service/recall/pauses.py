@@ -30,6 +30,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from engine.core.formats.records import DEBIT, Words, as_words
 from engine.core.split.buckets import (
@@ -120,8 +121,8 @@ class Pauses:
         return False
 
     def _select_paused(self, accounts: Sequence[bytes]) -> list[bytes]:
-        reports = read_local_buckets(self._replica, accounts)
-        return [account for account, report in reports.items() if report.bucket.flags & PAUSED_FLAG]
+        states = read_local_states(self._replica, accounts)
+        return list(dict.fromkeys(states["id"][states["flags"] & PAUSED_FLAG != 0].tolist()))
 
     async def _poll_home(self, account: bytes) -> None:
         interval_s = POLL_S_MIN
@@ -157,7 +158,11 @@ class Pauses:
 
 def read_local_buckets(replica: ReplicaCore, accounts: Sequence[bytes]) -> dict[bytes, BucketReport]:
     """Return this replica's rows of those of the accounts that it has. Only the apply thread sees exact balances."""
+    return {state["id"].tobytes(): parse_bucket_report(state) for state in read_local_states(replica, accounts)}
+
+
+def read_local_states(replica: ReplicaCore, accounts: Sequence[bytes]) -> npt.NDArray[np.void]:
+    """Return the same rows as `read_local_buckets`, as an array of `BUCKET_STATE`."""
     ledger_state = replica.machine.ledger_state
     head_rows = ledger_state.locate_accounts(np.frombuffer(b"".join(accounts), np.uint64).reshape(-1, 2))
-    states = read_states_at(ledger_state.account_rows(), ledger_state.group, head_rows[head_rows >= 0])
-    return {state["id"].tobytes(): parse_bucket_report(state) for state in states}
+    return read_states_at(ledger_state.account_rows(), ledger_state.group, head_rows[head_rows >= 0])

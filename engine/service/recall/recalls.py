@@ -8,14 +8,15 @@ from typing import Any, Final
 
 import numpy as np
 
-from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, Flag, Kind, Words
+from engine.core.bounds import RECALL_ACCOUNTS_MAX
+from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, AccountFlag, Flag, Kind, Words
+from engine.core.split.buckets import mask_debts
 from engine.core.split.marks import decode_marks
-from engine.core.split.pools import is_in_debt, limited_side
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
 from engine.service.recall.needs import BucketUse, Mask, Need, Needs
-from engine.service.recall.pauses import read_local_buckets
+from engine.service.recall.pauses import read_local_states
 from engine.service.recall.peers import BucketPeers, Connections
 from engine.service.recall.rounds import Rounds
 from engine.service.recall.turns import SEAL_S_MAX, Turns
@@ -47,6 +48,7 @@ UPGRADE_FAULT: Final = unavailable(
 
 _UNUSUAL_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.FORCE) << int(FLAGS_SHIFT)
 _FORCE_BIT: Final = int(Flag.FORCE) << int(FLAGS_SHIFT)
+_LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _KIND_BITS: Final = 0xFF << 16
 _UPDATE_BITS: Final = Kind.UPDATE_ACCOUNT << 16
 
@@ -230,11 +232,17 @@ class Recalls:
         await replica.barrier()
         accounts = await replica.applier.run(self.buckets.list_split_accounts)
         rounds.pauses.start_polling(accounts)
-        reports = read_local_buckets(replica, accounts)
-        if limited_accounts := [account for account, report in reports.items() if limited_side(report.bucket.flags)]:
-            await rounds.read_debts(ReadBucketsRequest(ids=b"".join(limited_accounts)), TAKEOVER_S_MAX, lambda _: False)
-            self.extend(self._pay_debts(rounds, limited_accounts), 0)
+        states = read_local_states(replica, accounts)
+        limited = states["id"][states["flags"] & _LIMIT_FLAGS != 0].tolist()
+        parts = (limited[start : start + RECALL_ACCOUNTS_MAX] for start in range(0, len(limited), RECALL_ACCOUNTS_MAX))
+        await asyncio.gather(*(self._find_debts(rounds, part) for part in parts))
         self._checked_leadership = leadership
+
+    async def _find_debts(self, rounds: Rounds, accounts: list[bytes]) -> None:
+        # A debt that this replica remembers from an earlier term ends only if the reading includes its bucket.
+        request = ReadBucketsRequest(ids=b"".join(accounts), only_debts=self.turns.debts.accounts.isdisjoint(accounts))
+        await rounds.read_debts(request, TAKEOVER_S_MAX, lambda _: False)
+        self.extend(self._pay_debts(rounds, accounts), 0)
 
     async def _pay_debts(self, rounds: Rounds, accounts: list[bytes]) -> None:
         """Run a funding round for those of the accounts that owe money, and notify the other groups of the rest."""
@@ -264,5 +272,5 @@ class Recalls:
 
     def _select_owing(self, accounts: list[bytes]) -> frozenset[bytes]:
         """Return the accounts whose bucket in this group is negative on its limited side. Runs on the apply thread."""
-        reports = read_local_buckets(self._replica, accounts)
-        return frozenset(account for account, report in reports.items() if is_in_debt(report.bucket))
+        states = read_local_states(self._replica, accounts)
+        return frozenset(states["id"][mask_debts(states)].tolist())

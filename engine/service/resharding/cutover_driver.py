@@ -187,7 +187,11 @@ class CutoverDriver:
         bucket_ids = rows[rows[:, FLAGS_WORD] & np.uint64(AccountFlag.BUCKET << 16) != 0, ID : ID + 2]
         identity = self._replica.identity
         moving_slots = select_share(source_slots, parse_share(group_config(identity.config, identity.group).share))
+        requested_count = int(moving_slots.sum())
         moving_slots[ledger_state.compute_slots(bucket_ids)] = False
+        if 2 * (moving_count := int(moving_slots.sum())) < requested_count:
+            message = "group %d can take only %d of the requested %d slots, because the others hold split accounts"
+            LOG.warning(message, identity.group, moving_count, requested_count)
         cutover = SlotCutover(self._source, self._replica.identity.group, _mask_to_ranges(moving_slots))
         return cutover if cutover.slots and build_moved_slot_mask(cutover).any() else None
 

@@ -41,4 +41,5 @@ class BucketScanner:
         """Return the ids of the accounts of which this group has a bucket. Runs on the apply thread."""
         accounts = self._machine.ledger_state.account_rows()
         chunks = (accounts[start : start + ACCOUNTS_PER_SCAN] for start in range(0, len(accounts), ACCOUNTS_PER_SCAN))
-        return [head[:2].tobytes() for chunk in chunks for head in chunk[chunk[:, FLAGS_WORD] & BUCKET != 0]]
+        ids = b"".join(chunk[chunk[:, FLAGS_WORD] & BUCKET != 0, :2].tobytes() for chunk in chunks)
+        return list(np.frombuffer(ids, "V16").tolist())

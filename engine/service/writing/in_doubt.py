@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.bounds import RECALL_ACCOUNTS_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import StepRecord
@@ -211,7 +212,10 @@ class InDoubtResolver:
         the group is being upgraded. A router of an earlier release then funds the bucket itself.
         """
         recalls, since_s = self._recalls, asyncio.get_running_loop().time()
-        while len(rows := _find_blocked_rows(submission, has_recalls=wait is not None)):
+        while len(blocked_rows := _find_blocked_rows(submission, has_recalls=wait is not None)):
+            rows = blocked_rows
+            if 2 * len(rows) > RECALL_ACCOUNTS_MAX and wait is not None and _has_underfunded_row(submission):
+                rows = rows[: recalls.classify(words[rows]).count_rows_for_recall()]
             blocked_words = words[rows]
             log = partial(self._post_again, blocked_words, submission.caller, max(deadline_s, submission.deadline_s))
             try:
@@ -225,9 +229,9 @@ class InDoubtResolver:
                 else:
                     retry, wait = await wait.fund(recalls.list_needs(recalls.classify(blocked_words)), log), None
             except CallFailed as error:
-                if len(rows) == submission.count:
+                if len(blocked_rows) == submission.count:
                     raise
-                submission.fail_rows(rows, error.fault)  # the other rows keep their outcomes
+                submission.fail_rows(blocked_rows, error.fault)  # the other rows keep their outcomes
                 return
             if retry is not None:
                 submission.merge_retry(rows, retry)

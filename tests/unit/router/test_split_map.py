@@ -67,7 +67,8 @@ def test_split_account_lookup_distinguishes_ids_with_similar_bit_patterns(form: 
     accounts = [bytes(8) + one if form == "same first half" else one + bytes(8) for one in ids]
     if form == "two numbers":
         accounts = [struct.pack(">QQ", 1 + number // 10, 1 + number % 10) for number in range(300)]
-    splits = SplitMap(SplitEntry(account, number + 1) for number, account in enumerate(accounts[:200]))
+    entries = [SplitEntry(account, number + 1) for number, account in enumerate(accounts[:200])]
+    splits = SplitMap().with_splits(entries[:120]).with_splits(entries[120:])
     rows = b"".join(bytes(16) + account + bytes(96) for account in accounts)
     found = splits.route_batch(as_words(bytearray(rows)), np.ones((300, 2), np.uint16))
     assert found.routed_by_map is not None and found.routed_by_map.tolist() == [True] * 200 + [False] * 100
@@ -89,7 +90,7 @@ async def test_cancelling_the_periodic_split_account_refresh_cancels_its_pending
     """It would find its channels closed, and nobody would hear of that."""
     directory, asked = SimpleNamespace(placement=SimpleNamespace(single_group=None)), asyncio.Future[None]()
     buckets, is_asked = BucketManager(cast(Any, directory)), asyncio.Event()
-    monkeypatch.setattr(buckets, "_read", lambda *_: is_asked.set() or asked)
+    monkeypatch.setattr(buckets, "_send_read", lambda *_: is_asked.set() or asked)
     fresh = asyncio.create_task(buckets.refresh_periodically())
     await is_asked.wait()
     fresh.cancel()
@@ -116,7 +117,7 @@ async def test_refreshing_the_split_account_list_fails_unless_it_includes_the_re
         state["id"], state["epoch"] = np.void(account), 7
         return SimpleNamespace(buckets=state.tobytes(), next_epoch=0)
 
-    monkeypatch.setattr(buckets, "_read", read)
+    monkeypatch.setattr(buckets, "_send_read", read)
     told += [False] * 3
     with pytest.raises(CallFailed, match="group 0 did not return the list of split accounts"):
         await buckets.fetch_map([account], 0.0)

@@ -93,11 +93,11 @@ def test_sketch_counts_only_local_accounts_and_tracks_cross_group_transfers() ->
     sketch = HeavyHitterSketch()
     sketch.count_rows(rows_of([(1, 2), (1, 3), (2, 1)], step=Step.RESERVE), ours, SEED)
     first, second = sketch.top(5)
-    assert (first.account, first.debits, first.credits, first.cross_group) == (account(1), 2, 1, 2)
-    assert (second.account, second.credits, second.cross_group) == (account(3), 1, 0)
-    assert (sketch.transfers, sketch.cross_group_transfers) == (3, 2)
+    assert (first.account, first.debits, first.credits, first.cross_group) == (account(1), 2, 1, 3)
+    assert (second.account, second.credits, second.cross_group) == (account(3), 1, 1)  # Its chain crosses.
+    assert (sketch.transfers, sketch.cross_group_transfers) == (3, 3)
     sketch.count_rows(rows_of([(1, 2)]), ours, SEED)  # in one group: account 2 is split, and has a bucket here
-    assert (sketch.transfers, sketch.cross_group_transfers) == (4, 2)
+    assert (sketch.transfers, sketch.cross_group_transfers) == (4, 3)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy, parse_config
 from engine.core.bounds import SLOTS
-from engine.core.formats.records import AccountFlag, Kind, Words
+from engine.core.formats.records import LINKED_BIT, AccountFlag, Kind, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import share_id
 from engine.exit_codes import EngineStopped
@@ -158,6 +158,18 @@ def test_hot_account_report_uses_the_last_complete_time_window_or_the_partial_fi
     assert (leader.debits(), leader.heat.report(10).window.length_ns) == ([2], 10 * NS_PER_S)
     leader.later(20)
     assert (leader.debits(), leader.heat.report(10).window.length_ns) == ([1], 20 * NS_PER_S)
+
+
+def test_account_in_one_leg_of_every_long_chain_is_hot() -> None:
+    leader, rows = Leader(HotAccountsConfig(window_s=1, windows_min=1, transfers_per_s_min=5)), np.zeros((20, 16), "u8")
+    rows[:, 15] = 1 | Kind.POST << 16
+    rows[:-1, 15] |= LINKED_BIT
+    for chain in range(1, 9):
+        rows[:, [2, 4]] = 100 * chain + np.arange(40).reshape(20, 2)
+        rows[7, 4] = 1
+        leader.heat.record_rows(rows)
+    leader.later(1)
+    assert [advice.activity.account for advice in leader.heat.report(10).advice if advice.split] == [account(1)]
 
 
 def test_split_is_advised_after_enough_consecutive_hot_windows() -> None:

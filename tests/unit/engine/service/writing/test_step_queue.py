@@ -4,7 +4,13 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.bounds import CHAIN_LEGS_MAX, IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX, SHARED_RECORD_BYTES_MAX
+from engine.core.bounds import (
+    CHAIN_LEGS_MAX,
+    IDENTITY_BYTES_MAX,
+    LOG_RECORD_BYTES_MAX,
+    RECALL_ACCOUNTS_MAX,
+    SHARED_RECORD_BYTES_MAX,
+)
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, build_batched_steps, build_steps, decode_steps
@@ -17,7 +23,6 @@ from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason, overloaded, unavailable
 from engine.service.writing.step_queue import StepSubmission, slice_steps
 from engine.service.writing.submission import Caller, RecordResults, Submission
-from router.split.splitting import SPLITS_MAX
 from tests.support.service.batcher_harness import BatcherBench
 from tests.support.service.scripted_log import TERM
 
@@ -298,7 +303,7 @@ async def test_longest_chain_fits_one_log_record_with_all_amounts_and_split_bala
     bench = Bench(step_queue_bytes_max=SHARED_RECORD_BYTES_MAX)
     record = steps(Step.DECIDE, 1, amounts=(4,) * CHAIN_LEGS_MAX, legs=CHAIN_LEGS_MAX)
     submission = StepSubmission(record, LONG, bench.loop.time() + 60, bench.loop)
-    submission.marks = bytes(SPLITS_MAX * MARK_BYTES)
+    submission.marks = bytes(RECALL_ACCOUNTS_MAX * MARK_BYTES)
     request = bench.loop.create_task(bench.batcher.step(submission))
     await bench.settle()
     assert bench.logged() == [[1]]
