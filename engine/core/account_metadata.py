@@ -11,14 +11,15 @@ higher version wins regardless of arrival order.
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 from unicodedata import normalize
 
 import msgspec
+import numpy as np
 
-from engine.core.formats.record_objects import unpack
-from engine.core.formats.records import Kind, Words
+from engine.core.formats.records import DEBIT, ID, LAST_WORD, LEDGER, Kind, Words, extract_kinds
 from engine.core.formats.tagged_settings import AccountSettings
+from engine.core.formats.words import SHIFT_32
 
 FIRST_VERSION: Final = 1
 """The version of a newly created account."""
@@ -44,7 +45,7 @@ class SetAccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """Pairs of account id and new metadata."""
 
 
-class MetadataChange(NamedTuple):
+class MetadataChange(msgspec.Struct, frozen=True, gc=False):
     """The labels that an account gets with one version. Labels that `settings` omits stay unchanged."""
 
     account: bytes
@@ -54,6 +55,7 @@ class MetadataChange(NamedTuple):
 
 NO_METADATA: Final = AccountMetadata(ADOPTED_VERSION - 1)
 _LABEL_NAMES: Final = AccountMetadata.__struct_fields__[1:]
+_LABEL_SET: Final = frozenset(_LABEL_NAMES)
 
 
 def normalize_account_name(name: str) -> str:
@@ -63,6 +65,8 @@ def normalize_account_name(name: str) -> str:
 
 def select_labels(settings: AccountSettings) -> AccountSettings:
     """Return the labels among a command's settings."""
+    if _LABEL_SET.issuperset(settings):
+        return settings
     return {name: settings[name] for name in _LABEL_NAMES if name in settings}
 
 
@@ -72,12 +76,11 @@ def list_labels(metadata: AccountMetadata) -> AccountSettings:
 
 
 def describe_metadata_changes(commands: Words, tagged: Iterable[AccountSettings]) -> Iterator[MetadataChange]:
-    """Yield one change per accepted command, given the commands' rows, shape (n, 16), and their tagged settings."""
-    for command, settings in zip(unpack(commands.tobytes()), tagged, strict=True):
-        if command.kind == Kind.CREATE_ACCOUNT:
-            yield MetadataChange(command.id, FIRST_VERSION, settings)
-        else:
-            yield MetadataChange(command.debit, command.timeout_or_version + 1, settings)
+    """Return one change per accepted command, given the commands' rows, shape (n, 16), and their tagged settings."""
+    is_update = extract_kinds(commands[:, LAST_WORD]) == Kind.UPDATE_ACCOUNT
+    accounts = np.where(is_update[:, None], commands[:, DEBIT : DEBIT + 2], commands[:, ID : ID + 2])
+    versions = (commands[:, LEDGER] >> SHIFT_32) + np.uint64(1)  # A creation expects the version 0.
+    return map(MetadataChange, accounts.view("V16").reshape(-1).tolist(), versions.tolist(), tagged)
 
 
 def apply_metadata_change(values: dict[bytes, AccountMetadata], change: MetadataChange) -> AccountMetadata | None:

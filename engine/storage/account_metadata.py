@@ -46,7 +46,7 @@ from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import LAST_WORD, Words, extract_outcomes
 from engine.core.formats.tagged_settings import REDACT, decode_settings_payload, decode_tagged_settings
 from engine.core.name_pattern import NamePattern
-from engine.core.outcomes import took_effect
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.account_texts import AccountTextStore
@@ -267,8 +267,9 @@ def list_metadata_changes(kind: RecordKind, rows: Words, payload: bytes) -> list
         return [MetadataChange(account, value.version, list_labels(value)) for account, value in change.accounts]
     if kind != RecordKind.EVENTS or not payload:
         return []
-    settings, outcomes = decode_settings_payload(payload), extract_outcomes(rows[:, LAST_WORD]).tolist()
-    accepted = {row: tagged for row, tagged in settings.by_row.items() if took_effect(outcomes[row])}
+    settings = decode_settings_payload(payload)
+    took_effect = (extract_outcomes(rows[:, LAST_WORD]) <= EFFECTIVE_OUTCOME_MAX).tolist()
+    accepted = {row: tagged for row, tagged in settings.by_row.items() if took_effect[row]}
     return [
         *describe_metadata_changes(rows[list(accepted)], map(decode_tagged_settings, accepted.values())),
         *(MetadataChange(id, ADOPTED_VERSION, decode_tagged_settings(labels)) for id, labels in settings.adopted),

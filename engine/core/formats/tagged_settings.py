@@ -17,7 +17,7 @@ replay, so the block stores neither the row nor the name.
 """
 
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -55,8 +55,11 @@ def decode_tagged_settings(data: bytes | None) -> AccountSettings:
     """Decode the settings of one command. `data` is None for a command without any."""
     if not data:
         return NO_SETTINGS
-    values = msgspec.msgpack.decode(data).items()
-    return {name: value if isinstance(value, str) else int.from_bytes(value, "little") for name, value in values}
+    settings: dict[str, Any] = msgspec.msgpack.decode(data)
+    for name, value in settings.items():
+        if isinstance(value, bytes):
+            settings[name] = int.from_bytes(value, "little")
+    return settings
 
 
 def encode_settings_payload(payload: SettingsPayload) -> bytes:
