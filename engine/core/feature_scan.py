@@ -18,6 +18,7 @@ from engine.core.cross_group.step_fields import (
 from engine.core.cross_group.step_record import Sides, StepRecord, has_resolved_legs, step_words
 from engine.core.formats import versions
 from engine.core.formats.records import EFFECTIVE_AT, Flag, Kind, Words
+from engine.core.kernel.open_transactions import STEP_ATTEMPT
 from engine.core.outcomes import BLOCK_OUTCOMES
 from engine.core.velocity_limits import SETS_CONTROLS_BIT, SETS_LIMITS_FLAG
 
@@ -80,7 +81,12 @@ def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, int, np.u
         ignored_features = 0 if step <= Step.DECIDE or step == Step.ABORT else versions.LIMIT_EXEMPT
         for row in range(first_row, end_row):
             features |= _read_row_features(rows, row) & ~ignored_features
-            features |= versions.BALANCING_STEP if read_kind_and_flags(rows, row)[1] & _BALANCING else 0
+            kind, flags = read_kind_and_flags(rows, row)
+            features |= versions.BALANCING_STEP if flags & _BALANCING else 0
+            if step == Step.RESERVE and (flags & _BALANCING or (kind > Kind.RESERVE and kind != Kind.REVERSE)):
+                features |= versions.ISOLATED_STEP
+        if leg_count == 1 and steps[index, STEP_ATTEMPT] and Step.RELEASE <= step <= Step.ABORT:
+            features |= versions.ISOLATED_STEP
         time_ns = steps[index, TIME_WORD]
         if step == Step.DECIDE:
             remote_ns = max(remote_ns, time_ns)

@@ -44,13 +44,15 @@ reservations and open transactions. `LedgerState.restore` rebuilds the hash tabl
 amounts (`engine.core.kernel.in_doubt`) from these.
 """
 
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.account_controls import CONTROL_WORDS, find_controlled_accounts
+from engine.core.balance_locks import list_locks
 from engine.core.bounds import (
     ACCOUNTS_MAX,
     EXPIRIES_PER_RECORD_MAX,
@@ -59,10 +61,12 @@ from engine.core.bounds import (
     SLOTS,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
+from engine.core.cross_group.states import TransactionState
 from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, OPEN, RECORD_WORDS, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_REMOTE,
+    BALANCE_LOCK_COUNT,
     CLOSED_THROUGH,
     DAY_END_NS,
     DEADLINE_COUNT,
@@ -71,13 +75,16 @@ from engine.core.kernel.arrays import (
     FREE_TRANSACTION_COUNT,
     GROUP,
     HASH_SEED,
+    ISOLATION_RULES,
     LAST_TIMESTAMP,
+    LOCK_COLUMNS,
     NEXT_POSITION,
     NOW,
     PLACEMENT_HASH,
     REMOTE_DEADLINE_COUNT,
     RESERVATION_COUNT,
     RESERVATION_HIGH_WATER,
+    SETTLING,
     TABLE_COUNTER_WORDS,
     TRANSACTION_COUNT,
     TRANSACTION_HIGH_WATER,
@@ -86,6 +93,8 @@ from engine.core.kernel.arrays import (
     U64Array,
 )
 from engine.core.kernel.in_doubt import rebuild_in_doubt
+from engine.core.kernel.open_transactions import FIELD_HASH
+from engine.core.kernel.open_transactions import POSITION as PREPARED_POSITION
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
 from engine.core.limit_zones import ZONE_NUMBERS, LimitZone, LimitZones, default_zone, find_zone_period_ends, with_zone
@@ -130,6 +139,7 @@ def allocate_tables(accounts: int, reservations: int, transactions: int, counter
         deadline_moves=np.zeros(reservations, np.uint64),
         velocity_rows=_allocate_aligned_rows(0),
         controls=_allocate_controls(accounts),
+        locks=np.zeros((accounts, LOCK_COLUMNS), np.int32),
     )
 
 
@@ -142,7 +152,11 @@ def grow_account_table(tables: LedgerTables, rows: int) -> LedgerTables:
         dirty_accounts=_grow_array(tables.dirty_accounts, _count_chunks(capacity)),
         in_doubt=_allocate_in_doubt(capacity),
         controls=_allocate_controls(capacity),
+        locks=np.zeros((capacity, LOCK_COLUMNS), np.int32),
     )
+    if tables.counters[TRANSACTION_COUNT]:  # Only the locks are copied, because unwritten pages use no memory.
+        lock_indexes = np.flatnonzero(tables.locks)
+        grown_tables.locks.put(lock_indexes, tables.locks.take(lock_indexes))
     controlled_rows = find_controlled_accounts(tables.accounts[: int(tables.counters[ACCOUNT_COUNT])])
     grown_tables.controls[controlled_rows] = tables.controls[controlled_rows]
     index_accounts(
@@ -423,6 +437,24 @@ class LedgerState:
     def velocity_row_count(self) -> int:
         """The number of rows in the velocity limit table: two for each account that has ever had a velocity limit."""
         return self.counter_words[VELOCITY_ROW_COUNT]
+
+    def restore_locks(self, read_prepared: Callable[[int], TransactionState]) -> None:
+        """Give the open transactions their locks (`engine.core.balance_locks`), after `restore` and replay.
+
+        `read_prepared` returns the state of the open transaction at a journal position.
+        """
+        rows = self.open_transactions()
+        positions = np.sort(rows[(rows[:, OPEN] >= ISOLATION_RULES) & (rows[:, FIELD_HASH] == 0), PREPARED_POSITION])
+        counts = Counter(
+            lock for state in map(read_prepared, positions.tolist()) for lock in list_locks(state, self.group)
+        )
+        if counts:
+            accounts, columns = zip(*counts, strict=True)
+            account_rows = self.find_accounts(np.frombuffer(bytearray().join(accounts), np.uint64).reshape(-1, 2))
+            self.tables.locks[account_rows, columns] = list(counts.values())
+        self.tables.counters[BALANCE_LOCK_COUNT] = sum(
+            count for (_, column), count in counts.items() if column < SETTLING
+        )
 
     def control_rows(self) -> Words:
         """Return a copy of the controls of the accounts that have any, in table order. Shape (n, `CONTROL_WORDS`)."""

@@ -501,15 +501,14 @@ def _make_metrics(
 
 
 def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> RecoveryWorker:
-    sender = replica.refusal_prover.sender = group_clients.create_step_sender()
     worker = RecoveryWorker(
         replica.identity.group,
         build_page_readers(replica),
-        sender,
+        group_clients.create_step_sender(),
         is_leader=lambda: replica.is_leader,
         clock_ns=replica.now_ns,
         grace_ns=replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS,
-        deadlocks=replica.deadlock_detector,
+        deadlocks=replica.deadlocks,
         is_missing_cutover=replica.cross_group_pause.is_missing_cutover,
     )
 

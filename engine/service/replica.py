@@ -11,14 +11,13 @@ from engine.config import ClusterConfig
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped
-from engine.replication.interface import ReplicatedLog, Role
+from engine.replication.interface import LEVEL_9, ReplicatedLog, Role
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.service.hot_accounts.statistics import HotAccountStatistics
 from engine.service.maintenance import Maintenance
 from engine.service.recall.recalls import Recalls
-from engine.service.recovery.deadlocks import DeadlockDetector
-from engine.service.recovery.refusal_proofs import RefusalProver
+from engine.service.recovery.deadlocks import DeadlockPreventer
 from engine.service.replica_core import ReplicaCore
 from engine.service.replica_identity import ReplicaIdentity
 from engine.service.reused_ids.checker import IdChecker
@@ -26,6 +25,7 @@ from engine.service.reused_ids.findings import ReusedIdFindings
 from engine.service.writing.bucket_scanner import BucketScanner
 from engine.service.writing.clock import GroupClock
 from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
+from engine.service.writing.prepare_gate import PrepareGate
 from engine.service.writing.submission import (
     Caller,
     Submission,
@@ -71,12 +71,13 @@ class Replica(ReplicaCore):
         """
         super().__init__(place, machine, log, failed, clock or GroupClock(clock_ns))
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
-        self.deadlock_detector = DeadlockDetector(self.now_ns)
-        self.refusal_prover = RefusalProver(machine, self.applier, self.now_ns)
+        self.batcher.context.is_isolating = is_isolating = lambda: self.gate.allows(LEVEL_9)
+        self.prepare_gate = PrepareGate(self.now_ns)
+        self.deadlocks = DeadlockPreventer(self.now_ns, self.prepare_gate, is_isolating)
         self.recalls = Recalls(self, BucketScanner(machine))
         self.batcher.context.has_buckets = lambda: self.recalls.buckets.has_buckets
         self._in_doubt = InDoubtResolver(
-            machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls
+            machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls, self.prepare_gate
         )
         self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
@@ -158,7 +159,6 @@ class Replica(ReplicaCore):
         if self._catch_up_task is not None:
             self._catch_up_task.cancel()
         self.recalls.stop()
-        self.refusal_prover.stop()
         await self.log.stop()
         await self.applier.stop()
 
@@ -195,7 +195,7 @@ class Replica(ReplicaCore):
 
     def can_step_single(self) -> bool:
         """Return whether a single step has no other record, cutover, recall or step in doubt to wait for."""
-        is_held = self.cross_group_pause.is_active or self.steps_in_doubt.has_entries
+        is_held = self.cross_group_pause.is_active or self.steps_in_doubt.has_entries or self.prepare_gate.has_waiters
         return self.batcher.is_idle and not is_held and self.can_post_single()
 
     async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:

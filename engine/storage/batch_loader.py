@@ -36,6 +36,7 @@ from engine.core.formats.records import (
 from engine.core.kernel.arrays import WorkArrays
 from engine.core.kernel.open_transactions import mark_verifiable_rows
 from engine.core.ledger_state import LedgerState
+from engine.core.runs.request import RunRequest
 from engine.storage.cold.id_matches import narrow_to_first_rows
 from engine.storage.cross_group.locked_originals import LockedOriginals
 from engine.storage.cross_group.state_loops import States, number_positions
@@ -92,10 +93,12 @@ class BatchLoader:
         """
         return self.load_from_lookup(batch, self.ids.find(batch, skipped_rows))
 
-    def load_from_lookup(self, batch: Words, lookup: BatchLookup, steps: StepRecord | None = None) -> PreloadedRows:
+    def load_from_lookup(
+        self, batch: Words, lookup: BatchLookup, steps: StepRecord | RunRequest | None = None
+    ) -> PreloadedRows:
         """Return the journal rows that a batch of transfers, shape (n, 16), refers to, given its id index lookup.
 
-        `steps` is required if the batch holds steps of chains, because withdrawals affect each step differently.
+        `steps` is required if the batch holds steps or runs, because withdrawals affect each step differently.
         """
         originals = NO_MATCHES
         if lookup.dependent_count:
@@ -162,7 +165,7 @@ class BatchLoader:
         return True
 
     def _load_matches(
-        self, batch: Words, lookup: BatchLookup, originals: IndexMatches, steps: StepRecord | None = None
+        self, batch: Words, lookup: BatchLookup, originals: IndexMatches, steps: StepRecord | RunRequest | None = None
     ) -> PreloadedRows:
         """Read the rows of all matches in one pass over the journal, and assign them to the batch's transfers."""
         creates, created_positions = (
@@ -233,7 +236,7 @@ class BatchLoader:
         )
 
     def _read_owners(
-        self, batch: Words, steps: StepRecord | None, loaded: PreloadedRows
+        self, batch: Words, steps: StepRecord | RunRequest | None, loaded: PreloadedRows
     ) -> tuple[Indexes, Indexes, _ReadRows]:
         """Read the rows that count in place of withdrawn rows, and return the new `id_row` and `original_row` too."""
         is_withdrawn, positions = loaded.transaction_state == _WITHDRAWN, loaded.positions
@@ -260,23 +263,26 @@ class BatchLoader:
         """Return the position of each row's original transfer, of which an attempt was withdrawn, or -1."""
         return [owner.position for owner in self.transaction_states.find_owners(batch[rows, FOLLOWED : FOLLOWED + 2])]
 
-    def _find_id_holders(self, batch: Words, steps: StepRecord | None, rows: list[int]) -> list[int]:
+    def _find_id_holders(self, batch: Words, steps: StepRecord | RunRequest | None, rows: list[int]) -> list[int]:
         owners = self.transaction_states.find_owners(batch[rows, ID : ID + 2])
         return list(map(partial(self._choose_id_holder, batch, steps), rows, owners))
 
-    def _choose_id_holder(self, batch: Words, steps: StepRecord | None, row: int, owner: IdOwner) -> int:
+    def _choose_id_holder(self, batch: Words, steps: StepRecord | RunRequest | None, row: int, owner: IdOwner) -> int:
         """Return the position of the stored row that keeps a row from using its id after a withdrawal, or -1.
 
         That is the id's owner, a withdrawn prepare of another chain, or a fence that covers the row's step. The kernel
         needs no rules for the last two, because it never uses an id that is taken.
         """
         states = self.transaction_states
+        if isinstance(steps, RunRequest):  # A run names no attempt, so it must leave these ids to ordinary steps.
+            return max(owner.position, owner.binding_position, owner.single_fence_position)
         step = None if steps is None else find_step_of_row(steps, row)
         if owner.binding_position >= 0 and (step is None or not states.is_same_chain(owner.binding_position, step)):
             return owner.binding_position
-        if owner.fence_position >= 0 and step is not None and step["first_row"] == row and _is_fenceable(step):
-            fence_ns = states.read_fence_ns(owner.fence_position, batch[row, ID : ID + 2].tobytes())
-            return owner.fence_position if int(step["attempt"]) <= fence_ns else -1
+        if step is not None and step["first_row"] == row and _is_fenceable(step):
+            fence_position = owner.fence_position if step["legs"] > 1 else owner.single_fence_position
+            if fence_position >= 0 and int(step["attempt"]) <= states.read_fence_ns(fence_position, step):
+                return fence_position
         return owner.position
 
     def _mark_locked_originals(self, rows: Words, indexes: Indexes, end_codes: npt.NDArray[np.uint8]) -> None:
@@ -324,7 +330,7 @@ class BatchLoader:
         if not steps.compact or not kinds <= _REGISTERED_STEPS:
             return self.load_from_lookup(steps.rows, self.ids.find(steps.rows, skipped_rows), steps), None
         lookup = self.ids.find_and_register(steps.rows, skipped_rows)
-        return self.load_from_lookup(steps.rows, lookup), lookup
+        return self.load_from_lookup(steps.rows, lookup, steps), lookup
 
     def _update_reservation_digests(
         self, rows: Words, positions: npt.NDArray[np.uint64], states: npt.NDArray[np.uint8], steps: StepRows
@@ -412,8 +418,8 @@ def _allocate_reservations(
 
 
 def _is_fenceable(step: np.void) -> bool:
-    """Return whether a step, of dtype `STEP`, is a chain's DECIDE or fence, which an earlier fence can cover."""
-    return bool(step["legs"] > 1 and (step["step"] == Step.DECIDE or (step["step"] == Step.ABORT and step["attempt"])))
+    """Return whether a step, of dtype `STEP`, is a DECIDE or a fence, which an earlier fence can cover."""
+    return bool(step["step"] == Step.DECIDE or (step["step"] == Step.ABORT and step["attempt"]))
 
 
 def _replace_withdrawn(

@@ -111,7 +111,7 @@ def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogR
     if not steps.compact or not summary.kinds <= FIRST_STEPS:
         return None
     lookup = ids.find(buffer.rows)
-    kernel_input = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup), summary)
+    kernel_input = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup, steps), summary)
     return LoadedSteps(record, buffer, lookup, summary.kinds, kernel_input)
 
 

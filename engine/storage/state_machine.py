@@ -96,6 +96,7 @@ class StateMachine:
         No new operation may start while it is set.
         """
         self.loader = BatchLoader(self.ledger_state, self._ids, self._store.journal)
+        self.ledger_state.restore_locks(self.loader.transaction_states.prepared_state_at)
         self._single = SingleTransferLoader(self.ledger_state, self.loader)
         self._single_step = SingleStepLoader(self.ledger_state, self.loader)
         self._pending_step: tuple[int, int, bytes] | None = None

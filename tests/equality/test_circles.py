@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.service.api import transaction_steps
+from engine.service.api import blocked_steps
 from router.posting import coordinator_choice
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, cluster
@@ -92,9 +92,7 @@ def test_deadlocked_chain_yields_to_a_single_transfer_and_is_then_refused_not_ab
     assert responses == ["POSTED", "CREDIT_LIMIT_EXCEEDED, CHAIN_FAILED"]
 
 
-@pytest.mark.long
-def test_deadlock_between_a_payment_and_a_reversal_aborts_one_and_posts_the_other() -> None:
-    """Single transfers are not withdrawn, so this difference from one group remains (docs/concepts/groups.md)."""
+def test_deadlock_between_a_payment_and_a_reversal_ends_as_on_one_group() -> None:
     history = """
     account ann limit=debits
     account pool limit=credits
@@ -109,7 +107,7 @@ def test_deadlock_between_a_payment_and_a_reversal_aborts_one_and_posts_the_othe
         return sorted(responses), await running.send("read ann")
 
     responses, balances = run_scenario({"ann": 0, "pool": 1}, history, scenario)
-    assert (responses, balances) == (["CHAIN_ABORTED", "POSTED"], "posted 5/5, available 0")
+    assert (responses, balances) == (["INSUFFICIENT_FUNDS", "POSTED"], "posted 5/5, available 0")
 
 
 BESIDE = """
@@ -148,7 +146,7 @@ def test_waiting_chain_that_only_shares_a_payee_is_not_treated_as_deadlocked(mon
 
 @pytest.mark.long
 def test_deadlock_is_detected_among_chains_waiting_for_an_unavailable_group(monkeypatch):
-    monkeypatch.setattr(transaction_steps, "ACCOUNT_PAIRS_PER_JOB_MAX", 1)
+    monkeypatch.setattr(blocked_steps, "ACCOUNT_PAIRS_PER_JOB_MAX", 1)
     asked = """
     post bank x 1 id=w1 + post r x 1 id=w2 ; post p x 10 id=a1 + post q x 10 id=a2
     & post q y 10 id=b1 + post p y 10 id=b2

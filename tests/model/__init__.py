@@ -19,7 +19,8 @@ The model uses the engine's own code for plans and digests (`engine.core.cross_g
 (`engine.core.split.buckets`). It has its own accounts, limits and validation (`ledger.py`, `judge.py`, `group.py`). It
 leaves out replication, ledgers, closed accounts, `FORCE`, overflow, queues and clocks.
 
-`runs.py` adds runs and settlements, the cheap form of the protocol for plain posts.
+`runs.py` adds runs and settlements, the cheap form of the protocol for plain posts. `waits.py` is a separate model of
+balance locks and deadlocks.
 
 Each protocol rule is a switch in `rules.py`. With all rules on, every scenario satisfies the invariants. Turning one
 off injects a bug, and the model prints the shortest trace to the resulting violation.

@@ -73,6 +73,7 @@ def planted() -> tuple[Fault, ...]:
         fault("locks_delay_expiry", resolved_scenarios.two_reservations(), "I7"),
         fault("resolved_amounts_checked", resolved_scenarios.all_that_is_left(), "I7"),
         fault("fences_checked", withdrawal_scenarios.competing_chains(), "I9"),
+        fault("fences_checked", withdrawal_scenarios.withdrawn_sweep(), "I"),
         fault("earliest_prepare_named", withdrawal_scenarios.two_participants(), "I9"),
         fault("withdrawn_time_checked", withdrawal_scenarios.competing_chains(), "I9"),
         fault("withdrawn_ids_bound", withdrawal_scenarios.refused_chain(), "I6/I10"),

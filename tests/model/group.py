@@ -48,14 +48,16 @@ def _is_fenced(setup: Setup, fence: TransactionState, order: StepCommand) -> boo
     is_checked = (
         setup.rules.fences_checked if order.step is Step.DECIDE else order.step is Step.ABORT and order.attempt_ns
     )
-    return bool(is_checked) and order.transaction.leg_count > 1 and order.attempt_ns <= fence.timestamp_ns
+    has_same_shape = (order.transaction.leg_count > 1) == (fence.transaction.leg_count > 1)
+    return bool(is_checked) and has_same_shape and order.attempt_ns <= fence.timestamp_ns
 
 
 def _withdraw(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
     """Log a fence in the coordinator, or withdraw a prepare in a participant."""
     entry, prepared = (request, order.attempt_ns), group.states[request]
     if prepared is None:
-        return group._replace(fences=frozenset({*(old for old in group.fences if old[0] != request), entry}))
+        other_fences = (fence for fence in group.fences if setup.request_of[fence[0]] != request)
+        return group._replace(fences=frozenset({*other_fences, (order.transaction, order.attempt_ns)}))
     if prepared.timestamp_ns > order.attempt_ns and setup.rules.withdrawn_time_checked:
         return group
     draft = Draft(list(group.accounts), list(group.states), group.epoch)

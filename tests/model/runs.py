@@ -124,7 +124,8 @@ class RunWorld(World):
         group, is_accepted, earlier_requests = before, [], set[int]()
         checks_ids = self.rules.reserve_runs_skip_ids if run.step is Step.RESERVE else self.rules.decide_runs_skip_ids
         for transfer, is_possible in zip(run.transfers, may_accept, strict=True):
-            is_known = checks_ids and self.setup.says(before, transfer.request) is not None
+            is_bound = any(self.setup.request_of[bound] == transfer.request for bound in before.bindings)
+            is_known = checks_ids and (is_bound or self.setup.says(before, transfer.request) is not None)
             is_repeated = self.rules.runs_skip_repeated_ids and transfer.request in earlier_requests
             earlier_requests.add(transfer.request)
             accepted = None if is_known or is_repeated or not is_possible else self._accept(group, run, transfer, time)

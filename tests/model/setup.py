@@ -58,8 +58,8 @@ class Group(NamedTuple):
     """The number of account splits that the group has logged."""
     run_rows: tuple[RunRow, ...] = ()
     """The rows that settlements can name, indexed by position."""
-    fences: frozenset[tuple[int, int]] = frozenset()
-    """The (request, time) of every fence that the group has logged as a coordinator."""
+    fences: frozenset[tuple[PlannedTransaction, int]] = frozenset()
+    """The latest fence, as (transaction, time), of every request that the group coordinates."""
     withdrawn: frozenset[tuple[int, int]] = frozenset()
     """The (request, time) of every withdrawal that the group has applied. Its next prepare has a later time."""
     bindings: frozenset[PlannedTransaction] = frozenset()
@@ -137,15 +137,17 @@ class Setup:
         logged = next((logged for logged in states if logged and name in self.ids[logged.transaction]), None)
         if logged is None and group.bindings:
             logged = next(filter(None, (self.find_binding(group, chain) for chain in self.chains[request])), None)
-        if logged is None and (fence := latest_time(group.fences, request)):
-            return TransactionState(self.chains[request][0], State.WITHDRAWN, timestamp_ns=fence)
+        for fenced, time in group.fences if logged is None else ():
+            if self.request_of[fenced] == request:
+                return TransactionState(fenced, State.WITHDRAWN, timestamp_ns=time)
         return logged
 
     def find_binding(self, group: Group, chain: PlannedTransaction) -> TransactionState | None:
         """Return the withdrawn prepare that keeps a transaction from using its id, as that transaction sees it."""
         for bound in group.bindings:
             is_same_chain = (bound.transaction_id, bound.coordinator) == (chain.transaction_id, chain.coordinator)
-            if self.ids[chain][0] in self.ids[bound] and not (is_same_chain and chain.leg_count > 1):
+            has_same_shape = (bound.leg_count > 1) == (chain.leg_count > 1)
+            if self.ids[chain][0] in self.ids[bound] and not (is_same_chain and has_same_shape):
                 return TransactionState(bound, State.RELEASED)
         return None
 

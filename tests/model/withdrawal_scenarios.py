@@ -1,4 +1,4 @@
-"""Scenarios in which any driver may withdraw a chain at any time, and routers then prepare it again."""
+"""Scenarios in which any driver may withdraw a transaction at any time, and routers then prepare it again."""
 
 from engine.core.cross_group.plan import ResolvedLeg
 from engine.core.formats.records import Flag
@@ -16,6 +16,27 @@ def competing_chains() -> Scenario:
     accounts = {(A, "a"): funded(5), (B, "b"): FREE}
     title = "a withdrawn chain competes with a payment"
     return Scenario(title, accounts, (chain, plain("rival", "a", "b", 4)), must_not=ABORTED, withdrawals_max=2)
+
+
+def withdrawn_sweep() -> Scenario:
+    """Build a single balancing transfer whose amount can change while it is withdrawn."""
+    sweep = request("sweep", Leg("a", "b", 9, flags=Flag.BALANCING_DEBIT), sides=((A, B),))
+    requests = sweep, plain("payment", "a", "x", 2, (A, A))
+    accounts, must_not = {(A, "a"): funded(5), (A, "x"): FREE, (B, "b"): FREE}, (("sweep", "CHAIN_ABORTED"),)
+    return Scenario("a sweep is withdrawn", accounts, requests, must_not=must_not, withdrawals_max=2)
+
+
+def withdrawn_run() -> Scenario:
+    """Build a plain post that is withdrawn while its runs are still in flight."""
+    accounts, requests = {(A, "a"): funded(5), (B, "b"): FREE}, (plain("t", "a", "b", 4),)
+    return Scenario("runs: a post is withdrawn", accounts, requests, calls=(("t",),), withdrawals_max=2)
+
+
+def withdrawn_reused_id(title: str, other_sides: tuple[int, int]) -> Scenario:
+    """Build two different single transfers with one id, either of which can be withdrawn."""
+    other_leg = Leg("a", "b", 4) if other_sides == (A, B) else Leg("b", "a", 4)
+    layouts = Layout((Leg("a", "b", 3),), plan(((A, B),))), Layout((other_leg,), plan((other_sides,)))
+    return Scenario(title, {(A, "a"): funded(5), (B, "b"): funded(4)}, (Request("id", layouts),), withdrawals_max=1)
 
 
 def two_participants() -> Scenario:
@@ -86,4 +107,12 @@ def holding() -> tuple[Scenario, ...]:
     """Return the scenarios in which all invariants must hold."""
     old_releases = old_participant(), old_coordinator(), one_old_participant()
     bound_ids = refused_chain(), reused_id(), other_coordinator()
-    return competing_chains(), two_participants(), changed_remainder(), *bound_ids, *old_releases
+    single_transfers = (
+        withdrawn_sweep(),
+        withdrawn_run(),
+        withdrawn_reused_id("withdrawn transfers share an id and a coordinator", (A, B)),
+        withdrawn_reused_id("withdrawn transfers share an id and swap roles", (B, A)),
+        withdrawn_sweep()._replace(title="a sweep's participant cannot withdraw", must_not=(), old_groups=(A,)),
+        withdrawn_sweep()._replace(title="a sweep's coordinator cannot withdraw", must_not=(), old_groups=(B,)),
+    )
+    return competing_chains(), two_participants(), changed_remainder(), *bound_ids, *old_releases, *single_transfers

@@ -37,7 +37,7 @@ class WithdrawalTwins(StoredTwins):
         )
         for step, response, entry in zip(record.steps, result.responses, self.responses.entries, strict=True):
             transaction_id, is_chain = step["chain_id"].tobytes(), step["legs"] > 1
-            fence, logged = self.model.fences.get(transaction_id), self.model.states.get(transaction_id)
+            fence, logged = self.model.fences.get((transaction_id, True)), self.model.states.get(transaction_id)
             if entry["reason"] == Outcome.WITHDRAWN:
                 assert is_chain and fence is not None and entry["timestamp"] <= fence.timestamp_ns
                 self.events["fenced"] += step["step"] == Step.DECIDE

@@ -62,8 +62,8 @@ period. While the coordinator is unavailable, the prepared money stays reserved.
 A transaction's *abort deadline* is the request's deadline, but at least 30 s after the router began to post it. After
 that deadline, the worker asks the coordinator to abort if another participant has still not prepared. With two groups
 there is no other participant, so lateness alone never causes an abort. With any number of groups, the worker aborts a
-transaction for which a split account's bucket stays underfunded past the abort deadline. It also ends the victim of a
-deadlock: a chain is withdrawn and runs again (`withdrawal`), and a single transfer is aborted.
+transaction for which a split account's bucket stays underfunded past the abort deadline. A transaction that could
+deadlock with an older one is withdrawn and runs again (`withdrawal`).
 
 **Example.** Alice has 100 in group 0 and pays 30 to Bob, who has 0 in group 1. Group 1 is the coordinator::
 

@@ -49,7 +49,7 @@ for two different transfers.
     (`standoffs_refused`). For example, plan A is prepared at plan B's coordinator, and plan B at plan A's. Neither can
     ever be decided, so callers would otherwise retry without end. Every driver finds the same cycle and reports the
     same refusal.
-14. Withdraw a chain that is the victim of a deadlock, or whose plan is out of date, instead of refusing it
+14. Withdraw a transaction that must step back, or whose plan is out of date, instead of refusing it
     (`engine.core.cross_group.withdrawal`). Rules 5 to 8 and 13 still hold, because a participant keeps the ids of a
     withdrawn prepare for the same chain and coordinator.
 15. If a participant has released the plan or recorded its ids as refused, send the coordinator ABORT instead of a
@@ -72,6 +72,7 @@ from engine.core.cross_group.withdrawal import (
     list_fenced_steps,
     may_refuse_wrongly,
     omit_fences,
+    pass_fence,
 )
 from engine.core.outcomes import Outcome, build_precedence_ranks, is_conflict
 
@@ -110,14 +111,14 @@ class DriverContext(NamedTuple):
     Despite the name, the worker sets this flag in four cases:
 
     - A bucket of a split account has been underfunded for so long that its recall cannot finish.
-    - The transaction is the victim of a deadlock, and is a single transfer or has a proven refusal.
+    - The transaction must step back, but one of its groups cannot withdraw it until an upgrade has finished.
     - The transaction has stayed blocked past its deadline while the worker's group has yet to log a cutover.
     - The transaction is overdue, and a group reports that its original transfer has a different plan.
     """
     abort_reason: AbortReason = UNEXPLAINED_ABORT
-    """The outcome of an abort. It is the transaction's real refusal if a group has proven one."""
+    """The outcome of an abort. It is a real refusal if a leader of an earlier release has proven one."""
     must_withdraw: bool = False
-    """Whether the driver must withdraw the chain's prepares, unless the chain is already decided or refused."""
+    """Whether the driver must withdraw the prepares, unless the transaction is already decided or refused."""
     confirmed_digest: bytes = b""
     """The digest of a plan that a group has doubted, and whose amounts the router has since read again."""
 
@@ -137,9 +138,9 @@ def next_steps(
     """
     recorded_states = omit_fences(states)
     if context.worker_group is not None and not recorded_states:
-        return ()  # The chain is withdrawn, and only a router starts it again.
+        return ()  # The transaction is withdrawn, and only a router starts it again.
     return tuple(
-        command
+        pass_fence(command, states)
         for transaction in _plans_to_drive(own, recorded_states)
         for command in list_fenced_steps(transaction, states)
         or _next_steps_for_plan(transaction, recorded_states, context)
@@ -248,7 +249,6 @@ def _before_decision(
         failed_leg, reason = first_refusal((logged_state.leg, logged_state.reason) for logged_state in refused_states)
         return [_abort_command(transaction, reason, failed_leg)]
     can_decide = len(prepared_states) == len(transaction.participants)
-    # A deadlock or a bucket that stays underfunded forces an abort, even if every participant has prepared.
     gives_up = context.is_underfunded or (context.is_overdue and not can_decide)
     if (
         gives_up
@@ -267,7 +267,7 @@ def _advance_attempt(
     context: DriverContext,
 ) -> list[StepCommand]:
     """Return the next steps of an undecided transaction that nothing refuses."""
-    if context.must_withdraw and transaction.leg_count > 1:
+    if context.must_withdraw:
         return [build_fence_step(transaction, prepared_states)] if prepared_states else []
     if len(prepared_states) == len(transaction.participants):
         return [build_decide_step(transaction, prepared_states)]

@@ -7,11 +7,11 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
-from engine.core.cross_group.bounded_legs import find_bounded_legs, is_variable
+from engine.core.cross_group.bounded_legs import find_bounded_legs
 from engine.core.cross_group.move_legs import is_move_leg
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import AMOUNT_ALL, Flag, Kind, to_signed
+from engine.core.formats.records import AMOUNT_ALL, Kind, to_signed
 
 AccountKey = TypeVar("AccountKey", bound=Hashable)
 _POSTING_KINDS: Final = (Kind.POST, Kind.REVERSE)
@@ -80,35 +80,6 @@ def find_usable_returns(legs: Sequence[tuple[Event, LegGroups]]) -> set[tuple[in
         else:
             spent_later.update(enumerate(ends[::-1] if event.kind == Kind.REVERSE else ends))
     return usable_returns
-
-
-class RequiredAmount(NamedTuple):
-    """The amount that an account must have available before a transaction starts, in minor units."""
-
-    account: bytes
-    amount: int
-
-
-def find_required_amount(events: Sequence[Event], *, is_credit_side: bool) -> RequiredAmount | None:
-    """Return what the last of some linked transfers requires of the account that it debits, or credits.
-
-    The amount includes what the earlier transfers spend and bring. The result is None if the transfers alone do not
-    determine the amount, or if the last transfer is not subject to balance limits.
-    """
-
-    def order_accounts(event: Event) -> tuple[bytes, bytes]:
-        is_swapped = (event.kind == Kind.REVERSE) != is_credit_side
-        return (event.credit, event.debit) if is_swapped else (event.debit, event.credit)
-
-    account, amount = order_accounts(events[-1])[0], 0
-    for event in (event for event in events if account in (event.debit, event.credit)):
-        is_spending = order_accounts(event)[0] == account
-        known_kinds = (*_POSTING_KINDS, Kind.RESERVE) if is_spending else (*_POSTING_KINDS, Kind.RESERVE, Kind.COMMIT)
-        if event.kind not in known_kinds or is_variable(event) or event.amount == AMOUNT_ALL:
-            return None
-        if is_spending or event.kind != Kind.RESERVE:
-            amount += event.amount if is_spending else -event.amount
-    return None if events[-1].flags & Flag.FORCE else RequiredAmount(account, amount)
 
 
 class GroupLeg(NamedTuple):

@@ -2,7 +2,7 @@
 
 A group keeps one `TransactionState` per transaction, which advances through `NEXT_STATE`. After the decision, each leg
 of kind RESERVE becomes a caller's reservation, which advances separately through `NEXT_RESERVATION_STATE`. Only a
-prepared chain can return to NONE (`engine.core.cross_group.withdrawal`).
+prepared transaction can return to NONE (`engine.core.cross_group.withdrawal`).
 
 =========  ===========================================================  =========================================
 state      at a participant                                             at the coordinator
@@ -221,7 +221,7 @@ class StepCommand(NamedTuple):
     leg: int = 0
     """For ABORT, the index of the leg that failed. For EXPIRE, the index of the leg whose reservation expired."""
     attempt_ns: int = 0
-    """For a chain's DECIDE, the time of the earliest prepare that it relies on.
+    """For DECIDE, the time of the earliest prepare that it relies on. A single transfer usually names none.
 
     An ABORT or RELEASE with a nonzero value only withdraws the prepares up to that time.
     """

@@ -59,7 +59,7 @@ STEP_RESPONSE: Final = np.dtype(
 - `digest` is the hash that identifies the logged transaction.
 - `holds`, `amounts` and `chain_bytes` count this response's entries, or bytes, in the later sections.
 
-A coordinator reports a chain's fence as the state NONE with the reason WITHDRAWN and the fence in `timestamp`, so that
+A coordinator reports a fence as the state NONE with the reason WITHDRAWN and the fence in `timestamp`, so that
 drivers of earlier releases see no outcome (`engine.core.cross_group.withdrawal`).
 """
 

@@ -1,8 +1,9 @@
-"""Withdraws an attempt of a cross-group chain, so that the chain can run again instead of being refused.
+"""Withdraws an attempt of a cross-group transaction, so that it can run again instead of being refused.
 
-**The problem.** A chain can be stuck for a reason that one group would never have: it is the victim of a deadlock, or a
-concurrent transfer has changed the remaining amounts that its plan states. Its participants must free what they have
-prepared. They may do so only if the coordinator can no longer post the chain, but a refusal would be permanent.
+**The problem.** A chain can be stuck for a reason that one group would never have: it must step back to prevent a
+deadlock, or a concurrent transfer has changed the remaining amounts that its plan states. Its participants must free
+what they have prepared. They may do so only if the coordinator can no longer post the chain, but a refusal would be
+permanent.
 
 **The steps.** Each step carries a time, `attempt_ns`, which refers to the timestamps of the participants' prepares.
 
@@ -25,11 +26,15 @@ drivers treat a group's other transaction as permanent. Suppose that group 0 has
 coordinator of a different transfer with the id x. That transfer's driver sees the chain in group 0, and sends RELEASE
 to its own participant. If group 0 could post the transfer after withdrawing the chain, it would create money.
 
+**Single transfers** are withdrawn in the same way, but have a fence of their own. Their DECIDE names a prepare only
+after the driver has seen a fence, because the compact formats have no room for that time. Every fence rejects a DECIDE
+that names none, and runs skip an id that is fenced or bound.
+
 **After a crash.** A participant's recovery worker learns of the fence from its DECIDE, and withdraws the prepare. A
 chain that is withdrawn everywhere has no outcome until its caller retries.
 
-**Earlier releases.** A group that cannot write log record version 17 ignores the time. It takes step 1 or step 3 for an
-ordinary ABORT or RELEASE, and the chain ends with CHAIN_ABORTED.
+**Earlier releases.** A group that cannot write log record version 17, or 19 for a single transfer, ignores the time. It
+takes step 1 or step 3 for an ordinary ABORT or RELEASE, and the transaction ends with CHAIN_ABORTED.
 
 **Example.** Group 0 prepares a chain at time 100, and a router's DECIDE to group 1 is delayed. A recovery worker has
 group 1 log the fence 100, and group 0 withdraws. The delayed DECIDE names 100, so it posts nothing. The router prepares
@@ -48,10 +53,10 @@ NO_PREPARE_NS: Final = (1 << 64) - 1
 
 
 def record_response(states: MutableMapping[int, TransactionState], group: int, logged: TransactionState | None) -> None:
-    """Store the state that a group has reported. If it has reported none, forget a chain that it had prepared."""
+    """Store the state that a group has reported. If it has reported none, forget its withdrawn prepare."""
     if logged is not None:
         states[group] = logged
-    elif group in states and states[group].state is State.RESERVED and states[group].transaction.leg_count > 1:
+    elif group in states and states[group].state is State.RESERVED:
         del states[group]
 
 
@@ -66,8 +71,16 @@ def find_earliest_prepare(transaction: PlannedTransaction, prepared_states: Sequ
     return min(times_ns, default=NO_PREPARE_NS) if transaction.leg_count > 1 else 0
 
 
+def pass_fence(command: StepCommand, states: Mapping[int, TransactionState]) -> StepCommand:
+    """Return a step unchanged, unless it is a single transfer's DECIDE that must name its prepare to pass a fence."""
+    if command.step is not Step.DECIDE or command.attempt_ns or command.group not in states:
+        return command
+    times_ns = (states[group].timestamp_ns for group in command.transaction.participants)
+    return command._replace(attempt_ns=min(times_ns, default=NO_PREPARE_NS))
+
+
 def build_fence_step(transaction: PlannedTransaction, prepared_states: Sequence[TransactionState]) -> StepCommand:
-    """Return the step that makes a chain's coordinator reject every DECIDE that relies on one of these prepares."""
+    """Return the step that makes the coordinator reject every DECIDE that relies on one of these prepares."""
     attempt_ns = max(logged.timestamp_ns for logged in prepared_states)
     return StepCommand(
         Step.ABORT, transaction.coordinator, transaction, reason=Outcome.CHAIN_ABORTED, attempt_ns=attempt_ns
@@ -75,10 +88,12 @@ def build_fence_step(transaction: PlannedTransaction, prepared_states: Sequence[
 
 
 def list_fenced_steps(transaction: PlannedTransaction, states: Mapping[int, TransactionState]) -> list[StepCommand]:
-    """Return the steps that the fence of a chain's coordinator calls for, or nothing if no fence affects the chain."""
+    """Return the steps that the coordinator's fence calls for, or nothing if no fence affects the transaction."""
     fence = states.get(transaction.coordinator)
-    if fence is None or fence.state is not State.WITHDRAWN or transaction.leg_count == 1:
+    if fence is None or fence.state is not State.WITHDRAWN:
         return []
+    if (fence.transaction.leg_count > 1) != (transaction.leg_count > 1):
+        return []  # A chain and a single transfer share the id, and the fence covers only the other one.
     own_states = {
         group: states[group]
         for group in transaction.participants

@@ -69,7 +69,8 @@ The format version also selects the rules, so that a record has the same outcome
 18. Used only for records with an account command that sets controls, which earlier leaders never log
     (`engine.core.account_controls`), and for STEPS records with an ABORT whose reason is a block. The coordinator
     replaces that reason with its own refusal if that takes precedence.
-19. Used only for records that need the rules of format level 9 (`engine.core.formats.versions`).
+19. Used only for records with tagged account settings (`engine.core.formats.tagged_settings`), and for STEPS records
+    that take locks (`engine.core.balance_locks`) or withdraw a single transfer. All versions obey the locks.
 """
 
 import struct

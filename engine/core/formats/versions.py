@@ -34,15 +34,20 @@ RESOLVED_PLAN: Final = 1 << 12
 CHAIN_STEP: Final = 1 << 13
 BLOCKED_ABORT: Final = 1 << 17
 """An ABORT step reports that an account in another group is blocked."""
+ISOLATED_STEP: Final = 1 << 20
+"""A step takes locks (`engine.core.balance_locks`), or withdraws a single transfer."""
 
 # Features of the group.
 UPGRADED: Final = 1 << 14
-"""Every replica and backup can read all of the versions below."""
+"""Every replica and backup can read the versions up to 17."""
 BUCKETS: Final = 1 << 15
 """The group is upgraded, and has a bucket of a split account."""
+ISOLATING: Final = 1 << 21
+"""Every replica and backup can read version 19."""
 
 VERSION_TABLE: Final = (
     (log_record.ISOLATION_RULES, TAGGED_SETTINGS),
+    (log_record.ISOLATION_RULES, ISOLATED_STEP | ISOLATING),
     (log_record.CONTROL_RULES, SETS_CONTROLS),
     (log_record.CONTROL_RULES, BLOCKED_ABORT),
     (log_record.WITHDRAWAL_RULES, CHAIN_STEP | UPGRADED),

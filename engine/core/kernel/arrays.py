@@ -59,7 +59,15 @@ MONTH_END_NS: Final = 19
 The counters after it hold the ends of the current day and month in each time zone.
 """
 DEFAULT_ZONE: Final = DAY_END_NS + 2 * ZONE_NUMBERS
-TABLE_COUNTER_WORDS: Final = DEFAULT_ZONE + 1
+BALANCE_LOCK_COUNT: Final = DEFAULT_ZONE + 1
+"""The index of the counter of FLOOR and CEILING locks. While it is 0, accepted transfers need not read any lock."""
+TABLE_COUNTER_WORDS: Final = BALANCE_LOCK_COUNT + 1
+
+# Columns of `LedgerTables.locks`. Add 0 for an account's debits, or 1 for its credits.
+FLOOR: Final = 0
+CEILING: Final = 2
+SETTLING: Final = 4
+LOCK_COLUMNS: Final = 6
 
 # Indices into `WorkArrays.counts`.
 RECORD_TIME: Final = 0
@@ -105,6 +113,7 @@ REPLANNING_RULES: Final = np.uint64(log_record.REPLANNING_RULES)
 VARIABLE_LEG_RULES: Final = np.uint64(log_record.VARIABLE_LEG_RULES)
 WITHDRAWAL_RULES: Final = np.uint64(log_record.WITHDRAWAL_RULES)
 CONTROL_RULES: Final = np.uint64(log_record.CONTROL_RULES)
+ISOLATION_RULES: Final = np.uint64(log_record.ISOLATION_RULES)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 
 # Word offsets in an entry of `WorkArrays.marks`.
@@ -139,6 +148,8 @@ class LedgerTables(NamedTuple):
     """For each row of `reservations`, how often a deadline in `remote_deadlines` has moved. It is not saved."""
     controls: Words
     """For each row of `accounts`, its blocks and maximum balance (`engine.core.account_controls`)."""
+    locks: npt.NDArray[np.int32]
+    """For each row of `accounts`, the number of locks of each kind (`engine.core.balance_locks`). It is not saved."""
 
 
 class WorkArrays(NamedTuple):
@@ -300,6 +311,7 @@ LEG_REMOTE: Final = np.int64(-3)
 _U64_1: Final = types.Array(types.uint64, 1, "C")
 _U64_2: Final = types.Array(types.uint64, 2, "C")
 _I64_1: Final = types.Array(types.int64, 1, "C")
+_I32_2: Final = types.Array(types.int32, 2, "C")
 _U32_1: Final = types.Array(types.uint32, 1, "C")
 _U16_1: Final = types.Array(types.uint16, 1, "C")
 _U16_2: Final = types.Array(types.uint16, 2, "C")
@@ -314,7 +326,7 @@ I64_NUMBER: Final = types.int64
 TABLES_TYPE: Final = TupleByAddress(
     [
         *(_U64_2, _U64_1, _U64_2, _U64_1, _U64_1, _U64_2, _BOOL_1, _U64_1, _U8_1, _U8_1, _U64_1),
-        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2, _U64_1, _U64_2),
+        *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2, _U64_1, _U64_2, _I32_2),
     ],
     LedgerTables,
 )

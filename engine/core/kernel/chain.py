@@ -44,6 +44,7 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, activate_wait_table, check_wait_table, is_tentative
+from engine.core.kernel.locks import check_locks
 from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.reservations import (
     COMMITTED,
@@ -141,6 +142,7 @@ def apply_new_chain(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
             target = np.int64(-1)
         else:
             refusal, low, high, target = check_transfer(tables, work, record_index, True)
+        refusal = check_locks(tables, work, record_index, refusal, low, high)
         if refusal != ACCEPTED:
             if refusal & _PROVISIONAL == ZERO and is_tentative(work, start):
                 refusal |= IN_DOUBT_BIT

@@ -40,6 +40,7 @@ from engine.core.kernel.arrays import (
     MEASURED_STEP_RULES,
     NOW,
     RULES_VERSION,
+    SETTLING,
     LedgerTables,
     WorkArrays,
 )
@@ -210,7 +211,7 @@ def check_bucket_covers(
         return ACCEPTED
     if work.counts[RULES_VERSION] >= BUCKET_RULES and extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         return ACCEPTED  # `_check_buckets_can_prepare` has checked it.
-    available_low, available_high = _cap_at_available(tables, account_row, np.int64(by_credit), low, high)
+    available_low, available_high = cap_at_available(tables, account_row, np.int64(by_credit), low, high)
     return reason | UNDERFUNDED_BIT if is_less(available_low, available_high, low, high) else ACCEPTED
 
 
@@ -233,7 +234,7 @@ def _check_buckets_can_prepare(
         limited_bucket = BUCKET | (CREDIT_LIMITED if side else DEBIT_LIMITED)
         if tables.accounts[account_row, FLAGS_WORD] & limited_bucket == limited_bucket:
             low, high = cap_at_whole_available(tables, work, account_row, side, low, high)
-            available_low, available_high = _cap_at_available(tables, account_row, side, low, high)
+            available_low, available_high = cap_at_available(tables, account_row, side, low, high)
             if is_less(available_low, available_high, low, high):
                 reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
                 return reason | UNDERFUNDED_BIT, low, high
@@ -271,7 +272,7 @@ def _check_prepare_in_doubt(tables: LedgerTables, work: WorkArrays, record_index
         tables, credited_row
     )
     if limits_credits and has_undecided(tables, work, credited_row):
-        available_amount = _cap_at_available(tables, credited_row, np.int64(1), low, high)
+        available_amount = cap_at_available(tables, credited_row, np.int64(1), low, high)
         if is_less(available_amount[0], available_amount[1], low, high):
             return OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT_BIT
     return ACCEPTED
@@ -293,7 +294,7 @@ def _compute_preparable_amount(
         accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, is_forced, low, high
     )
     if has_balance_max(tables, credited_row) and not is_forced:
-        low, high = _cap_at_available(tables, credited_row, np.int64(1), low, high)
+        low, high = cap_at_available(tables, credited_row, np.int64(1), low, high)
         return _cap_at_overflow(accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, low, high)
     return _compute_preparable_on_side(
         accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, is_forced, low, high
@@ -463,7 +464,7 @@ def check_velocity_in_full(
             continue
         low, high = read_requested_amount(work, record_index)
         if flags & (FLAG_BALANCING_CREDIT if side else FLAG_BALANCING_DEBIT) != ZERO:
-            low, high = _cap_at_available(tables, account_row, side, low, high)
+            low, high = cap_at_available(tables, account_row, side, low, high)
         # A side's outcomes are numbered consecutively: payment, day, month.
         reason = OUTCOME_CREDIT_PAYMENT_MAX_EXCEEDED if side else OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED
         if is_less(
@@ -486,7 +487,8 @@ def check_velocity_in_full(
 
 
 @outlined
-def _cap_at_available(tables: LedgerTables, account_row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
+def cap_at_available(tables: LedgerTables, account_row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
+    """Cap an amount at what this group has available of an account's debits (side 0) or credits (side 1)."""
     accounts = tables.accounts
     if side and has_balance_max(tables, account_row):
         available_amount = compute_room_below_max(tables, account_row)
@@ -539,7 +541,11 @@ def _check_period_in_doubt(
     Returns `IN_DOUBT_BIT` if it would, and 0 otherwise.
     """
     velocity_row = find_velocity_row(tables.accounts, account_row, side)
-    refund_low, refund_high = sum_overdue(tables, tables.counters[NOW], account_row, SHIFT_32 if side else ZERO)
+    if tables.locks[account_row, SETTLING + side] != 0:
+        reserved = CREDITS_RESERVED if side else DEBITS_RESERVED
+        refund_low, refund_high = tables.accounts[account_row, reserved], tables.accounts[account_row, reserved + 1]
+    else:
+        refund_low, refund_high = sum_overdue(tables, tables.counters[NOW], account_row, SHIFT_32 if side else ZERO)
     refund_low, refund_high = add(
         refund_low,
         refund_high,

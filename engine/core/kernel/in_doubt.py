@@ -2,7 +2,8 @@
 
 After a group prepares a transaction, it does not know whether the money will be posted or returned until the
 coordinator decides. `LedgerTables.in_doubt` holds these undecided debits and credits per account. The remaining amount
-of an overdue reservation that another group must expire is also undecided.
+of an overdue reservation that another group must expire is also undecided, and so is every reserved amount of an
+account side with a SETTLING lock (`engine.core.balance_locks`).
 
 If a limit fails even when every undecided amount goes in the request's favor, the request is refused. If it could pass,
 the request is *in doubt*. It stores nothing, and the node retries it after the decision.
@@ -59,6 +60,7 @@ from engine.core.kernel.arrays import (
     REMOTE_DEADLINE_COUNT,
     RESERVATION_HIGH_WATER,
     RULES_VERSION,
+    SETTLING,
     TABLES_TYPE,
     TENTATIVE,
     TENTATIVE_RULES,
@@ -168,6 +170,11 @@ def sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> t
         debits_low, debits_high = add(debits_low, debits_high, low, high)
         low, high = sum_overdue(tables, time_ns, account_row, SHIFT_32)
         credits_low, credits_high = add(credits_low, credits_high, low, high)
+    account = tables.accounts[account_row]
+    if tables.locks[account_row, SETTLING] != 0:
+        debits_low, debits_high = account[DEBITS_RESERVED], account[DEBITS_RESERVED + 1]
+    if tables.locks[account_row, SETTLING + 1] != 0:
+        credits_low, credits_high = account[CREDITS_RESERVED], account[CREDITS_RESERVED + 1]
     return debits_low, debits_high, credits_low, credits_high
 
 

@@ -130,8 +130,9 @@ def read_step_kind(steps: Words, step_index: I64) -> U64:
 
 @helper
 def read_step_attempt(steps: Words, step_index: I64) -> U64:
-    """Return the `attempt` field of an encoded step, or 0 if its transaction is a single transfer."""
-    return steps[step_index, STEP_ATTEMPT] if read_leg_count(steps, step_index) > 1 else ZERO
+    """Return the `attempt` field of an encoded step."""
+    attempt: U64 = steps[step_index, STEP_ATTEMPT]
+    return attempt
 
 
 @helper

@@ -33,6 +33,7 @@ from engine.core.kernel.constants import (
     STEP_RESERVE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.kernel.locks import check_locks
 from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.open_transactions import (
     is_reservation_in_use,
@@ -151,6 +152,9 @@ def check_legs(
                 refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
             if refusal == ACCEPTED and extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
                 work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
+        if step != STEP_ABORT:
+            low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+            refusal = check_locks(tables, work, record_index, refusal, low, high)
         if refusal != ACCEPTED:
             break
         _execute_tentatively(tables, work, steps, record_index, target, coordinator, can_be_original, is_bounded)

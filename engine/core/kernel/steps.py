@@ -43,6 +43,7 @@ from engine.core.kernel.arrays import (
     CONTROL_RULES,
     GROUP,
     IN_DOUBT_RULES,
+    ISOLATION_RULES,
     MARK_RULES,
     MEASURED_STEP_RULES,
     RULES_VERSION,
@@ -87,6 +88,7 @@ from engine.core.kernel.constants import (
     STEP_RESERVE,
 )
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.kernel.locks import check_locks, count_leg_locks
 from engine.core.kernel.marks import UNDERFUNDED_BIT
 from engine.core.kernel.open_transactions import (
     ACCOUNTS,
@@ -552,6 +554,7 @@ def _apply_first_step(
             refusal = check_bucket_covers(
                 tables, work, first_record, read_step_reason(steps.steps, step_index), needs_low, needs_high
             )
+        refusal = check_locks(tables, work, first_record, refusal, low, high)
         if refusal == ACCEPTED:
             work.batch[first_record, AMOUNT], work.batch[first_record, AMOUNT + 1] = low, high
     if refusal != ACCEPTED:
@@ -652,6 +655,12 @@ def _accept_transaction(
     if is_coordinator:
         state = STATE_HELD if has_reserve_leg else STATE_POSTED
     outcome = OUTCOME_POSTED if is_coordinator else OUTCOME_SECURED
+    if not is_coordinator and work.counts[RULES_VERSION] >= ISOLATION_RULES:
+        for record_index in range(first_record, first_record + leg_count):
+            low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+            count_leg_locks(
+                tables, work, record_index, low, high, steps.returned[record_index, 0], leg_count, np.int64(1)
+            )
     for leg in range(leg_count):
         store_step_row(
             work,
@@ -786,16 +795,17 @@ def _apply_abort(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step
 def _withdraws(work: WorkArrays, steps: StepArrays, step_index: I64) -> bool:
     """Return whether an ABORT or RELEASE only withdraws an attempt (`engine.core.cross_group.withdrawal`).
 
-    The chain's ids stay taken until the end of the log record. Storage then hides its rows from its next attempt.
+    The ids stay taken until the end of the log record. Storage then hides the rows from the next attempt.
     """
-    return bool(read_step_attempt(steps.steps, step_index) != ZERO and work.counts[RULES_VERSION] >= WITHDRAWAL_RULES)
+    rules = WITHDRAWAL_RULES if read_leg_count(steps.steps, step_index) > 1 else ISOLATION_RULES
+    return bool(read_step_attempt(steps.steps, step_index) != ZERO and work.counts[RULES_VERSION] >= rules)
 
 
 @outlined
 def _set_fence(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64) -> I64:
-    """Store a chain's fence, and return the index of the next journal row.
+    """Store a transaction's fence, and return the index of the next journal row.
 
-    Storage enforces the fence, because it loads these rows as the chain's own for the steps that the fence covers.
+    Storage enforces the fence, because it loads these rows as the id's owner for the steps that the fence covers.
     """
     end = _refuse_transaction(
         tables, work, steps, step_index, row_index, STATE_TOMBSTONE, OUTCOME_WITHDRAWN, np.int64(0)
@@ -851,6 +861,7 @@ def _apply_decision(
                     work, steps, record_index
                 )
         _record_unused_amounts(work, steps, first_record, leg_count, step)
+    _free_locks(tables, work, steps, step_index, transaction_row)
     for record_index in range(first_record, first_record + leg_count):
         set_leg_state(work, record_index, state)
         leg = np.int64(extract_leg(work.batch[record_index, LAST_WORD]))
@@ -904,6 +915,26 @@ def _apply_decision(
     reported_state = STATE_NONE if outcome == OUTCOME_WITHDRAWN else state
     write_changed_response(work, steps, step_index, row_index, reported_state, ZERO, np.int64(0))
     return row_index + leg_count
+
+
+@outlined
+def _free_locks(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, transaction_row: I64
+) -> None:
+    """Free the locks of a prepared transaction, before the rows of its decision are stored."""
+    if read_prepare_version(tables, transaction_row) < ISOLATION_RULES:
+        return
+    first_record, leg_count = (
+        read_first_record(steps.steps, step_index),
+        np.int64(read_leg_count(steps.steps, step_index)),
+    )
+    transaction = tables.transactions[transaction_row]
+    low, high, bound_reason = transaction[PREPARED_AMOUNT], transaction[PREPARED_AMOUNT + 1], ZERO
+    for record_index in range(first_record, first_record + read_record_count(steps.steps, step_index)):
+        if leg_count > 1:
+            low, high = _read_prepared_amount(work, record_index)
+            bound_reason, _ = read_expected_return(work, steps, record_index)
+        count_leg_locks(tables, work, record_index, low, high, bound_reason, leg_count, np.int64(-1))
 
 
 @helper

@@ -301,6 +301,8 @@ class Model(LedgerRules):
                 unpaid_amount = wanted_amount - amount
             else:
                 refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
+            if refusal is None and self.locks:
+                refusal = self.check_locks(event, self.amount_to_move(event) if amount is None else amount)
             if self._is_tentative and isinstance(refusal, Outcome):
                 refusal = InDoubt(refusal)
             if isinstance(refusal, Underfunded | InDoubt):

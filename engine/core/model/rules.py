@@ -4,6 +4,7 @@
 """
 
 import heapq
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -22,6 +23,7 @@ from engine.core.formats.records import (
     Kind,
     to_signed,
 )
+from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING
 from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
 from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
@@ -132,6 +134,8 @@ class LedgerRules:
         """The format version of the current log record, which selects the rules."""
         self.in_doubt: dict[bytes, UndecidedAmounts] = {}
         """The amounts that undecided cross-group transactions have prepared, by account id."""
+        self.locks = Counter[tuple[bytes, int]]()
+        """The number of locks by account id and column (`engine.core.balance_locks`). No count is zero."""
         self.remote_reservations: list[StoredRecord] = []
         """The reservations that another group expires. The list may include some that have already ended."""
         self.day_ends: DayEnds | None = None
@@ -168,6 +172,31 @@ class LedgerRules:
         if refusal is None and event.kind not in (Kind.COMMIT, Kind.RELEASE):
             refusal = self._check_balance_limits(event)
         return refusal
+
+    def check_locks(self, event: Event, amount: int) -> InDoubt | None:
+        """Return a provisional refusal if an otherwise accepted request, which would move `amount`, must wait."""
+        if not self.locks or (event.kind <= Kind.RESERVE and not amount):
+            return None
+        if event.kind == Kind.UPDATE_ACCOUNT:
+            sets_max = decode_control_changes(event).balance_max is not None
+            changes_limit = sets_max or event.amount != self.accounts[event.debit].overdraft
+            is_locked = any(self.locks[event.debit, column] for column in range(SETTLING))
+            return InDoubt(Outcome.DEBIT_ACCOUNT_OVERFLOW) if is_locked and changes_limit else None
+        if (self.accounts[event.debit].flags | self.accounts[event.credit].flags) & AccountFlag.SHARE:
+            return None
+        is_settling = event.kind in (Kind.COMMIT, Kind.RELEASE) or (
+            event.kind == Kind.ADJUST and to_signed(amount) <= 0
+        )
+        for field, account_id in enumerate((event.debit, event.credit)):
+            side = field ^ (event.kind == Kind.REVERSE)
+            columns = [CEILING + 1 - side]
+            if is_settling:
+                columns.append(CEILING + side)
+            elif amount > max(0, self.local_available(self.accounts[account_id], side)):
+                columns.append(FLOOR + side)
+            if any(self.locks[account_id, column] for column in columns):
+                return InDoubt(Outcome.CREDIT_ACCOUNT_OVERFLOW if field else Outcome.DEBIT_ACCOUNT_OVERFLOW)
+        return None
 
     def check_business_day(self, event: Event) -> Outcome | None:
         """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""
@@ -464,7 +493,17 @@ class LedgerRules:
         if self.rules < IN_DOUBT_RULES or (self.accounts[account_id].partner and account_id not in self.marks):
             return UndecidedAmounts()
         prepared_amounts, overdue = self.in_doubt.get(account_id, UndecidedAmounts()), self._sum_overdue(account_id)
-        return UndecidedAmounts(prepared_amounts.debits + overdue.debits, prepared_amounts.credits + overdue.credits)
+        return self._add_settling(
+            account_id, prepared_amounts.debits + overdue.debits, prepared_amounts.credits + overdue.credits
+        )
+
+    def _add_settling(self, account_id: bytes, debit_amount: int, credit_amount: int) -> UndecidedAmounts:
+        """Raise an account's undecided amounts to its reserved total, on each side that has a SETTLING lock."""
+        account = self.accounts[account_id]
+        return UndecidedAmounts(
+            account.debits.reserved if self.locks[account_id, SETTLING] else debit_amount,
+            account.credits.reserved if self.locks[account_id, SETTLING + 1] else credit_amount,
+        )
 
     def _sum_overdue(self, account_id: bytes) -> UndecidedAmounts:
         """Return the remaining amounts of an account's overdue reservations that another group must expire."""
@@ -667,9 +706,8 @@ class LedgerRules:
             ):
                 spent_amount = period.spent_at(self.time)
                 if limit != NO_LIMIT and amount > max(0, limit - spent_amount):
-                    decided_usage = max(
-                        0, spent_amount - (velocity_limit.undecided + self._sum_overdue(account_id)[side]) % _U128
-                    )
+                    returnable = self._add_settling(account_id, *self._sum_overdue(account_id))[side]
+                    decided_usage = max(0, spent_amount - (velocity_limit.undecided + returnable) % _U128)
                     return reason if amount > max(0, limit - decided_usage) else InDoubt(reason)
         return None
 

@@ -105,7 +105,8 @@ class RunModel(StepModel):
         other_group = leg.side.credit if step.step is Step.RESERVE else leg.side.debit
         if step.transaction_id in earlier_ids:
             return SkipReason.ID_REPEATED
-        if self._find_id_holder(step, step.transaction_id) is not None:
+        is_withdrawn = step.transaction_id in self.bound_ids or (step.transaction_id, False) in self.fences
+        if is_withdrawn or step.transaction_id in self.history:
             return SkipReason.ID_STORED
         if build_transit_id(other_group, leg.event.ledger) not in self.accounts:
             return SkipReason.NO_TRANSIT_ACCOUNT

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.balance_locks import list_locks
 from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.plan import (
@@ -47,6 +48,7 @@ from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedStat
 from engine.core.formats.log_record import (
     CONTROL_RULES,
     IN_DOUBT_RULES,
+    ISOLATION_RULES,
     MEASURED_STEP_RULES,
     PEAK_NEED_RULES,
     REPLANNING_RULES,
@@ -81,7 +83,7 @@ class DecodedStep(NamedTuple):
     is_chain: bool = False
     """Whether the transaction has several legs, even if the step carries only one of them."""
     attempt: int = 0
-    """The step's `attempt` field, or 0 if its transaction is a single transfer."""
+    """The step's `attempt` field."""
 
 
 def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
@@ -121,7 +123,7 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
                 int(entry["leg"]),
                 legs,
                 bool(entry["legs"] > 1),
-                int(entry["attempt"]) if entry["legs"] > 1 else 0,
+                int(entry["attempt"]),
             )
         )
     return steps
@@ -170,8 +172,8 @@ class StepModel(VariableLegRules, Model):
         """The time (ns) after which the recovery worker may abort each transaction, by id. 0 means never."""
         self.prepare_versions: dict[bytes, int] = {}
         """The format version of the log record that prepared each transaction, by id."""
-        self.fences: dict[bytes, TransactionState] = {}
-        """The latest fence that an earlier log record has set for each chain, by id."""
+        self.fences: dict[tuple[bytes, bool], TransactionState] = {}
+        """The latest fence that an earlier log record has set, by id and by whether it is for a chain."""
         self._row_amounts: list[tuple[int, int]] = []
         self._withdrawn_ids: list[bytes] = []
         """The ids of the chains that the current log record has withdrawn."""
@@ -214,7 +216,7 @@ class StepModel(VariableLegRules, Model):
             own_ids = [leg_id for leg_id in dict.fromkeys(leg_ids(state.transaction)) if leg_id in self.history]
             legs = {leg_id: self.history.pop(leg_id) for leg_id in own_ids if self.history[leg_id].chain is chain}
             if state.transaction.coordinator == self.group:
-                self.fences[transaction_id] = state
+                self.fences[transaction_id, state.transaction.leg_count > 1] = state
             else:
                 self.bound_ids |= legs
 
@@ -261,12 +263,13 @@ class StepModel(VariableLegRules, Model):
         return self._find_position(decoded_step)
 
     def _find_fence(self, decoded_step: DecodedStep) -> TransactionState | None:
-        """Return the fence that makes this group ignore a chain's DECIDE or another fence, or None."""
-        fence, stored = self.fences.get(decoded_step.transaction_id), self.history.get(decoded_step.transaction_id)
+        """Return the fence that makes this group ignore a DECIDE or another fence, or None."""
+        fence = self.fences.get((decoded_step.transaction_id, decoded_step.is_chain))
+        stored = self.history.get(decoded_step.transaction_id)
         is_checked = decoded_step.step is Step.DECIDE or (decoded_step.step is Step.ABORT and decoded_step.attempt)
         was_unused = stored is None or stored.position >= self.next_position
         was_unused &= decoded_step.transaction_id not in self.bound_ids
-        is_fenced = fence and was_unused and len(decoded_step.legs) > 1 and decoded_step.attempt <= fence.timestamp_ns
+        is_fenced = fence and was_unused and decoded_step.attempt <= fence.timestamp_ns
         return fence if is_checked and is_fenced else None
 
     def _withdraws(self, decoded_step: DecodedStep) -> bool:
@@ -274,7 +277,7 @@ class StepModel(VariableLegRules, Model):
         is_fence = decoded_step.step is Step.ABORT and decoded_step.coordinator == self.group
         return (
             bool(decoded_step.attempt)
-            and self.rules >= WITHDRAWAL_RULES
+            and self.rules >= (WITHDRAWAL_RULES if decoded_step.is_chain else ISOLATION_RULES)
             and (is_fence or decoded_step.step is Step.RELEASE)
         )
 
@@ -282,7 +285,8 @@ class StepModel(VariableLegRules, Model):
         """Return the record that keeps a step from using an id: its owner, or a withdrawn prepare of another chain."""
         if (bound := self.bound_ids.get(leg_id)) is not None and bound.placement is not None:
             has_same_id = bound.placement.transaction_id == decoded_step.transaction_id
-            if not (has_same_id and bound.placement.coordinator == decoded_step.coordinator and decoded_step.is_chain):
+            has_same_shape = (len(bound.chain.legs) > 1) == decoded_step.is_chain
+            if not (has_same_id and bound.placement.coordinator == decoded_step.coordinator and has_same_shape):
                 return bound
         return self.history.get(leg_id)
 
@@ -376,6 +380,7 @@ class StepModel(VariableLegRules, Model):
                 prepared_legs, decoded_step.coordinator, +1, position, uses_peak_need=self.rules >= PEAK_NEED_RULES
             )
             self.set_original_locks(legs, is_locked=True)
+            self._count_locks(transaction_state, +1)
             for leg in legs:
                 if leg.event.kind == Kind.ADJUST:
                     self.history[leg.event.followed].is_being_adjusted = True
@@ -385,6 +390,14 @@ class StepModel(VariableLegRules, Model):
                     )
         self._write_first_step_rows(decoded_step.step, transaction_state, legs)
         return transaction_state
+
+    def _count_locks(self, prepared: TransactionState, change: int) -> None:
+        """Take (+1) or free (-1) the locks of a prepared transaction."""
+        if self.prepare_versions[prepared.transaction.transaction_id] >= ISOLATION_RULES:
+            for lock in list_locks(prepared, self.group):
+                self.locks[lock] += change
+                if not self.locks[lock]:
+                    del self.locks[lock]
 
     def _set_fence(self, decoded_step: DecodedStep) -> TransactionState:
         """Store the ABORT step that withdraws a chain's prepares up to the time that it names."""
@@ -478,7 +491,7 @@ class StepModel(VariableLegRules, Model):
 
     def _doubts_plan(self, decoded_step: DecodedStep, reason: int) -> bool:
         """Return whether a chain's refusal must not be stored, because its plan is or may be out of date."""
-        if self.rules < WITHDRAWAL_RULES:
+        if self.rules < WITHDRAWAL_RULES or not decoded_step.is_chain:
             return False
         if reason == Outcome.CHAIN_ABORTED:  # A driver of an earlier release names no attempt, and cannot withdraw one.
             return decoded_step.step is not Step.DECIDE or decoded_step.attempt != 0
@@ -531,8 +544,11 @@ class StepModel(VariableLegRules, Model):
                 )
                 if returned_amount is None and is_coordinator:
                     return LegValidation(Outcome.CHAIN_ABORTED, leg.number)
-                if returned_amount is None:
-                    return ReportedState(None, IN_DOUBT, reason=Outcome.AMOUNT_EXCEEDS_RESERVATION, leg=leg.number)
+                wait = InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION) if returned_amount is None else None
+                if self.locks and decoded_step.step is not Step.ABORT and self.group in leg.side:
+                    wait = wait or self.check_locks(self._localize(leg, amount), amount)
+                if wait is not None:
+                    return ReportedState(None, IN_DOUBT, reason=wait.reason, leg=leg.number)
                 amounts.append(amount)
                 returned_amounts.append(returned_amount or bound_reason)
                 if len(decoded_step.legs) > 1:
@@ -705,6 +721,7 @@ class StepModel(VariableLegRules, Model):
         )
         self.adjust_prepared_needs(prepared_legs, decoded_step.coordinator, -1, position, uses_peak_need=uses_peak_need)
         self.set_original_locks(legs, is_locked=False)
+        self._count_locks(transaction_state, -1)
         new_state = next_state(transaction_state, command, LegValidation())._replace(
             position=position, timestamp_ns=timestamp_ns, reservations=()
         )

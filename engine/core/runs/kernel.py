@@ -56,6 +56,7 @@ from engine.core.kernel.constants import (
     STEP_COMMIT,
     STEP_DECIDE,
 )
+from engine.core.kernel.locks import check_locks
 from engine.core.kernel.open_transactions import (
     ACCOUNTS,
     POSITION,
@@ -176,8 +177,8 @@ def _accepts(tables: LedgerTables, work: WorkArrays, record_index: I64, transit_
         return False
     work.debit_rows[record_index] = transit_row if is_coordinator else account_row
     work.credit_rows[record_index] = account_row if is_coordinator else transit_row
-    refusal, _, _, _ = check_transfer(tables, work, record_index, is_coordinator)
-    return bool(refusal == ACCEPTED)
+    refusal, low, high, _ = check_transfer(tables, work, record_index, is_coordinator)
+    return bool(check_locks(tables, work, record_index, refusal, low, high) == ACCEPTED)
 
 
 @helper

@@ -43,7 +43,7 @@ RECALL_UNAVAILABLE: Final = unavailable(
     "any upgrade that is in progress, and retry with the same ids",
 )
 WITHDRAWN_PAUSE_S: Final = 0.2
-"""How long the victim of a deadlock lets the other transactions go first. Recovery workers retry twice in that time."""
+"""How long a transaction that has stepped back lets the others go first. Recovery workers retry twice in that time."""
 STUCK_PAUSE_S: Final = 0.02
 STUCK_PAUSE_DIVISOR: Final = 4
 """Steps that made no progress are retried after the time waited so far, divided by this number.

@@ -7,7 +7,9 @@ from typing import Final, TypeVar
 
 import numpy as np
 
+from engine.core.account_controls import HAS_BALANCE_MAX, STATUS_WORD
 from engine.core.formats.records import FLAGS_WORD, Words
+from engine.core.velocity_limits import VELOCITY_FLAGS
 from engine.rpc.batch import require_count
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.rpc.message_codec import ID_BYTES
@@ -76,13 +78,18 @@ async def read_originals(replica: Replica, payload: bytes, caller: Caller, deadl
 
 
 async def read_account_flags(replica: Replica, payload: bytes, caller: Caller, deadline_s: float) -> bytes:
-    """Return the flags of each account in `payload` as a u32, or `UNKNOWN_FLAGS` unless this group is its home."""
+    """Return the flags of each account in `payload` as a u32, or `UNKNOWN_FLAGS` unless this group is its home.
+
+    A maximum balance is reported as a velocity limit on credits, as in `add_balance_maxima`, because routers of every
+    release plan for that flag.
+    """
     ids = _parse_ids(payload)
 
     def read() -> bytes:
         ledger_state = replica.machine.ledger_state
         rows = ledger_state.locate_accounts(ids)
         flags = ledger_state.tables.accounts[rows, FLAGS_WORD].astype("<u4") >> 16
+        flags[ledger_state.tables.controls[rows, STATUS_WORD] & np.uint64(HAS_BALANCE_MAX) != 0] |= VELOCITY_FLAGS[1]
         flags[(rows < 0) | (ledger_state.tables.slot_is_ours[ledger_state.compute_slots(ids)] == 0)] = UNKNOWN_FLAGS
         return bytes(flags.data)
 

@@ -1,8 +1,10 @@
 """Handles a router's request to reserve, decide or settle plain posts in one group (`engine.core.runs`)."""
 
 import asyncio
+from itertools import compress
 
 import numpy as np
+from msgspec.structs import replace
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.step_record import StepsDecodeError
@@ -12,6 +14,7 @@ from engine.core.validation import fault_text, faults_of
 from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.replica import Replica
+from engine.service.writing.prepare_gate import Mask
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
 from engine.service.writing.submission import Caller
 
@@ -28,9 +31,25 @@ async def handle_runs(
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
     replica.gate.require("runs of plain posts", LEVEL_7)
+    is_held = _mask_held_prepares(replica, request)
+    if is_held is not None:
+        request = request.select_rows(~is_held)
+        caller = replace(caller, row_identities=tuple(compress(caller.row_identities, ~is_held)))
     submission = RunSubmission(request, settled_count, caller, deadline_s, asyncio.get_running_loop())
-    await replica.submit_steps(submission)
+    if len(request.rows) or settled_count:
+        await replica.submit_steps(submission)
+    if is_held is not None:
+        skipped = np.union1d(np.flatnonzero(is_held), np.flatnonzero(~is_held)[submission.results.skipped])
+        submission.results = submission.results._replace(skipped=skipped)
     return submission
+
+
+def _mask_held_prepares(replica: Replica, request: RunRequest) -> Mask | None:
+    """Return which transfers to skip because waiting requests go first, or None if there are none."""
+    if not replica.prepare_gate.has_waiters:
+        return None
+    is_held: Mask = replica.prepare_gate.mask_held_rows(request.rows) & (request.sides[:, 0] == replica.identity.group)
+    return is_held if is_held.any() else None
 
 
 def _read_valid_request(rows: bytes | memoryview, payload: bytes, group: int) -> tuple[RunRequest, int]:

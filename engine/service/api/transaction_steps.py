@@ -36,14 +36,12 @@ from engine.core.cross_group.step_responses import (
 from engine.core.feature_scan import scan_steps
 from engine.core.formats import versions
 from engine.core.formats.records import (
-    FOLLOWED,
-    Words,
     as_words,
 )
-from engine.core.kernel.open_transactions import DIGEST, POSITION
 from engine.core.outcomes import BLOCK_OUTCOMES, Outcome
 from engine.replication.interface import LEVEL_8
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.service.api.blocked_steps import handle_blocked_steps
 from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.api.step_validation import require_supported_steps
 from engine.service.api.underfunded_steps import (
@@ -53,25 +51,16 @@ from engine.service.api.underfunded_steps import (
     recall_steps,
     screen_steps,
 )
-from engine.service.recovery.deadlocks import BlockerReport, write_blocker_report
 from engine.service.replica import Replica
-from engine.service.writing.in_doubt import accounts_in_doubt
 from engine.service.writing.single_step import SingleStep
 from engine.service.writing.step_queue import select_callers_steps, slice_steps
 from engine.service.writing.submission import Caller, MustWait, count_duplicate_prepares
-from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
 from engine.storage.cross_group.stored_responses import mask_long_chain_expiries
-from engine.storage.state_machine import StateMachine
 
 Flags = npt.NDArray[np.bool_]
 
 _ACCEPTED: Final = build_transition_table() != 0
 """Whether a cross-group transaction in a given state accepts a given two-phase commit step. Shape (states, steps)."""
-
-ACCOUNT_PAIRS_PER_JOB_MAX: Final = 64
-"""Maximum number of account pairs for which one apply-thread job looks up blocking transactions."""
-BLOCKERS_MAX: Final = 32
-"""Maximum number of blocking transactions examined per lookup, oldest first."""
 
 MULTI_LEG_PER_JOB_MAX: Final = 128
 """Maximum number of multi-leg transactions read per apply-thread job, so that a job stays short."""
@@ -98,7 +87,7 @@ async def handle_steps(
     scan = record.scan() if isinstance(record, SingleStep) else scan_steps(record)
     require_supported_steps(replica, record, scan.features, caller)
     if isinstance(record, SingleStep):
-        return await _log_unless_in_doubt(replica, record, caller, deadline_s)
+        return await _pass_gate(replica, record, caller, deadline_s)
     if scan.features & versions.BLOCKED_ABORT and not replica.gate.allows(LEVEL_8):
         record = _without_block_reasons(record)
     is_probable_retry = caller.never_waits and _is_probable_retry(replica, record)
@@ -108,7 +97,7 @@ async def handle_steps(
     elif scan.kinds & 1 << _ASK:
         needs_lookup = record.steps["step"] == _ASK
     else:
-        return await _log_unless_in_doubt(replica, record, caller, deadline_s)
+        return await _pass_gate(replica, record, caller, deadline_s)
     responses, is_new = blank_step_responses(len(needs_lookup)), ~needs_lookup
     if len(indexes := needs_lookup.nonzero()[0]):
         queried_steps = select_steps(record, needs_lookup)
@@ -123,7 +112,7 @@ async def handle_steps(
     outcomes = StepBatchResult(responses, replica.machine.applied_index)
     if not np.count_nonzero(is_new):
         return outcomes
-    logged_outcomes = await _log_unless_in_doubt(replica, *select_callers_steps(record, caller, is_new), deadline_s)
+    logged_outcomes = await _pass_gate(replica, *select_callers_steps(record, caller, is_new), deadline_s)
     return _replace_outcomes(outcomes, is_new, logged_outcomes)
 
 
@@ -186,6 +175,22 @@ def _split_into_jobs(queried_steps: StepRecord) -> list[StepRecord]:
     return [slice_steps(queried_steps, start_index, end_index) for start_index, end_index in pairwise(edges)]
 
 
+async def _pass_gate(
+    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
+) -> StepBatchResult:
+    """Log the steps, except for the prepares that must let waiting requests go first (`PrepareGate`)."""
+    if not replica.prepare_gate.has_waiters:
+        return await _log_unless_in_doubt(replica, steps, caller, deadline_s)
+    record = steps.record() if isinstance(steps, SingleStep) else steps
+    is_logged = ~replica.prepare_gate.mask_held_steps(record)
+    outcomes = StepBatchResult(build_provisional_responses(len(is_logged), IN_DOUBT), 0)
+    if is_logged.any():
+        logged = await _log_unless_in_doubt(replica, *select_callers_steps(record, caller, is_logged), deadline_s)
+        outcomes = _replace_outcomes(outcomes, is_logged, logged)
+        replica.prepare_gate.remove_steps(record.steps[outcomes.answers.entries["flags"] & (IN_DOUBT | SHORT) == 0])
+    return outcomes
+
+
 async def _log_unless_in_doubt(
     replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
@@ -200,7 +205,7 @@ async def _log_unless_in_doubt(
     still_in_doubt, cached_responses = await replica.steps_in_doubt.find_still_in_doubt(record)
     if not still_in_doubt.any():
         return await _log_and_apply(replica, steps, caller, deadline_s)
-    await _handle_in_doubt(replica, select_steps(record, still_in_doubt), cached_responses, caller)
+    await handle_blocked_steps(replica, select_steps(record, still_in_doubt), cached_responses, caller)
     if still_in_doubt.all():
         return StepBatchResult(cached_responses, 0)
     result = await _log_and_apply(replica, *select_callers_steps(record, caller, ~still_in_doubt), deadline_s)
@@ -253,7 +258,7 @@ async def resolve_step_flags(
     replica.note_duplicates(count_duplicate_prepares(record, outcomes.answers.entries, replica.identity.group))
     if (flags & IN_DOUBT).any():
         await replica.steps_in_doubt.remember(record, outcomes.answers.entries)
-        await _handle_in_doubt(replica, record, outcomes.answers, caller)
+        await handle_blocked_steps(replica, record, outcomes.answers, caller)
     if (is_underfunded := flags & SHORT != 0).any() and replica.recalls.rounds is not None:
         recalled_outcomes = await _recall(replica, *select_callers_steps(record, caller, is_underfunded), deadline_s)
         has_reason = (recalled_outcomes.answers.entries["flags"] & SHORT == 0) | (
@@ -278,7 +283,7 @@ async def _recall(replica: Replica, record: StepRecord, caller: Caller, deadline
         blocked_steps = select_steps(record, is_in_doubt)
         answers = take_responses(outcomes.answers, np.flatnonzero(is_in_doubt))
         await replica.steps_in_doubt.remember(blocked_steps, answers.entries)
-        await _handle_in_doubt(replica, blocked_steps, answers, caller)
+        await handle_blocked_steps(replica, blocked_steps, answers, caller)
         entries[is_in_doubt] = answers.entries
     return outcomes
 
@@ -287,108 +292,6 @@ def _replace_outcomes(outcomes: StepBatchResult, is_replaced: Flags, replacement
     """Replace the responses to the steps that a mask selects."""
     answers = merge_responses(outcomes.answers, np.flatnonzero(is_replaced), replacements.answers)
     return StepBatchResult(answers, max(outcomes.log_index, replacements.log_index))
-
-
-async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepResponses, caller: Caller) -> None:
-    """Help to unblock the two-phase commit steps whose result depends on undecided transactions or overdue
-    reservations.
-
-    This starts the expiry of the overdue reservations. If the sender is a recovery worker, it also writes the blocking
-    transaction into each step's response, for deadlock detection.
-    """
-    in_doubt_indexes = np.flatnonzero(answers.entries["flags"] & IN_DOUBT)
-    accounts = np.unique(accounts_in_doubt(record, answers.entries, in_doubt_indexes), axis=0)
-    await _end_overdue(replica, accounts.reshape(-1, 2))
-    if caller.is_recovery_worker:
-        await _report_blockers(replica, record, answers, in_doubt_indexes)
-
-
-async def _report_blockers(
-    replica: Replica, record: StepRecord, answers: StepResponses, indexes: npt.NDArray[np.int64]
-) -> None:
-    """Write the blocking transaction into the responses to the steps at `indexes`, for deadlock detection."""
-    if not len(indexes):
-        return
-    blocked_rows = record.steps["first_row"][indexes] + answers.entries["leg"][indexes]
-    ids = np.hstack(
-        (accounts_in_doubt(record, answers.entries, indexes), record.rows[blocked_rows, FOLLOWED : FOLLOWED + 2])
-    )
-    distinct_ids, pair_indexes = np.unique(ids, axis=0, return_inverse=True)
-    blockers = await _find_greatest_blockers(replica, distinct_ids)
-    for step_index, pair_index in zip(indexes.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
-        if (blocker := blockers[pair_index]) is not None:
-            refusal = replica.refusal_prover.request_proof(record, step_index, answers.entries[step_index])
-            write_blocker_report(answers.entries[step_index], blocker._replace(refusal=refusal))
-
-
-async def _end_overdue(replica: Replica, accounts: Words) -> None:
-    """Start recovery of the overdue reservations on these accounts, ids of shape (n, 2)."""
-    machine = replica.machine
-
-    def overdue() -> list[OpenTransaction]:
-        rows = machine.ledger_state.find_accounts(accounts)
-        return machine.open_queries.describe_oldest_open(
-            machine.open_queries.find_overdue_on(rows[rows >= 0], replica.now_ns()), BLOCKERS_MAX
-        )
-
-    replica.transaction_waiter.drive(await replica.applier.run(overdue))
-
-
-async def _find_greatest_blockers(replica: Replica, ids: Words) -> list[BlockerReport | None]:
-    """Return one blocking transaction per blocked leg, for deadlock detection.
-
-    `ids` has shape (n, 6), and holds the ids of two accounts and of the leg's original transfer. The original matters
-    because its coordinator can have locked it without owning either account.
-
-    Of several blocking transactions, the one with the greatest key is chosen. Every leg is examined, because a deadlock
-    could otherwise stay hidden behind other waiters. See `engine.service.recovery.deadlocks`.
-    """
-    machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockerReport | None]()
-
-    def blocking(legs: Words) -> list[dict[bytes, bytes]]:
-        holders = machine.loader.locked_originals.find_holders()
-        return [
-            _oldest_ids_by_digest(
-                machine,
-                machine.open_queries.find_transactions_on(machine.ledger_state.find_accounts(leg[:4].reshape(2, 2))),
-                holders.get(leg[4:].tobytes()),
-            )
-            for leg in legs
-        ]
-
-    for start_index in range(0, len(ids), ACCOUNT_PAIRS_PER_JOB_MAX):
-        for ids_by_digest in await replica.applier.run(
-            partial(blocking, ids[start_index : start_index + ACCOUNT_PAIRS_PER_JOB_MAX])
-        ):
-            blockers.append(
-                None
-                if any(map(deadlocks.blocking_groups, ids_by_digest.values()))
-                else deadlocks.find_greatest_blocker(ids_by_digest)
-            )
-    return blockers
-
-
-def _oldest_ids_by_digest(
-    machine: StateMachine, open_transactions: OpenReferences, lock_holder: int | None
-) -> dict[bytes, bytes]:
-    """Return the ids of the `BLOCKERS_MAX` oldest transactions in `open_transactions`, keyed by digest.
-
-    A digest is the hash of a cross-group transaction's transfers and of the groups that take part in it.
-    `lock_holder` is the table row of one more transaction to include.
-    """
-    oldest_indexes = open_transactions[
-        np.argsort(open_transactions[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0
-    ]
-    transactions = machine.ledger_state.tables.transactions[
-        oldest_indexes if lock_holder is None else np.append(oldest_indexes, lock_holder)
-    ]
-    digests = transactions[:, DIGEST : DIGEST + 2]
-    for index in np.flatnonzero(~digests.any(axis=1)).tolist():  # A run prepared it, so the table has no digest.
-        state = machine.loader.transaction_states.prepared_state_at(int(transactions[index, POSITION]))
-        digests[index] = np.frombuffer(state.transaction.digest, np.uint64)
-    return {
-        digest.tobytes(): transaction[:2].tobytes() for digest, transaction in zip(digests, transactions, strict=True)
-    }
 
 
 def _accepts(stored: StepResponses, record: StepRecord) -> npt.NDArray[np.bool_]:

@@ -198,7 +198,6 @@ class _RecalledSteps:
         submission.marks = marks
         await self._replica.submit_steps(submission)
         responses = submission.joined_responses()
-        self._replica.refusal_prover.keep_marks(record, responses, marks)
         return StepBatchResult(merge_responses(underfunded, np.flatnonzero(is_logged), responses), submission.log_index)
 
     def _is_short_of_spread_account(self, answers: StepResponses) -> Mask:

@@ -1,169 +1,172 @@
-"""Finds cross-group transactions that wait for each other's money, and chooses the one to end.
+"""Prevents deadlocks between cross-group transactions by giving priority to the older transaction.
 
-A group makes a step wait if its result depends on open transactions, so several transactions can wait in a cycle. No
-group sees the whole cycle. The recovery workers find it by passing along the greatest *key*, which is a transaction's
-digest with a `VictimRank` in place of the first byte.
+**The problem.** A group makes a step wait if its result depends on open transactions. The step's own transaction may be
+prepared in another group, so several transactions could wait in a cycle.
 
-1. A group that cannot validate a worker's step returns the greatest key among the blocking transactions and the
-   transactions that they wait for, as far as its own worker knows.
-2. A transaction that gets back its own key is waiting for itself, and has the greatest key in the cycle.
-3. If that lasts for `DEADLOCK_CONFIRMATION_NS`, its worker ends it. It is refused if a group has proven a refusal
-   (`engine.service.recovery.refusal_proofs`). Otherwise a chain is withdrawn and runs again later
-   (`engine.core.cross_group.withdrawal`), and a single transfer gets CHAIN_ABORTED.
+**The rule.** A transaction that others wait for must not itself wait for an older waiting transaction. It *steps back*
+instead: it is withdrawn (`engine.core.cross_group.withdrawal`), and its router runs it again with the same age.
 
-Each group builds the keys of the transactions that it has prepared, and its own worker recognizes them. A group of an
-earlier release uses plain digests as keys, so a cycle through both kinds of group still has one greatest key.
+1. A group in which a step waits has its recovery worker drive the blocking transactions, without the grace period.
+2. If such a transaction must wait too, the other group reports the oldest of its blockers that are known to wait.
+3. The worker withdraws the transaction if that blocker is older. Its group then lets the waiting steps go before new
+   prepares (`engine.service.writing.prepare_gate`).
 
-Waiting for an unavailable group is not a deadlock, so such a transaction keeps waiting. The same holds for a
-transaction that waits on one of its accounts, because the money that it releases may be enough. Reports are only in
-memory, and the next leader collects them again after a crash.
+**The invariant.** Every cycle has a youngest transaction, which steps back, and the oldest transaction never does. A
+group compares and reports only the priorities that it has stored itself, so the groups need not agree on an age.
+`tests/model/waits.py` checks the rule. It needs only memory, which the next leader fills again after a crash.
 
-For example, group A cannot decide x because y has reserved the money, and group B cannot decide y because x has. The
-key of y is greater. A's worker drives y and receives x from B. B's worker drives x and receives y from A. A's worker
-drives y again and receives y from B, because x waits for y. So y is ended and x proceeds.
+**Exceptions.** No transaction steps back while one of its blockers waits for an unavailable group, because that group
+may free enough money. If the blockers are unknown, as behind a recall or in a group of an earlier release, a
+transaction steps back after `UNKNOWN_WAIT_NS_MAX`. A single transfer cannot be withdrawn until its groups have finished
+upgrading, so it is aborted after that time instead.
+
+**Example.** Two full wallets pay each other 50 times, and each payment waits for the room that the opposite payments
+would free. The 50 younger payments step back together. The older payments are refused, and then the younger ones.
 """
 
 from collections.abc import Callable, Iterable
-from enum import IntEnum
+from enum import Enum
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.cross_group.driver import AbortReason
+from engine.core.cross_group.driver import UNEXPLAINED_ABORT, AbortReason
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import SHORT
+from engine.service.writing.prepare_gate import PrepareGate
+from engine.storage.cross_group.open_transactions import POSITION_COLUMN, RESERVED_NS_COLUMN, OpenReferences
 
-BLOCKER_REPORTS_MAX: Final = 4096
-"""Maximum number of waiting transactions for which the deadlock detector remembers the blocking transaction."""
-REPORT_TTL_NS_MIN: Final = 2_000_000_000
-"""Minimum time for which the deadlock detector remembers that one transaction blocks another.
+AGE_UNIT_NS: Final = 1_000_000_000
+"""The precision of ages. It is coarse so that concurrent payments in one direction all stay or all step back."""
+UNKNOWN_WAIT_NS_MAX: Final = 2_000_000_000
+WAITS_MAX: Final = 1 << 16
+"""The most transactions whose waits, or whose next early recovery, a leader remembers."""
+WAIT_TTL_NS: Final = 2_000_000_000
+"""How long a transaction counts as waiting after a report, in addition to three times that report's latency."""
+EARLY_RECOVERY_AGE_NS: Final = 30_000_000
+"""The age at which a blocking transaction is first driven. It is driven again after its age has grown by half."""
+EARLY_RECOVERIES_MAX: Final = 128
+"""The most blocking transactions that one request hands to the recovery worker."""
 
-The recovery worker retries several times within this period.
-"""
-REPORT_TTL_LATENCY_MULTIPLIER: Final = 3
-"""How long the deadlock detector remembers a blocking transaction that a slow group reported, as a multiple of that
-group's response time.
-"""
-DEADLOCK_CONFIRMATION_NS: Final = 1_000_000_000
-"""How long a transaction must be seen in a cycle of waiting transactions before it is aborted, because a single report
-may be outdated.
-"""
-HOPS_MAX: Final = 16
-"""Maximum number of times that deadlock detection passes on a report of a blocking transaction.
-
-After more hops, that transaction may have finished long ago.
-"""
-_REFUSAL_IS_PROVEN: Final = 1
-"""The value in the `position` field of an in-doubt response whose `reason` and `leg` are a proven refusal."""
+# The values in the `position` field of an in-doubt response. Only leaders of earlier releases prove refusals.
+_REFUSAL_IS_PROVEN, _WITHDRAWS_CHAINS, _WITHDRAWS_ALL = 1, 2, 3
 
 
-class VictimRank(IntEnum):
-    """Orders the transactions of a cycle by how little harm it does to end them. The highest rank is ended."""
+class Priority(NamedTuple):
+    """Orders transactions from the oldest to the youngest."""
 
-    NOT_BLOCKED = 0
-    SINGLE_TRANSFER = 1
-    CHAIN = 2
-    """A chain ranks above a single transfer, because only a chain can be withdrawn."""
-    REFUSED = 3
-    """The transaction has a proven refusal, so ending it gives an outcome that one group could have given."""
+    rank: int
+    transaction_id: bytes
+
+
+NO_WAITING_BLOCKER: Final = Priority((1 << 64) - 1, (1).to_bytes(16, "big"))
+UNKNOWN_BLOCKER: Final = NO_WAITING_BLOCKER._replace(rank=NO_WAITING_BLOCKER.rank - 1)
+
+
+def compute_priority(transaction: PlannedTransaction, deadline_ns: int) -> Priority:
+    """Return a transaction's priority. Its abort deadline stands for its age, because all attempts share that time."""
+    return Priority((deadline_ns // AGE_UNIT_NS + 1) << 16 | transaction.coordinator, transaction.transaction_id)
+
+
+def must_step_back(own: Priority, oldest_blocker: Priority) -> bool:
+    """Return whether a transaction that others wait for may not keep waiting for its blockers."""
+    return oldest_blocker < own
 
 
 class BlockerReport(NamedTuple):
     """A group's explanation of why a recovery worker's step must wait."""
 
-    key: bytes
-    """The greatest key among the blocking transactions."""
-    hops: int
-    """How often the key has been forwarded."""
-    refusal: AbortReason | None = None
-    """The refusal that the waiting transaction would get if it were ordered before the blocking transactions."""
+    oldest: Priority
+    """The priority of the oldest blocker that is waiting too, or `NO_WAITING_BLOCKER`, or `UNKNOWN_BLOCKER`."""
+    withdraws_single_transfers: bool
+    abort_reason: AbortReason = UNEXPLAINED_ABORT
 
 
 def write_blocker_report(response: np.void, report: BlockerReport) -> None:
-    """Write a report into the fields that an in-doubt `STEP_RESPONSE` does not otherwise use."""
-    response["digest"], response["timestamp"] = np.void(report.key), report.hops
-    if report.refusal is not None:
-        response["position"] = _REFUSAL_IS_PROVEN
+    """Write a report into the fields that an in-doubt `STEP_RESPONSE` does not otherwise use.
+
+    A worker of an earlier release only notes that its transaction waits, because it reads the rank as too many hops.
+    """
+    response["timestamp"], response["digest"] = report.oldest.rank, np.void(report.oldest.transaction_id)
+    response["position"] = _WITHDRAWS_ALL if report.withdraws_single_transfers else _WITHDRAWS_CHAINS
 
 
-def read_blocker_report(reply: StepReply) -> BlockerReport | None:
-    """Return the report in an in-doubt response, or None if the response has none."""
-    refusal = AbortReason(reply.reason, reply.leg) if reply.position == _REFUSAL_IS_PROVEN else None
-    return BlockerReport(reply.digest, reply.timestamp_ns, refusal) if any(reply.digest) else None
+def read_blocker_report(reply: StepReply, transaction: PlannedTransaction) -> BlockerReport | None:
+    """Return the report in the response to a blocked step, or None if the step must simply wait."""
+    if reply.flags & SHORT:
+        return BlockerReport(UNKNOWN_BLOCKER, False) if transaction.leg_count > 1 else None
+    if not any(reply.digest):
+        return None
+    if reply.position in (_WITHDRAWS_CHAINS, _WITHDRAWS_ALL):
+        return BlockerReport(Priority(reply.timestamp_ns, reply.digest), reply.position == _WITHDRAWS_ALL)
+    # A leader of an earlier release starts the digest with a zero byte unless one of the blockers is waiting.
+    abort_reason = AbortReason(reply.reason, reply.leg) if reply.position == _REFUSAL_IS_PROVEN else UNEXPLAINED_ABORT
+    return BlockerReport(UNKNOWN_BLOCKER if reply.digest[0] else NO_WAITING_BLOCKER, False, abort_reason)
+
+
+class Reaction(Enum):
+    """What a recovery worker does with a blocked transaction."""
+
+    WAIT = 0
+    WITHDRAW = 1
+    ABORT = 2
 
 
 class _Wait(NamedTuple):
-    """The latest report about a waiting transaction, and the conclusions from the reports before it."""
-
-    report: BlockerReport
-    rank: VictimRank
+    priority: Priority
+    since_ns: int
     expires_ns: int
-    cycle_since_ns: int
-    """The time since which the transaction has received its own key, or 0 if the latest report had another key."""
 
 
-def _build_key(digest: bytes, rank: VictimRank) -> bytes:
-    return bytes((rank,)) + digest[1:]
+class DeadlockPreventer:
+    """Tracks which of a group's prepared transactions wait in other groups. Use it only on the event loop."""
 
-
-class DeadlockDetector:
-    """Detects cross-group transactions that wait for each other's reserved money.
-
-    It uses the blocking transactions that groups report to this group's recovery worker. Use it only on the event loop.
-    """
-
-    def __init__(self, clock_ns: Callable[[], int]) -> None:
-        """Start with no known blocking transactions. `clock_ns` returns the group's time."""
-        self._clock_ns = clock_ns
-        self._waits: dict[bytes, _Wait] = {}
+    def __init__(self, clock_ns: Callable[[], int], gate: PrepareGate, is_upgraded: Callable[[], bool]) -> None:
+        """`clock_ns` returns the group's time, and `is_upgraded` whether the group can withdraw single transfers."""
+        self._clock_ns, self._gate, self._is_upgraded = clock_ns, gate, is_upgraded
+        self._waits = dict[int, _Wait]()
+        """The waiting transactions by journal position, with the latest report last."""
+        self._next_recovery_ns = dict[int, int]()
         self.blocking_groups: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
-        """Returns the unresponsive groups that a transaction is waiting for, given its id.
+        """Returns the unresponsive groups that a transaction waits for, given its id. The recovery worker sets it."""
 
-        The recovery worker sets this callback.
-        """
+    def select_for_recovery(self, blockers: OpenReferences) -> OpenReferences:
+        """Return those of the transactions that block a step which the recovery worker must drive now."""
+        now_ns, indexes = self._clock_ns(), list[int]()
+        if len(self._next_recovery_ns) >= WAITS_MAX:
+            self._next_recovery_ns.clear()
+        blockers = blockers[blockers[:, RESERVED_NS_COLUMN] <= now_ns - EARLY_RECOVERY_AGE_NS]
+        for index, (position, prepared_ns) in enumerate(blockers[:, [POSITION_COLUMN, RESERVED_NS_COLUMN]].tolist()):
+            if len(indexes) < EARLY_RECOVERIES_MAX and self._next_recovery_ns.get(position, 0) <= now_ns:
+                self._next_recovery_ns[position] = now_ns + (now_ns - prepared_ns) // 2
+                indexes.append(index)
+        return blockers[indexes]
 
-    def record_blocker(self, digest: bytes, report: BlockerReport, *, is_chain: bool, latency_ns: int = 0) -> None:
-        """Record a group's report about the waiting transaction with this digest.
+    def build_report(self, positions: list[int], oldest_ids: Iterable[bytes]) -> BlockerReport | None:
+        """Describe the blockers at these journal positions, unless one of the oldest waits for an unavailable group."""
+        if any(map(self.blocking_groups, oldest_ids)):
+            return None
+        now_ns = self._clock_ns()
+        priorities = (wait.priority for wait in map(self._waits.get, positions) if wait and wait.expires_ns >= now_ns)
+        oldest = min(priorities, default=NO_WAITING_BLOCKER if positions else UNKNOWN_BLOCKER)
+        return BlockerReport(oldest, self._is_upgraded())
 
-        `latency_ns` is how long the response took. A proven refusal is kept while reports keep arriving, because a
-        chain can wait in several groups, and its rank must not alternate between their responses.
-        """
-        now_ns, previous_wait = self._clock_ns(), self._get_fresh_wait(digest)
-        if previous_wait is None and len(self._waits) >= BLOCKER_REPORTS_MAX:
-            self._waits = {key: wait for key, wait in self._waits.items() if wait.expires_ns >= now_ns}
-            if len(self._waits) >= BLOCKER_REPORTS_MAX:
-                return
-        report = report._replace(refusal=report.refusal or self.find_refusal(digest))
-        rank = VictimRank.REFUSED if report.refusal else VictimRank.CHAIN if is_chain else VictimRank.SINGLE_TRANSFER
-        cycle_since_ns = 0
-        if report.key == _build_key(digest, rank):
-            cycle_since_ns = (previous_wait.cycle_since_ns if previous_wait else 0) or now_ns
-        expires_ns = now_ns + max(REPORT_TTL_NS_MIN, REPORT_TTL_LATENCY_MULTIPLIER * latency_ns)
-        self._waits[digest] = _Wait(report, rank, expires_ns, cycle_since_ns)
-
-    def find_greatest_blocker(self, digests: Iterable[bytes]) -> BlockerReport | None:
-        """Return the greatest key among the transactions with these digests and the transactions that they wait for."""
-        candidates = []
-        for digest in digests:
-            wait = self._get_fresh_wait(digest)
-            candidates.append(BlockerReport(_build_key(digest, wait.rank if wait else VictimRank.NOT_BLOCKED), 0))
-            if wait is not None and wait.report.hops < HOPS_MAX:
-                candidates.append(BlockerReport(wait.report.key, wait.report.hops + 1))
-        return max(candidates, key=lambda candidate: (candidate.key, -candidate.hops), default=None)
-
-    def is_deadlock_victim(self, digest: bytes) -> bool:
-        """Return whether a transaction is deadlocked and is the member of its cycle that must be ended."""
-        wait = self._get_fresh_wait(digest)
-        return wait is not None and 0 < wait.cycle_since_ns <= self._clock_ns() - DEADLOCK_CONFIRMATION_NS
-
-    def forget(self, digest: bytes) -> None:
-        """Drop the reports about a withdrawn chain, because its next attempt can have the same digest."""
-        self._waits.pop(digest, None)
-
-    def find_refusal(self, digest: bytes) -> AbortReason | None:
-        """Return the refusal that a group has proven for a waiting transaction, or None."""
-        wait = self._get_fresh_wait(digest)
-        return wait.report.refusal if wait else None
-
-    def _get_fresh_wait(self, digest: bytes) -> _Wait | None:
-        wait = self._waits.get(digest)
-        return wait if wait is not None and wait.expires_ns >= self._clock_ns() else None
+    def react(self, prepared: TransactionState, deadline_ns: int, report: BlockerReport, latency_ns: int) -> Reaction:
+        """Record that a prepared transaction waits in another group, and apply the rule to it."""
+        transaction, now_ns = prepared.transaction, self._clock_ns()
+        while self._waits:
+            position, wait = next(iter(self._waits.items()))
+            if wait.expires_ns >= now_ns and len(self._waits) < WAITS_MAX:
+                break
+            del self._waits[position]
+        since_ns = earlier.since_ns if (earlier := self._waits.pop(prepared.position, None)) else now_ns
+        priority = compute_priority(transaction, deadline_ns)
+        self._waits[prepared.position] = _Wait(priority, since_ns, now_ns + WAIT_TTL_NS + 3 * latency_ns)
+        has_waited_long = now_ns - since_ns >= UNKNOWN_WAIT_NS_MAX
+        can_withdraw = transaction.leg_count > 1 or (report.withdraws_single_transfers and self._is_upgraded())
+        is_due = has_waited_long if report.oldest == UNKNOWN_BLOCKER else must_step_back(priority, report.oldest)
+        if is_due and (can_withdraw or has_waited_long) and self._gate.favor_waiters(transaction, latency_ns):
+            return Reaction.WITHDRAW if can_withdraw else Reaction.ABORT
+        return Reaction.WAIT

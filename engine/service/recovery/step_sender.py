@@ -90,12 +90,6 @@ class RecoveryStepSender:
         else:
             lane.put(item)
 
-    async def ask(self, command: StepCommand) -> StepReply | None:
-        """Send a status query, and return its response, or None if it failed."""
-        ended: asyncio.Future[StepReply | None] = asyncio.get_running_loop().create_future()
-        self.send(command, 0, lambda _, reply: None if ended.done() else ended.set_result(reply))
-        return await ended
-
     def close(self) -> None:
         """Stop sending and reporting."""
         self._is_closed = True

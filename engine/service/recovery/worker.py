@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.core.cross_group.chain_expiries import build_reservation_query, list_expiry_steps
-from engine.core.cross_group.driver import UNEXPLAINED_ABORT, DriverContext, next_steps
+from engine.core.cross_group.driver import DriverContext, next_steps
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import step_time_ns
@@ -28,9 +28,10 @@ from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.cold.open_references import run_on_readable
-from engine.service.recovery.deadlocks import DeadlockDetector, read_blocker_report
+from engine.service.recovery.deadlocks import BlockerReport, DeadlockPreventer, Reaction, read_blocker_report
 from engine.service.recovery.step_sender import PROBE_COMMANDS_MAX, RecoveryStepSender
 from engine.service.replica import Replica
+from engine.service.writing.prepare_gate import PrepareGate
 from engine.storage.cross_group.open_transactions import (
     COORDINATOR_COLUMN,
     REFERENCE_COLUMNS,
@@ -127,12 +128,12 @@ class _RecoveryAttempt:
         """
 
     def status_queries(self) -> list[StepCommand]:
-        """Return the status queries to send before aborting an overdue transaction, or withdrawing a chain.
+        """Return the status queries to send before aborting an overdue transaction.
 
         If all participants of an overdue transaction have prepared, it is decided normally instead.
         """
         state = self.opened.logged
-        may_end = (self.facts.is_overdue or self.facts.must_withdraw) and state.state is State.RESERVED
+        may_end = self.facts.is_overdue and state.state is State.RESERVED
         participants = state.transaction.participants if may_end else ()
         return [StepCommand(Step.ASK, group, state.transaction) for group in participants if group not in self.states]
 
@@ -173,7 +174,7 @@ class RecoveryWorker:
         is_leader: Callable[[], bool],
         clock_ns: Callable[[], int],
         grace_ns: int,
-        deadlocks: DeadlockDetector | None = None,
+        deadlocks: DeadlockPreventer | None = None,
         is_missing_cutover: Callable[[], bool] = lambda: False,
     ) -> None:
         """Set up the worker for `group`.
@@ -184,7 +185,7 @@ class RecoveryWorker:
         self._is_missing_cutover = is_missing_cutover
         self._group, self._pages, self._sender = group, pages, sender
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
-        self._deadlocks = deadlocks or DeadlockDetector(clock_ns)
+        self._deadlocks = deadlocks or DeadlockPreventer(clock_ns, PrepareGate(clock_ns), lambda: False)
         self._deadlocks.blocking_groups = self.blocking_groups
         self._contacted_groups, self._previously_contacted_groups = set[int](), set[int]()
         """The groups that were sent commands during the current scan and during the previous scan."""
@@ -307,17 +308,8 @@ class RecoveryWorker:
         )
 
     def _start_attempt(self, transaction: RecoverableTransaction) -> None:
-        now_ns, digest = self._clock_ns(), transaction.logged.transaction.digest
-        is_victim, refusal = self._deadlocks.is_deadlock_victim(digest), self._deadlocks.find_refusal(digest)
-        must_withdraw = is_victim and refusal is None and transaction.logged.transaction.leg_count > 1
-        context = DriverContext(
-            self._group,
-            # A victim is not aborted for lateness, because it has waited for transactions and not for a group.
-            is_overdue=0 < transaction.deadline_ns <= now_ns and not must_withdraw,
-            is_underfunded=is_victim and not must_withdraw,
-            abort_reason=refusal or UNEXPLAINED_ABORT,
-            must_withdraw=must_withdraw,
-        )
+        now_ns = self._clock_ns()
+        context = DriverContext(self._group, is_overdue=0 < transaction.deadline_ns <= now_ns)
         attempt = _RecoveryAttempt(transaction, context, self._group, now_ns)
         self._active[transaction.logged.transaction.transaction_id] = attempt
         queries = attempt.status_queries()
@@ -343,18 +335,25 @@ class RecoveryWorker:
             attempt.facts = attempt.facts._replace(is_underfunded=True)
         if reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED:  # Only a router can check the plan.
             attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
-        elif is_blocked and (blocker := read_blocker_report(reply)) is not None:
-            transaction, latency_ns = command.transaction, self._clock_ns() - attempt.begun_ns
-            self._deadlocks.record_blocker(
-                transaction.digest, blocker, is_chain=transaction.leg_count > 1, latency_ns=latency_ns
-            )
+        elif is_blocked and (report := read_blocker_report(reply, command.transaction)) is not None:
+            self._prevent_deadlock(attempt, report)
         attempt.waits_for.discard(command.group)
         if not has_plan_mismatch:
             record_response(attempt.states, command.group, logged)
         if self._group not in omit_fences(attempt.states):
-            # The victim has made way, so it must not prepare again before the transactions that waited for it.
+            # The transaction has stepped back, and only its router prepares it again.
             attempt.facts = attempt.facts._replace(must_withdraw=True)
-            self._deadlocks.forget(attempt.opened.logged.transaction.digest)
+
+    def _prevent_deadlock(self, attempt: _RecoveryAttempt, report: BlockerReport) -> None:
+        """Make a blocked transaction step back if its priority does not let it wait."""
+        opened, latency_ns = attempt.opened, self._clock_ns() - attempt.begun_ns
+        if opened.logged.state is not State.RESERVED:
+            return
+        reaction = self._deadlocks.react(opened.logged, opened.deadline_ns, report, latency_ns)
+        if reaction is Reaction.WITHDRAW:
+            attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
+        elif reaction is Reaction.ABORT:
+            attempt.facts = attempt.facts._replace(is_underfunded=True, abort_reason=report.abort_reason)
 
     def _finish_command(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply | None) -> None:
         if reply is None:

@@ -8,7 +8,7 @@ Syncing and replicating each transfer separately would be too slow, so many call
 3. After a majority has synced the record, every replica applies it in log order (`applier`).
 4. The leader returns the results. Each replica saves them to its store in the background.
 5. A transfer whose result depends on an undecided cross-group transaction gets no outcome yet. It waits and is
-   submitted again (`in_doubt`, `transaction_waiters`).
+   submitted again (`in_doubt`, `transaction_waiters`, `prepare_gate`).
 
 The invariant is that an outcome is returned only after its record is committed, and depends only on the log. A crash
 before step 2 logs nothing. After a crash in step 2 or 3 the outcome is unknown, so the caller retries with the same id.

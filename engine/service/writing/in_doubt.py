@@ -38,6 +38,7 @@ from engine.service.recall.waits import RecallWait
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.marked_queue import MarkedSubmission
+from engine.service.writing.prepare_gate import PrepareGate, find_briefly_locked
 from engine.service.writing.submission import Caller, MustWait, Submission
 from engine.service.writing.transaction_waiters import TransactionWaiter
 from engine.storage.cross_group.open_transactions import OpenReferences
@@ -93,10 +94,11 @@ class InDoubtResolver:
         waiter: TransactionWaiter,
         now_ns: Callable[[], int],
         recalls: Recalls,
+        gate: PrepareGate,
     ) -> None:
         """Set up the resolver. `now_ns` returns the timestamp that a new record would get."""
         self._machine, self._applier, self._batcher, self._waiter = machine, applier, batcher, waiter
-        self._now_ns, self._recalls = now_ns, recalls
+        self._now_ns, self._recalls, self._gate = now_ns, recalls, gate
 
     def needs_ordered_record(self, status: Callable[[], LogStatus], steps_in_flight: bool) -> bool:
         """Return whether the next log record must process each call's transfers strictly in order.
@@ -173,6 +175,7 @@ class InDoubtResolver:
                     pending_posts[key] = task
                     task.add_done_callback(lambda _: pending_posts.pop(key, None))
         finally:
+            self._gate.remove_waiter(id(submission))
             if wait is not None:
                 wait.close()
 
@@ -264,7 +267,10 @@ class InDoubtResolver:
 
         At the deadline, give the blocked transfers a fault and return False.
         """
-        blockers = await self._applier.run(lambda: self._find_blockers(accounts))
+        blockers, locked_accounts = await self._applier.run(
+            lambda: (self._find_blockers(accounts), find_briefly_locked(self._machine, accounts, self._now_ns()))
+        )
+        self._gate.add_waiter(id(submission), locked_accounts, meets_lock=bool(locked_accounts))
         still_open, now_s = blockers, asyncio.get_running_loop().time
         retry_at_s = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s)
         while (

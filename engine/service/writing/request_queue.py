@@ -47,7 +47,9 @@ class QueueContext:
             in_flight_max=limits.log_records_in_flight_max,
         )
         self.is_upgraded: Callable[[], bool] = lambda: False
-        """Returns whether every reader of the log knows all versions of `versions.VERSION_TABLE`."""
+        """Returns whether every reader of the log knows the versions up to 17."""
+        self.is_isolating: Callable[[], bool] = lambda: False
+        """Returns whether every reader of the log knows version 19."""
         self.has_buckets: Callable[[], bool] = lambda: False
         """Returns whether the group has a bucket of a split account."""
 
@@ -59,6 +61,8 @@ class QueueContext:
         """Return the format version for the next record, given the features of its contents."""
         if features & versions.CHAIN_STEP and self.is_upgraded():
             features |= versions.UPGRADED
+        if features & versions.ISOLATED_STEP and self.is_isolating():
+            features |= versions.ISOLATING
         if features & _BUCKET_FEATURES and self.uses_bucket_rules():
             features |= versions.BUCKETS
         return versions.choose_version(features)

@@ -47,7 +47,7 @@ def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: i
         is_settled = np.zeros(batch_rows, np.bool_)
         is_settled[row_count:] = True
     lookup = loader.ids.find_and_register(buffer.rows, is_settled)
-    return LoadedRuns(request, buffer, lookup, loader.load_from_lookup(buffer.rows, lookup))
+    return LoadedRuns(request, buffer, lookup, loader.load_from_lookup(buffer.rows, lookup, request))
 
 
 def _copy_ranges(journal: Journal, ranges: Words, target: Words) -> None:

@@ -14,7 +14,7 @@ from numba import types
 
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.states import State
-from engine.core.formats.records import ID, LAST_WORD, LEG_MASK, LEG_SHIFT, LINKED_BIT, STEP_SHIFT, Words
+from engine.core.formats.records import ID, LAST_WORD, STEP_SHIFT, Words
 from engine.core.kernel.arrays import I64_TYPE, U64_TYPE, WORDS_TYPE, U64Array
 from engine.core.kernel.constants import (
     OUTCOME_POSTED,
@@ -44,7 +44,6 @@ _HELD: Final = np.uint8(State.HELD)
 _RELEASED: Final = np.uint8(State.RELEASED)
 _TOMBSTONE: Final = np.uint8(State.TOMBSTONE)
 _WITHDRAWN: Final = np.uint8(State.WITHDRAWN)
-_CHAIN_BITS: Final = LINKED_BIT | LEG_MASK << LEG_SHIFT
 _STATES_TYPE: Final = types.uint8[::1]
 
 
@@ -162,8 +161,8 @@ def locate_first_rows(
         if row < 0:
             continue
         first_positions[index], outcome = positions[row], extract_outcome(rows[row, LAST_WORD])
-        prepares_chain = outcome == OUTCOME_SECURED and bool(rows[row, LAST_WORD] & _CHAIN_BITS)
-        if outcome == OUTCOME_WITHDRAWN or (prepares_chain and (not end_states[row] or end_states[row] == _WITHDRAWN)):
+        may_be_withdrawn = outcome == OUTCOME_SECURED and (not end_states[row] or end_states[row] == _WITHDRAWN)
+        if outcome == OUTCOME_WITHDRAWN or may_be_withdrawn:
             suspects[count] = index
             count += 1
     return count

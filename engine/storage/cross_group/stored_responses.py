@@ -179,12 +179,12 @@ class StoredStateResponder:
         return build_step_responses(states)
 
     def _respond_withdrawn(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
-        """Respond to steps that met a row of a withdrawn attempt: with no state, and with their own chain's fence."""
+        """Respond to steps that met a row of a withdrawn attempt: with no state, and with their own fence."""
         responses = blank_step_responses(len(steps))
         responses.entries["flags"] = ON_RECORD
         for index, position in enumerate(positions.tolist()):
-            fence_ns = self._state_reader.read_fence_ns(position, steps["chain_id"][index].tobytes())
-            if fence_ns and steps["legs"][index] > 1:
+            fence_ns = self._state_reader.read_fence_ns(position, steps[index])
+            if fence_ns and (steps["legs"][index] > 1 or steps["step"][index] != _ASK):  # Id lookups expect no fence.
                 responses.entries["reason"][index], responses.entries["timestamp"][index] = Outcome.WITHDRAWN, fence_ns
         return responses
 

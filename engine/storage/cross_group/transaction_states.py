@@ -125,7 +125,9 @@ class IdOwner(NamedTuple):
     fence_position: int = -1
     """The position of the latest fence of a chain with this id, if the id is neither owned nor bound."""
     binding_position: int = -1
-    """The position of the latest withdrawn prepare, if no row owns the id. It binds the id to its chain."""
+    """The position of the latest withdrawn prepare, if no row owns the id. It binds the id to its transaction."""
+    single_fence_position: int = -1
+    """Like `fence_position`, for a single transfer. It is separate because a chain's fence covers only chains."""
 
 
 class TransactionStateReader:
@@ -320,7 +322,7 @@ class TransactionStateReader:
         matches = narrow_by_id_checks(self._journal, ids, self._ids.find_ids(np.ascontiguousarray(ids)))
         order = np.argsort(matches.entries[:, 1])
         id_indexes, candidates = matches.key_indexes[order], matches.entries[order, 1].astype(np.int64)
-        owners, fences, bindings, unused_from = np.full((4, len(ids)), -1, np.int64)
+        (owners, bindings, unused_from), fences = np.full((3, len(ids)), -1), np.full((len(ids), 2), -1)
         while (is_left := (owners[id_indexes] < 0) & (candidates >= unused_from[id_indexes])).any():
             earliest = np.sort(np.unique(id_indexes[is_left], return_index=True)[1])
             indexes, positions = id_indexes[is_left][earliest], candidates[is_left][earliest]
@@ -339,8 +341,8 @@ class TransactionStateReader:
                 if withdrawal > position:
                     fences[index], bindings[index] = -1, position
                 elif withdrawal == position:  # A fence is its own withdrawal, and covers only its first id.
-                    fences[index] = position
-        return list(map(IdOwner, owners.tolist(), fences.tolist(), bindings.tolist()))
+                    fences[index, int(len(self._read_step(position).rows) == 1)] = position
+        return list(map(IdOwner, owners.tolist(), fences[:, 0].tolist(), bindings.tolist(), fences[:, 1].tolist()))
 
     def _is_next_attempt(self, binding_position: int, position: int) -> bool:
         """Return whether the row at `position` may take the id that the prepare at `binding_position` has bound."""
@@ -355,18 +357,21 @@ class TransactionStateReader:
         return find_step_of_row(record, row_index - len(block.rows) + len(record.rows))
 
     def is_same_chain(self, position: int, step: np.void) -> bool:
-        """Return whether a step, of dtype `STEP`, has the chain id and the coordinator of the row at `position`."""
+        """Return whether a step, of dtype `STEP`, has the id and the coordinator of the row at `position`.
+
+        Either both must belong to chains, or both to single transfers.
+        """
         stored = self._find_step_at(position)
         if stored is None or stored["chain_id"].tobytes() != step["chain_id"].tobytes():
             return False
-        return bool(stored["decider"] == step["decider"] and step["legs"] > 1)
+        return bool(stored["decider"] == step["decider"] and (stored["legs"] > 1) == (step["legs"] > 1))
 
-    def read_fence_ns(self, position: int, transaction_id: bytes) -> int:
-        """Return the fence that the withdrawn row at a journal position sets for a chain, or 0 if it sets none."""
-        step = self._find_step_at(position)
-        if step is None or step["step"] != Step.ABORT or step["chain_id"].tobytes() != transaction_id:
+    def read_fence_ns(self, position: int, step: np.void) -> int:
+        """Return the fence that the withdrawn row at a journal position sets for a step's transaction, or 0."""
+        fence = self._find_step_at(position)
+        if fence is None or fence["step"] != Step.ABORT or fence["chain_id"].tobytes() != step["chain_id"].tobytes():
             return 0
-        return int(step["attempt"])
+        return int(fence["attempt"]) if (fence["legs"] > 1) == (step["legs"] > 1) else 0
 
     # Reads of one transaction at a time.
 

@@ -38,7 +38,6 @@ from engine.core.formats.records import (
     LAST_WORD,
     LEG_MASK,
     LEG_SHIFT,
-    LINKED_BIT,
     STEP_SHIFT,
     TIMESTAMP,
     Words,
@@ -113,12 +112,9 @@ def read_row_steps(rows: Words) -> npt.NDArray[np.uint8]:
 
 
 def mask_withdrawable_rows(rows: Words) -> npt.NDArray[np.bool_]:
-    """Return which journal rows, shape (m, 16), prepare a leg of a chain or record a withdrawal."""
-    outcomes, is_leg = (
-        extract_outcomes(rows[:, LAST_WORD]),
-        rows[:, LAST_WORD] & (LINKED_BIT | LEG_MASK << LEG_SHIFT) != 0,
-    )
-    is_withdrawable: npt.NDArray[np.bool_] = (outcomes == OUTCOME_WITHDRAWN) | (outcomes == OUTCOME_SECURED) & is_leg
+    """Return which journal rows, shape (m, 16), prepare a transfer or record a withdrawal."""
+    outcomes = extract_outcomes(rows[:, LAST_WORD])
+    is_withdrawable: npt.NDArray[np.bool_] = (outcomes == OUTCOME_WITHDRAWN) | (outcomes == OUTCOME_SECURED)
     return is_withdrawable
 
 

@@ -34,7 +34,7 @@ class Chain:
     transaction_state: int
     attempt: int = 0
     chain_id: bytes = b""
-    """The transaction's id, if it has several legs."""
+    """The result of `identify`."""
 
 
 class Row(NamedTuple):
@@ -58,6 +58,11 @@ def id_at(words: Words, first: int) -> tuple[int, int]:
     return int(words[first]), int(words[first + 1])
 
 
+def identify(step: np.void) -> bytes:
+    """Return the id of a step's transaction, extended so that a chain and a single transfer differ."""
+    return bytes(step["chain_id"]) + bytes([bool(step["legs"] > 1)])
+
+
 def number(words: Words) -> int:
     return int(words[0]) | int(words[1]) << 64
 
@@ -75,8 +80,8 @@ class KnownIds:
         """The latest transaction that prepared a reversal of each transfer that this group coordinates."""
         self.left: dict[int, int] = {}
         self.by_digest: dict[bytes, Chain] = {}
-        self.fences: dict[tuple[int, int], int] = {}
-        """The position of each chain's latest fence."""
+        self.fences: dict[bytes, int] = {}
+        """The position of each transaction's latest fence, by the result of `identify`."""
         self.bound: dict[tuple[int, int], int] = {}
         """The position of the withdrawn prepare that binds each id without an owner."""
 
@@ -129,7 +134,7 @@ class KnownIds:
         if step in FIRST_WORDS:
             refused = step is not Step.ABORT and not took_effect(outcome)
             state = State.REFUSED if refused else FIRST_WORDS[step]
-            chain_id = bytes(entry["chain_id"]) if entry["legs"] > 1 else b""
+            chain_id = identify(entry)
             self.by_digest[digest] = Chain(digest, int(entry["decider"]), state, int(entry["attempt"]), chain_id)
         chain = self.by_digest[digest]
         chain.transaction_state = LATER_WORDS.get(step, chain.transaction_state)
@@ -141,7 +146,7 @@ class KnownIds:
         position, (kind, flags, outcome, step) = len(self.rows), meta(row.words)
         self.rows.append(row)
         if outcome == Outcome.WITHDRAWN and int(row.words[15]) >> 48 == Step.ABORT << 13:
-            self.fences[id_at(row.words, 0)] = position
+            self.fences[row.chain.chain_id] = position
         if kind == Kind.CREATE_ACCOUNT:
             self.creations[id_at(row.words, 0)] = position
         identity = (row.chain.chain_id, row.chain.coordinator) if row.chain else (b"", 0)
@@ -191,9 +196,9 @@ class KnownIds:
 
         id_row, followed_row = np.full(len(batch), -1, np.int64), np.full(len(batch), -1, np.int64)
         identities = [(b"", 0)] * len(batch)
-        for step in () if record is None else record.steps[record.steps["legs"] > 1]:
+        for step in () if record is None else record.steps:
             for at in range(int(step["first_row"]), int(step["first_row"]) + int(step["rows"])):
-                identities[at] = bytes(step["chain_id"]), int(step["decider"])
+                identities[at] = identify(step), int(step["decider"])
         for at, words in enumerate(batch):
             kind = meta(words)[0]
             ids = self.creations if kind == Kind.CREATE_ACCOUNT else self.by_id
@@ -202,10 +207,10 @@ class KnownIds:
                 id_row[at] = row_of(self._find_binding(id_at(words, 0), *identities[at]))
             if kind in DEPENDENT_KINDS:
                 followed_row[at] = row_of(self.by_id.get(id_at(words, 8)))
-        for step in () if record is None else record.steps[record.steps["legs"] > 1]:
+        for step in () if record is None else record.steps:
             at, attempt = int(step["first_row"]), int(step["attempt"])
             key = id_at(batch[at], 0)
-            fence = None if key in self.by_id or key in self.bound else self.fences.get(key)
+            fence = None if key in self.by_id or key in self.bound else self.fences.get(identify(step))
             is_checked = step["step"] == Step.DECIDE or (step["step"] == Step.ABORT and attempt)
             if is_checked and fence is not None and attempt <= self.rows[fence].chain.attempt:
                 id_row[at] = row_of(fence)

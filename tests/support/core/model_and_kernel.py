@@ -202,6 +202,7 @@ class Twins:
             velocity_rows=allowances,
             control_rows=self.ledger_state.control_rows(),
         )
+        self.ledger_state.restore_locks({state.position: state for state in self.model.states.values()}.__getitem__)
         self.ledger_state.expiries_per_record_max, self.ledger_state.day_ends, self.ledger_state.zones = (
             bound,
             day_ends,

@@ -2,6 +2,8 @@
 
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction, leg_ids
 from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.withdrawal import NO_PREPARE_NS
+from engine.core.formats.log_record import ISOLATION_RULES
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
@@ -45,7 +47,7 @@ class WithdrawalHistory(ResolvedHistory):
 
     def order(self, chain: PlannedTransaction) -> StepCommand:
         order, model = super().order(chain), self.steps_model
-        logged = model.states.get(chain.transaction_id) or model.fences.get(chain.transaction_id)
+        logged = model.states.get(chain.transaction_id) or model.fences.get((chain.transaction_id, chain.leg_count > 1))
         attempt_ns = max(1, (logged.timestamp_ns if logged else self.time) + self.random.choice((-1, 0, 0, 1, 1)))
         if order.step is Step.RESERVE:
             return order._replace(is_tentative=self.chance(3))
@@ -54,5 +56,6 @@ class WithdrawalHistory(ResolvedHistory):
         if order.step in (Step.DECIDE, Step.ABORT):
             return StepCommand(Step.ABORT, OURS, chain, reason=Outcome.CHAIN_ABORTED, attempt_ns=attempt_ns)
         if order.step in (Step.COMMIT, Step.HOLD, Step.RELEASE) and not self.chance(3):
-            return StepCommand(Step.RELEASE, OURS, chain, attempt_ns=attempt_ns)
+            may_be_late = chain.leg_count > 1 or model.rules >= ISOLATION_RULES  # That needs a second prepare.
+            return StepCommand(Step.RELEASE, OURS, chain, attempt_ns=attempt_ns if may_be_late else NO_PREPARE_NS)
         return order

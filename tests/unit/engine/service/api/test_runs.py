@@ -12,21 +12,18 @@ import pytest
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.cross_group.step_record import build_steps
-from engine.core.cross_group.step_responses import IN_DOUBT
 from engine.core.formats.records import Flag
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
 from engine.replication.interface import LEVEL_7, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_steps
+from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
 from engine.service.api.runs import handle_runs
 from engine.service.replica import Replica
 from engine.service.upgrade_gate import UpgradeGate
+from engine.service.writing.prepare_gate import PrepareGate
 from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.submission import Caller
-from postingengine.v1.account_pb2 import AccountFlag
-from postingengine.v1.types_pb2 import Uint128
 from tests.support.core.protocol_rows import row
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload
 from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running, send_runs
@@ -41,6 +38,7 @@ class FakeReplica:
 
     def __init__(self, *peer_levels: int, is_leader: bool = True) -> None:
         self.identity, self.is_leader = SimpleNamespace(group=0), is_leader
+        self.prepare_gate = PrepareGate(time.time_ns)
         self.submissions: list[RunSubmission] = []
         peers = (
             ReplicaStatus(f"peer{number}", Role.FOLLOWER, 0, 0.0, format_level=level)
@@ -146,8 +144,8 @@ class RunningGroups:
         destination = self.groups.clients[group], self.groups.config.cluster_id
         return await send_runs(*destination, request, epoch)
 
-    async def reserve(self, transaction: PlannedTransaction) -> RunResults:
-        return await self.send(0, build_request(Run(Step.RESERVE, 0, 1, [transaction.rows])), EPOCH)
+    async def reserve(self, *posts: PlannedTransaction) -> RunResults:
+        return await self.send(0, build_request(Run(Step.RESERVE, 0, 1, [post.rows for post in posts])), EPOCH)
 
     async def decide_and_settle(self, transaction: PlannedTransaction, reserved: RunResults) -> None:
         decided = await self.send(1, build_request(Run(Step.DECIDE, 0, 1, [transaction.rows], reserved[1])))
@@ -204,20 +202,15 @@ async def test_cross_group_batch_sent_with_a_stale_group_map_is_rejected_without
     assert await cluster.groups.states(cluster.groups.chain(1)) == [State.NONE, State.NONE]
 
 
-async def test_deadlock_detection_computes_the_correct_digest_of_a_transfer_prepared_in_a_batch(
-    cluster: RunningGroups,
-) -> None:
-    groups = cluster.groups
+async def test_run_skips_only_the_transfers_on_an_account_whose_waiting_steps_go_first(cluster: RunningGroups) -> None:
+    groups, gate = cluster.groups, cluster.replica.prepare_gate
+    free_post = groups.chain(1)
     groups.debit = accounts_of(groups.config, 0, 2)[1]
-    flags = [AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS]
-    await groups.nodes[0].make_accounts(groups.debit, flags=flags, overdraft_limit=Uint128(low=10))
-    *blockers, waiter = map(groups.chain, (1, 2, 3))
-    assert [(await cluster.reserve(post)).skipped.tolist() for post in (*blockers, waiter)] == [[], [], [0]]
-    steps, as_worker = build_steps([StepCommand(Step.RESERVE, 0, waiter)]), StepRequestOptions((), ANY_PLACEMENT, 2)
-    replies = await send_steps(groups.clients[0], groups.config.cluster_id, steps, as_worker, time.monotonic() + 30)
-    (response,) = replies.answers.entries
-    assert response["flags"] & IN_DOUBT
-    assert response["digest"].tobytes()[1:] == max(blocker.digest[1:] for blocker in blockers)
-    assert not cluster.replica.machine.ledger_state.open_transactions()[:, 2:4].any(), (
-        "the lookup must not change the table"
-    )
+    await groups.nodes[0].make_accounts(groups.debit)
+    held_posts = groups.chain(2), groups.chain(3)
+    gate.add_waiter(bytes(16), {groups.debit}, meets_lock=False, is_prepared=True)
+    assert gate.favor_waiters(held_posts[0], 60 * 10**9)
+    assert (await cluster.reserve(held_posts[0], free_post, held_posts[1], free_post)).skipped.tolist() == [0, 2, 3]
+    assert (await cluster.reserve(*held_posts)).skipped.tolist() == [0, 1]
+    gate.remove_waiter(bytes(16))
+    assert (await cluster.reserve(*held_posts)).skipped.tolist() == []

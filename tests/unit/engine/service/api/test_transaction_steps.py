@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import numpy as np
 import pytest
@@ -17,6 +18,7 @@ from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.api.transaction_steps import MULTI_LEG_PER_JOB_MAX, handle_steps
 from engine.service.replica import Replica
 from engine.service.writing.in_doubt import InDoubtStepCache
+from engine.service.writing.prepare_gate import PrepareGate
 from engine.service.writing.submission import Caller
 from tests.simulation.virtual_loop import virtually
 from tests.support.core.protocol_rows import laid_out, row
@@ -39,7 +41,7 @@ class Record:
         self.applier = self
         self.machine = self
         self.identity = SimpleNamespace(group=0)
-        self.deadlock_detector = SimpleNamespace(awaiting_proof={})
+        self.prepare_gate = PrepareGate(lambda: 1)
         self.recalls = SimpleNamespace(buckets=SimpleNamespace(has_buckets=False), may_create_debts=lambda _: False)
         self.duplicates, self.applied_index = 0, 7
         self.unapplied: list[TransactionState] = []
@@ -89,7 +91,7 @@ class Doubtful(Record):
 
     def __init__(self) -> None:
         super().__init__()
-        self.ledger_state = self.transaction_waiter = self
+        self.ledger_state = self
         self.is_open = True
 
     def find_accounts(self, accounts: Any) -> Any:
@@ -102,19 +104,8 @@ class Doubtful(Record):
     def find_unresolved_on(self, *_: Any) -> Any:
         return np.full((int(self.is_open), 4), 7)
 
-    find_overdue_on = find_unresolved_on
-
     def check_still_open(self, opened: Any) -> Any:
         return np.full(len(opened), self.is_open)
-
-    def describe_oldest_open(self, *_: Any) -> list[Any]:
-        return []
-
-    def drive(self, _: list[Any]) -> None:
-        """Somebody does."""
-
-    def now_ns(self) -> int:
-        return 1
 
     def _answers(self, record: StepRecord) -> StepResponses:
         answers = super()._answers(record)
@@ -248,7 +239,11 @@ async def test_follower_rejects_two_phase_commit_requests_with_not_leader() -> N
     assert failed.value.fault.reason == Reason.NOT_LEADER
 
 
-def test_prepare_blocked_by_an_undecided_transaction_is_relogged_only_if_a_retry_may_succeed() -> None:
+def test_prepare_blocked_by_an_undecided_transaction_is_relogged_only_if_a_retry_may_succeed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("engine.service.api.transaction_steps.handle_blocked_steps", AsyncMock())
+
     async def work() -> None:
         record = Doubtful()
 

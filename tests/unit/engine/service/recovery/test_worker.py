@@ -453,9 +453,11 @@ def test_recovery_request_timeout_doubles_after_each_timeout() -> None:
     async def story() -> None:
         delays_s, now_s, results = iter([9] * 5 + [99]), asyncio.get_running_loop().time, []
         sender = create_sender(lambda _: lambda _: asyncio.sleep(next(delays_s), blank_step_responses(1)))
+        query, replies = StepCommand(Step.ASK, 1, laid_out(row(), sides=((0, 1),))), asyncio.Queue()
         for _ in range(6):
             started_s = now_s()
-            reply = await sender.ask(StepCommand(Step.ASK, 1, laid_out(row(), sides=((0, 1),))))
+            sender.send(query, 0, lambda _, reply: replies.put_nowait(reply))
+            reply = await replies.get()
             results.append((round(now_s() - started_s), reply is not None))
         sender.close()
         await asyncio.sleep(1)

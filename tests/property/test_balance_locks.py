@@ -1,0 +1,117 @@
+"""Tests that the model, the kernel and a restarting store agree on locks and on withdrawals of single transfers."""
+
+from collections import Counter
+from copy import copy
+from random import Random
+
+import numpy as np
+import pytest
+
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepRecord
+from engine.core.formats.log_record import CONTROL_RULES, ISOLATION_RULES
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Flag, Kind
+from engine.core.kernel.arrays import BALANCE_LOCK_COUNT, LOCK_COLUMNS, SETTLING
+from engine.core.model.steps import ModelStepResult
+from engine.core.outcomes import Outcome
+from engine.storage.verify.verify import verify
+from tests.support.core.control_histories import AdjustingControlHistory
+from tests.support.core.histories import HERE
+from tests.support.core.step_histories import FAR_ACCOUNTS, OURS, StepHistory, run_step_history
+from tests.support.core.velocity_limit_histories import Limited
+from tests.support.core.withdrawal_histories import WithdrawalHistory
+from tests.support.storage.histories import ROOMY, scratch_folder
+from tests.support.storage.stored_twins import StoredTwins
+
+RECORDS = 24
+SITUATIONS = (
+    *("RELEASE plain WITHDRAWN", "ABORT plain WITHDRAWN", "single transfer fenced", "restarted with locks"),
+    *(f"lock column {column}" for column in range(LOCK_COLUMNS)),
+)
+
+
+class BalancingHistory(StepHistory):
+    """Often prepares a sweep, a payment from two sources, a reservation or the end of a reservation."""
+
+    def chain(self) -> PlannedTransaction:
+        if self.chance(2):
+            return super().chain()
+        legs, sides = self._draw_payment() if self.chance(2) else self._draw_reservation()
+        self.chains.append(build_transaction(b"".join(map(pack, legs)), TransactionPlan(tuple(sides), self.far[0])))
+        self.units.append(legs)
+        return self.chains[-1]
+
+    def _draw_reservation(self) -> tuple[list[Event], list[LegGroups]]:
+        event = Event(id=self.random.randbytes(16), kind=Kind.RESERVE, amount=5, ledger=1)
+        if holds := [record for record in self.model.history.values() if record.is_open and record.placement]:
+            hold, kind = self.random.choice(holds), self.random.choice((Kind.COMMIT, Kind.RELEASE, Kind.ADJUST))
+            event = event._replace(debit=hold.event.debit, credit=hold.event.credit, followed=hold.event.id)
+            return [event._replace(kind=kind, amount=0 if kind == Kind.RELEASE else 3)], [hold.placement.side]
+        debit, credit = self.random.sample(HERE, 2)
+        return [event._replace(debit=debit, credit=credit)], [LegGroups(OURS, OURS)]
+
+    def _draw_payment(self) -> tuple[list[Event], list[LegGroups]]:
+        flags = self.random.choice((Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT))
+        payment = Event(kind=Kind.POST, amount=self.random.choice((1, 20, 5000)), ledger=1)
+        legs, sides = list[Event](), list[LegGroups]()
+        for leg_flags in (flags,) if self.chance(2) else (flags | Flag.LINKED, Flag.REMAINDER):
+            direction = -1 if leg_flags != flags and (leg_flags & Flag.BALANCING_CREDIT or self.chance(2)) else 1
+            debit, credit = (self.random.choice(HERE), FAR_ACCOUNTS[0])[::direction]
+            legs.append(payment._replace(id=self.random.randbytes(16), debit=debit, credit=credit, flags=leg_flags))
+            sides.append(LegGroups(*(OURS, self.far[0])[::direction]))
+        return legs, sides
+
+
+HISTORY_TYPES = [
+    type(f"Balancing{base.__name__}", (BalancingHistory, base), {})
+    for base in (WithdrawalHistory, AdjustingControlHistory, StepHistory, Limited)
+]
+
+
+class LockTwins(StoredTwins):
+    """Also compares the locks after each record of steps and after each restart."""
+
+    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
+        result = super().apply_steps(record, timestamp_ns, self._random.choice((CONTROL_RULES, *[ISOLATION_RULES] * 7)))
+        is_single_decision = (record.steps["legs"] == 1) & (record.steps["step"] == Step.DECIDE)
+        self.events["single transfer fenced"] += (
+            Outcome.WITHDRAWN in self.responses.entries["reason"][is_single_decision]
+        )
+        self.events.update(f"lock column {column}" for _, column in self.model.locks)
+        self.compare_locks()
+        return result
+
+    def restore(self) -> None:
+        super().restore()
+        self.events["restarted with locks"] += bool(self.model.locks)
+        self.compare_locks()
+
+    def compare_locks(self) -> None:
+        for tables in (self.ledger_state.tables, self.machine.ledger_state.tables):
+            cells = np.argwhere(tables.locks).tolist()
+            locks = {(tables.accounts[row, :2].tobytes(), column): tables.locks[row, column] for row, column in cells}
+            assert locks == self.model.locks
+            assert tables.counters[BALANCE_LOCK_COUNT] == tables.locks[:, :SETTLING].sum()
+
+
+def play_history(seed: int) -> Counter[str]:
+    """Play a history on a store that crashes and restarts, and then verify the store from its first block."""
+    random = Random(seed)
+    with scratch_folder() as scratch:
+        twins = LockTwins(scratch / "data", ROOMY, copy(random))
+        try:
+            run_step_history(random, RECORDS, HISTORY_TYPES[seed % len(HISTORY_TYPES)], ISOLATION_RULES, twins)
+            twins.restore()
+            twins.machine.close()
+        finally:
+            twins.release()
+        assert verify(scratch / "data").head.hash == twins.machine.state_hash
+    return twins.events
+
+
+@pytest.mark.long
+def test_model_kernel_and_store_agree_on_locks_and_withdrawn_single_transfers() -> None:
+    events = sum(map(play_history, range(20)), Counter[str]())
+    assert [situation for situation in SITUATIONS if not events[situation]] == []
