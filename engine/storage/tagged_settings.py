@@ -19,7 +19,7 @@ from engine.core.formats.tagged_settings import (
 )
 from engine.core.kernel.accounts import CLOSED
 from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.outcomes import Outcome
 from engine.storage.account_metadata import AccountMetadataStore, list_metadata_changes
 from engine.storage.journal.block import Block
 
@@ -29,10 +29,12 @@ def apply_tagged_settings(
 ) -> bytes:
     """Apply the settings of an EVENTS record whose rows the kernel has just applied, and return its block's payload."""
     first_position, results = ledger_state.next_position - len(applied.rows), applied.results
-    positions, is_replay = results["position"].tolist(), (results["flags"] & int(ResultFlag.REPLAYED)).tolist()
+    # A result with any flag has stored no row. If it is in doubt, its position is the number of a leg.
+    is_stored = ((results["flags"] == 0) & (results["position"] != np.uint64(NO_POSITION))).tolist()
+    positions = results["position"].tolist()
     by_row, repeated_creations = dict[int, bytes](), dict[int, bytes]()
     for index, settings in decode_settings_payload(record.extra).by_row.items():
-        if not is_replay[index] and positions[index] != NO_POSITION:
+        if is_stored[index]:
             by_row[positions[index] - first_position] = settings
         elif results["outcome"].item(index) == Outcome.ACCOUNT_CREATED:
             repeated_creations[index] = settings

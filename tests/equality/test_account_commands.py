@@ -20,7 +20,11 @@ from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate, Limits
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest
-from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetAccountsRequest, UpdateAccountsRequest
+from postingengine.v1.posting_service_pb2 import (
+    CreateAccountsRequest,
+    GetAccountsRequest,
+    UpdateAccountsRequest,
+)
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.transfer_pb2 import Transfer
 from tests.equality.cluster import Layout
@@ -227,3 +231,34 @@ def test_a_transfer_shares_a_record_with_a_name_but_never_follows_a_long_limit()
         assert (await read_account(player)).name == "Shared"
 
     run(Layout(1), "account a\naccount w", test)
+
+
+def test_closing_a_split_account_stores_the_name_only_in_the_record_that_decides_it() -> None:
+    async def test(player: Player) -> None:
+        assert await send(player, build_update("u", 1, closed=True, name="New")) == ["ACCOUNT_UPDATED"]
+        assert [len(block.rows) for block in list_blocks(player) if b"New" in block.extra] == [1]
+
+    run(Layout(2, (("w", 0),)), "account w limit=debits overdraft=5\nsplit w", test)
+
+
+@pytest.mark.parametrize(
+    ("fields", "outcome", "name"),
+    [
+        ({"overdraft_limit": uint128(1)}, "LIMIT_BELOW_USE", ""),
+        ({"overdraft_limit": uint128(5), "debit_limits": Limits(day_max=uint128(1))}, "ACCOUNT_UPDATED", "New"),
+    ],
+)
+def test_a_stricter_limit_with_a_name_waits_for_a_prepared_payment(fields: Any, outcome: str, name: str) -> None:
+    async def test(player: Player) -> None:
+        state = player.cluster.nodes[0].replica.machine.ledger_state
+        player.cluster.be_late(1, 0.2)
+        payment = asyncio.create_task(play(player, "post w b 4 id=t => POSTED"))
+        while not (state.open_transaction_count or payment.done()):
+            await asyncio.sleep(0.001)
+        assert state.open_transaction_count == 1
+        assert await send(player, build_update("u", 1, name="New", **fields)) == [outcome]
+        assert state.open_transaction_count == 0
+        assert (await read_account(player)).name == name
+        await payment
+
+    run(Layout(2, (("w", 0), ("b", 1))), "account w limit=debits overdraft=5\naccount b", test)

@@ -14,7 +14,7 @@ from engine.core.account_controls import find_control_commands
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
 from engine.core.settings import owns_all_slots
-from engine.core.velocity_limits import names_velocity_limits
+from engine.core.velocity_limits import find_limit_commands, names_velocity_limits
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.account_codec import AccountCommands, encode_accounts, encode_updates
 from engine.rpc.batch import clamp_attempt, require_count
@@ -92,7 +92,7 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 # Within one group, that holds as soon as the update is applied. But a cross-group transfer may have been prepared
 # earlier and be decided later. A freeze is therefore logged immediately, which blocks new transfers, and answered after
 # the open ones have finished. Its timestamp is no earlier than any transfer on the account. An update that
-# sets a block or a maximum balance waits in the same way, but keeps the timestamp of its journal row.
+# sets a block or a limit waits in the same way, but keeps the timestamp of its journal row.
 
 FREEZE_TIMES_MAX: Final = 4096
 """Maximum number of account freezes whose completion time is remembered for retries.
@@ -137,7 +137,7 @@ class FreezeWaiter:
         await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
 
     async def wait_for_freezes(self, rows: Words, answered: BatchResponse, deadline_s: float) -> BatchResponse:
-        """Delay the results of freezes, closures and new controls until earlier cross-group transfers on those accounts
+        """Delay the results of freezes, closures and new limits until earlier cross-group transfers on those accounts
         finish.
 
         `rows` holds the account updates, shape (n, 16). Returns their final results. At `deadline_s` (event loop time),
@@ -145,7 +145,7 @@ class FreezeWaiter:
         """
         is_freeze_or_close = (rows.view(RECORD_DTYPE).reshape(-1)["flags"] & _FROZEN_OR_CLOSED) != 0
         restricts_transfers = is_freeze_or_close.copy()
-        restricts_transfers[find_control_commands(rows)] = True
+        restricts_transfers[find_limit_commands(rows)] = True
         items = np.flatnonzero(restricts_transfers & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
         if not len(items):
             return answered
