@@ -15,7 +15,7 @@ from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from postingengine import AccountUpdate, Client, Outcome, new_id
-from tests.release import fourth, requests, second, third
+from tests.release import fifth, fourth, requests, second, third
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster
@@ -142,3 +142,26 @@ def test_fourth_release_data_and_its_restored_backup_return_the_responses_record
     require_sound(cluster)
     with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
         assert fourth.read_all(client) == expected["reads"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("opened", ["hot"], indirect=True)
+def test_fifth_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
+    opened: Opened, tmp_path: Path
+) -> None:
+    cluster, expected = opened("fifth.tar.xz"), json.loads((STORED / "fifth.json").read_text())
+    with Client(cluster.router) as client:
+        assert fifth.read_all(client) == expected["reads"]
+        results = [*fifth.create_shared_accounts(client), *fifth.send_round(client, 0)]
+        assert fourth.describe_results(results) == expected["outcomes"]
+        assert all(result.replayed for result in results)
+        assert fifth.read_all(client) == expected["reads"]
+
+        for wallet in fifth.list_wallets(0)[1:]:  # The stored controls still apply, and the reservations are open.
+            assert client.post(wallet, fifth.SHOP, 1, ledger=1).outcome is Outcome.DEBITS_BLOCKED
+            assert client.post(fifth.BANK, wallet, fifth.BALANCE_MAX, ledger=1).outcome is Outcome.CREDIT_LIMIT_EXCEEDED
+            (hold,) = client.holds(wallet)
+            assert client.commit(hold.transfer.id, wallet, fifth.SHOP, ledger=1).moved == 30
+    require_sound(cluster)
+    with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
+        assert fifth.read_all(client) == expected["reads"]

@@ -1,12 +1,13 @@
 """Tests upgrades from the previous release and rollbacks to it, with real processes of both releases under load.
 
-Set PREVIOUS_RELEASE to a folder with the source of commit 59b1e38d, as `.ci/run` does. That source runs with this
+Set PREVIOUS_RELEASE to a folder with the source of commit de45fffd, as `.ci/run` does. That source runs with this
 checkout's dependencies. The tests are skipped without the variable.
 """
 
 import asyncio
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -15,22 +16,23 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-import grpc
 import msgspec
 import pytest
 
-from engine.core.bounds import LEGACY_CHAIN_LEGS_MAX
+from engine.core.formats.log_record import read_format_version
+from engine.replication.interface import LEVEL_8
 from engine.storage.archive.manifest import is_archive, read_manifest
+from engine.storage.archive.reader import read_blocks
+from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
 from engine.storage.store import Store
+from postingengine import Account, AsyncClient, Client, Fault, Outcome, Result, id_of_name
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
+from tests.release import fifth
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.caller import Caller
@@ -50,6 +52,7 @@ EAGER_PADDING_COMMAND: Final = (
 )
 """Runs the code under test so that it pads even a small store."""
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
+PREVIOUS_RECORD_VERSION: Final = 18
 GROUPS: Final = 2
 STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
@@ -67,13 +70,6 @@ class RetryingCaller(BatchCaller):
 
     def _new_ask(self) -> Ask:
         return self.books.unknown.pop(0) if len(self.books.unknown) > UNANSWERED_REQUESTS_MAX else super()._new_ask()
-
-    def build_long_chain(self) -> Ask:
-        """Return a cross-group chain that is too long for the previous release."""
-        legs = [self._transfer(*self.random.sample(self.banks, 2), 1) for _ in range(LEGACY_CHAIN_LEGS_MAX + 1)]
-        for leg in legs[:-1]:
-            leg.flags.append(TRANSFER_FLAG_LINKED)
-        return Ask(legs)
 
     async def _post(self, stub, asks, call_s=CALL_S) -> bool:
         if call_s == CALL_S:  # `settle` has a longer timeout, and needs no pause.
@@ -241,12 +237,11 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     path.write_bytes(msgspec.yaml.encode(config))
     cluster = open_old_cluster(path.parent)
     caller = await open_caller(cluster)
-    long_chain = caller.build_long_chain()
 
     # The first upgrade. The old router retries the new router's requests before and after group 1 is upgraded.
     # The first command runs on the main thread, because the fork server ends with the thread that started it.
     pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
-    assert "format level 7" in pinning.stdout, pinning.stderr
+    assert f"format level {LEVEL_8}" in pinning.stdout, pinning.stderr
     await switch_group_with_open_transactions(cluster, caller, is_old=False)
     await retry_runs_through_old_router(cluster, caller, "router-before-decide-sent")
     async with load(cluster, caller, *cluster.routers):
@@ -257,7 +252,8 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     async with load(cluster, caller, *cluster.routers):
         await restart(cluster, "router1")
         await wait_for_transfers(caller)
-    assert "upgrade --finalize" in await read_fault(cluster, long_chain)
+    with pytest.raises(Fault, match="upgrade --finalize"):
+        await create_account_in_new_format(cluster)
 
     # The rollback.
     run_old("upgrade", "--check", "--folder", cluster.folder, "--deadline", HEAL_S_MAX)
@@ -288,24 +284,73 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
         await wait_for_transfers(caller)
     await caller.settle()
     assert await caller.check_answers(caller.books.told) == []
-    caller.books.unknown.append(long_chain)
     await check_books(cluster, caller, "router1")
-    assert long_chain.took_effect
+    assert (await create_account_in_new_format(cluster)).outcome is Outcome.ACCOUNT_CREATED
     assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
-    for name in cluster.nodes:  # The archive's outcomes are verified above, and the model is slow on the long chain.
+    for name in cluster.nodes:  # The archive's outcomes are verified above.
         result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
         assert result.returncode == 0, result.stderr
 
 
-async def read_fault(cluster: MixedCluster, chain: Ask) -> str:
-    """Post a chain, and return the message of its first leg's fault."""
-    async with open_channel(cluster.router) as channel:
-        request = PostTransfersRequest(transfers=chain.legs)
-        try:
-            response = await PostingServiceStub(channel).PostTransfers(request, timeout=HEAL_S_MAX, wait_for_ready=True)
-        except grpc.aio.AioRpcError as error:
-            return error.details()
-        return response.results[0].fault.message
+def test_stored_folder_of_the_previous_release_survives_an_upgrade_a_rollback_and_a_final_upgrade(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    def switch(*names: str, is_old: bool) -> None:
+        """Kill processes, so that the other release must replay their logs, and check that no response changes."""
+        with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+            reads = fifth.read_all(client, len(rounds))
+        for name in names:
+            cluster.kill(name)
+        asyncio.run(restart(cluster, *names, is_old=is_old))
+        with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+            retries = list(fifth.send_round(client, len(rounds) - 1))
+            assert [(result.outcome, result.moved) for result in retries] == rounds[0]
+            assert all(result.replayed for result in retries)
+            assert fifth.read_all(client, len(rounds)) == reads
+
+    def send_next_round() -> None:
+        with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+            rounds.append([(result.outcome, result.moved) for result in fifth.send_round(client, len(rounds))])
+        assert rounds[-1] == rounds[0]
+
+    def run_upgrade(*options: str) -> str:
+        result = run("upgrade", *options, "--server", cluster.router, timeout_s=HEAL_S_MAX)
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    shutil.unpack_archive(Path(fifth.__file__).with_name("fifth.tar.xz"), tmp_path)
+    cluster, rounds = open_old_cluster(tmp_path / "folder"), list[list[object]]()
+    send_next_round()
+    assert f"format level {LEVEL_8}" in run_upgrade("--reversible", "--no-restart")
+    switch("a", "1a", "router", is_old=False)
+    send_next_round()
+    assert read_newest_record_version(cluster) == PREVIOUS_RECORD_VERSION
+
+    switch("a", "1a", "router", is_old=True)
+    send_next_round()
+
+    switch("a", "1a", "router", is_old=False)
+    assert "The upgrade is final" in run_upgrade("--finalize")
+    send_next_round()
+    assert read_newest_record_version(cluster) > PREVIOUS_RECORD_VERSION
+    with pytest.raises(AssertionError, match="may be unable to read"):
+        run_old("upgrade", "--check", "--folder", cluster.folder, "--deadline", HEAL_S_MAX)
+    assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
+    assert cluster.verify(cluster.nodes) == []
+
+
+def read_newest_record_version(cluster: MixedCluster) -> int:
+    """Return the highest version of a log record in any group's journal."""
+    archive = cluster.folder / "archive"
+    blocks = (data for group in back_up(cluster, archive).groups for _, data in read_blocks(archive, group))
+    return max(read_format_version(decode_block(data).preamble) for data in blocks)
+
+
+async def create_account_in_new_format(cluster: MixedCluster) -> Result:
+    """Create an account whose maximum balance has more digits than the previous release's record has room for."""
+    account = Account(id_of_name("precise"), 1, balance_max=10**18 + 1)
+    async with AsyncClient(cluster.router, timeout_s=HEAL_S_MAX) as client:
+        return await client.create_account(account)
 
 
 async def list_open_transactions(cluster: MixedCluster, group: int) -> list[OpenChain]:

@@ -40,9 +40,10 @@ from tests.support.released_api import describe_http_routes, seen_of_client, see
 
 GOLDEN = TESTS / "golden"
 RELEASES = {
-    name: json.loads((GOLDEN / f"{name}_release.json").read_text()) for name in ("first", "second", "third", "fourth")
+    name: json.loads((GOLDEN / f"{name}_release.json").read_text())
+    for name in ("first", "second", "third", "fourth", "fifth")
 }
-"""What programs and scripts saw of commits ce02de2, 6013257c, 351d2de2 and 59b1e38d."""
+"""What programs and scripts saw of commits ce02de2, 6013257c, 351d2de2, 59b1e38d and de45fffd."""
 KEPT = frozenset({"--money-in"})
 """Options whose default is what was said before, and at first what it was."""
 each_release = pytest.mark.parametrize("seen_then", RELEASES.values(), ids=RELEASES)
@@ -104,7 +105,7 @@ def test_cli_commands_options_and_defaults_stay_backward_compatible(seen_then: A
 
 def test_http_api_keeps_every_previously_released_route_and_parameter() -> None:
     routes = describe_http_routes(build_document(OPERATIONS, needs_tokens=False))
-    for route, parameters in RELEASES["fourth"]["http"].items():
+    for route, parameters in (*RELEASES["fourth"]["http"].items(), *RELEASES["fifth"]["http"].items()):
         assert set(parameters) <= set(routes[route]), route
 
 

@@ -1,10 +1,11 @@
-"""Tests that the folder of commit 59b1e38d holds that release's formats, and that its logs replay to the same bytes."""
+"""Tests that the folders of 59b1e38d and de45fffd hold their new formats, and that their logs replay exactly."""
 
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from engine.core.formats.log_record import RecordKind, read_format_version, read_record_kind
@@ -22,15 +23,23 @@ from engine.storage.store import Store
 from tests.support.storage.histories import ROOMY
 
 
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    target = tmp_path_factory.mktemp("fourth")
-    shutil.unpack_archive(Path(__file__).with_name("fourth.tar.xz"), target)
+def unpack(release: str, target: Path) -> Path:
+    shutil.unpack_archive(Path(__file__).with_name(f"{release}.tar.xz"), target)
     return target / "folder"
 
 
-def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that_release(folder: Path) -> None:
-    archive = folder / "archive"
+@pytest.fixture(scope="module")
+def fourth(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack("fourth", tmp_path_factory.mktemp("fourth"))
+
+
+@pytest.fixture(scope="module")
+def fifth(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack("fifth", tmp_path_factory.mktemp("fifth"))
+
+
+def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that_release(fourth: Path) -> None:
+    archive = fourth / "archive"
     manifest = read_manifest(archive)
     assert manifest.refers_to_cold_storage
     blocks = [decode_block(data) for group in manifest.groups for _, data in read_blocks(archive, group)]
@@ -43,20 +52,42 @@ def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that
     assert {text[0] for payload in payloads for _, text in decode_texts(payload)} >= {4, 5, 6, 7}
 
 
-def test_fourth_release_fixture_contains_cold_storage_history_and_a_compact_journal_block(folder: Path) -> None:
+def test_fourth_release_fixture_contains_cold_storage_history_and_a_compact_journal_block(fourth: Path) -> None:
     compact_count = 0
-    for path in folder.glob("group-*/a/store"):
+    for path in fourth.glob("group-*/a/store"):
         with Store(path) as store, store.environment.begin(db=store.environment.open_db(DATABASE)) as transaction:
             assert store.cold.hot_start.position
             compact_count += sum(is_compact(block) for _, block in transaction.cursor())
-    assert compact_count and any(folder.glob("cold/*/group-*/views/*/*.zst"))
+    assert compact_count and any(fourth.glob("cold/*/group-*/views/*/*.zst"))
+
+
+def test_fifth_release_fixture_contains_controls_block_reasons_replaced_names_and_indexed_updates(fifth: Path) -> None:
+    archive = fifth / "archive"
+    blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
+    kinds = {read_record_kind(block.preamble) for block in blocks if read_format_version(block.preamble) == 18}
+    assert kinds == {RecordKind.EVENTS, RecordKind.STEPS}, "account commands, and aborts because of a block"
+    payloads = [block.extra for block in blocks if read_record_kind(block.preamble) == RecordKind.TEXTS]
+    assert 8 in {text[0] for payload in payloads for _, text in decode_texts(payload)}
+    for replica in (fifth / "group-0/a", fifth / "group-1/a"):
+        assert any(key.startswith(b"v") for key in read_database(replica / "store", b"beside"))
+        sections = read_database(replica / "views", b"entries")
+        assert any(key[-1] == 255 and len(words) > 8 for key, words in sections.items())
+
+
+def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
+    with (
+        lmdb.open(str(folder), max_dbs=1, readonly=True, lock=False) as environment,
+        environment.begin(db=environment.open_db(name, create=False)) as transaction,
+    ):
+        return dict(iter(transaction.cursor()))
 
 
 @pytest.mark.parametrize("group", [0, 1])
-def test_fourth_release_log_replays_to_the_state_hash_that_release_stored(
-    folder: Path, tmp_path: Path, group: int
+@pytest.mark.parametrize("release", ["fourth", "fifth"])
+def test_log_of_a_release_replays_to_the_state_hash_that_the_release_stored(
+    request: pytest.FixtureRequest, tmp_path: Path, release: str, group: int
 ) -> None:
-    replica = folder / f"group-{group}" / "a"
+    replica = request.getfixturevalue(release) / f"group-{group}" / "a"
     with (
         open_folder(tmp_path, FolderIdentity("0" * 32, group, "a")) as new_folder,
         closing(open_state_machine(new_folder, group, ROOMY)[0]) as machine,
