@@ -1,7 +1,7 @@
 # Prometheus alert rules for the posting engine. List this file under `rule_files` in prometheus.yml.
 # The labels cluster, group, replica, router and gateway come from the file that `posting-engine targets` writes. Targets of
 # a standby cluster also have the label standby. Some rules exclude them, because a standby has no leaders or backups.
-# alerts_test.yml tests the rules against simulated outages.
+# alerts_test.yml tests the rules against simulated outages, and business_alerts_test.yml against changes in traffic.
 groups:
   - name: posting-engine
     rules:
@@ -208,3 +208,65 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The gateway {{ $labels.gateway }} uses nearly all of its core
+
+  # The cluster is healthy, but the business on it has changed. Adapt these thresholds to your traffic.
+  - name: posting-engine-business
+    interval: 1m
+    rules:
+      # The current share counts refusals, because a restarted router that posts nothing has no series for `posted`.
+      - alert: PostingEngineApprovalRateDropped
+        expr: |
+          1 - sum by (cluster) (increase(posting_engine_router_transfers_total{outcome!="posted"}[15m]))
+            / (sum by (cluster) (increase(posting_engine_router_transfers_total[15m])) >= 100)
+          < sum by (cluster) (increase(posting_engine_router_transfers_total{outcome="posted"}[1d] offset 1h))
+            / sum by (cluster) (increase(posting_engine_router_transfers_total[1d] offset 1h)) - 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Only {{ $value | humanizePercentage }} of transfers are approved, over 10 points fewer than in the last day
+
+      # Every replica counts each row, and a cross-group transfer has at most one `decide` row. A cluster that
+      # has run for two hours without a reversal has no such series, and gets a usual share of 0.
+      - alert: PostingEngineReversalsHigh
+        expr: |
+          (
+            sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
+              kind="reverse", outcome="posted", step=~"local|decide", standby=""}[1h]))) >= 20
+          ) / sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
+              kind=~"post|commit", outcome="posted", step=~"local|decide", standby=""}[1h])))
+          > 0.01 + 2 * (
+            sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
+              kind="reverse", outcome="posted", step=~"local|decide", standby=""}[1d] offset 1h)))
+            / sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
+              kind=~"post|commit", outcome="posted", step=~"local|decide", standby=""}[1d] offset 1h)))
+            or 0 * count by (cluster) (posting_engine_journal_rows_total offset 2h)
+          )
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Reversals are {{ $value | humanizePercentage }} of payments, over twice their share in the last day
+
+      - alert: PostingEngineOldReservations
+        expr: max by (cluster, group) (posting_engine_stale_reservations{standby=""}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Group {{ $labels.group }} has {{ $value }} open reservations that are older than a week
+
+      - alert: PostingEngineUnmatchedItems
+        expr: sum by (cluster, account) (max by (cluster, account, age) (posting_engine_match_open_items{age=~"8-30|31 or more"})) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Account {{ $labels.account }} has {{ $value }} unmatched items that are older than a week
+
+      # The delay ignores the first event after a quiet period, which briefly shows the length of that period.
+      - alert: PostingEngineSubscriptionBehind
+        expr: |
+          max by (cluster, subscription) (
+            min by (cluster, group, subscription) (posting_engine_subscription_lag_seconds{standby=""})
+          ) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The subscription {{ $labels.subscription }} is {{ $value | humanizeDuration }} behind

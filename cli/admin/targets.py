@@ -43,6 +43,16 @@ def _parse_gateway(url: str) -> tuple[str, str]:
     return parts.scheme, parts.netloc
 
 
+def _parse_matcher(address: str) -> str:
+    """Return the metrics address of a `match --follow` process. Raises ValueError."""
+    parts = urlsplit(f"//{address}")
+    if parts.netloc != address or "@" in address or parts.hostname in (None, *WILDCARD_HOSTS) or not parts.port:
+        raise ValueError(
+            f"{address!r} is not HOST:PORT: give the address at which Prometheus reaches `match --metrics`"
+        )
+    return address
+
+
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), required=False)
 @click.option(
@@ -53,20 +63,34 @@ def _parse_gateway(url: str) -> tuple[str, str]:
     multiple=True,
     help="URL or host:port of an HTTP gateway, which cluster.yml does not list. May be repeated.",
 )
+@click.option(
+    "--matcher",
+    "matchers",
+    type=_parse_matcher,
+    metavar="HOST:PORT",
+    multiple=True,
+    help="The --metrics address of a `match --follow` process. May be repeated.",
+)
 @folder_option
 @config_option
-def targets(file: Path | None, gateways: Sequence[tuple[str, str]], folder: Path, config_path: Path | None) -> None:
+def targets(
+    file: Path | None,
+    gateways: Sequence[tuple[str, str]],
+    matchers: Sequence[str],
+    folder: Path,
+    config_path: Path | None,
+) -> None:
     """Write the cluster's Prometheus scrape targets.
 
     Reads cluster.yml and writes the targets to FILE, or prints them if FILE is omitted. Prometheus loads FILE through
     `file_sd_configs` and reloads it after each change; see monitoring/prometheus.yml.
 
-    Each target has the label `cluster`, and either `group` and `replica`, `router` or `gateway`. A standby's targets
-    also have the label `standby`.
+    Each target has the label `cluster`, and either `group` and `replica`, `router`, `gateway` or `matcher`. A
+    standby's targets also have the label `standby`.
     """
     path = config_path or folder / FILE_NAME
     config = load_config(path)
-    scrape_targets = list(build_scrape_targets(config, gateways))
+    scrape_targets = list(build_scrape_targets(config, gateways, matchers))
     if not scrape_targets:
         message = (
             f"no process in {path} has a metrics address: give each process an address, such as metrics: 9100, and "
@@ -84,7 +108,9 @@ def targets(file: Path | None, gateways: Sequence[tuple[str, str]], folder: Path
         ) from error
 
 
-def build_scrape_targets(config: ClusterConfig, gateways: Sequence[tuple[str, str]]) -> Iterator[ScrapeTarget]:
+def build_scrape_targets(
+    config: ClusterConfig, gateways: Sequence[tuple[str, str]], matchers: Sequence[str]
+) -> Iterator[ScrapeTarget]:
     """Yield a Prometheus target, in `file_sd_configs` format, for each process that serves metrics."""
     common_labels = {"job": PROMETHEUS_JOB, "cluster": config.cluster_id}
     if config.standby is not None:  # A standby has the same cluster id as its primary, and it has no leader.
@@ -101,6 +127,8 @@ def build_scrape_targets(config: ClusterConfig, gateways: Sequence[tuple[str, st
     for scheme, address in gateways:
         labels = common_labels | {"gateway": address} | ({"__scheme__": scheme} if scheme else {})
         yield {"targets": [address], "labels": labels}
+    for address in matchers:  # `match` serves its metrics without TLS, even for a secure cluster.
+        yield {"targets": [address], "labels": common_labels | {"matcher": address, "__scheme__": "http"}}
 
 
 def _build_process_target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[ScrapeTarget]:

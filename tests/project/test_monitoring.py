@@ -19,14 +19,18 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from apps.common.values import id_text
 from apps.gateway.monitoring import GatewayMetrics
 from cli.main import posting_engine
 from engine.config import ClusterConfig, ColdHistoryConfig, metrics_address, split_address
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, SubscriptionAction
 from postingengine.v1.transfer_pb2 import TransferKind
+from tests.support.apps.statement_files import CAMT
 from tests.support.clusters.running_cluster import Running, running, two_groups
 from tests.support.clusters.running_node import identity, write_cluster
+from tests.support.manual.runbook import advised
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.security.secure_cluster import secured, shop
@@ -36,7 +40,16 @@ NAMES: Final = re.compile(r"\b(?:posting_engine|process)_[a-z_]+")
 OF_HISTOGRAMS: Final = re.compile(r"_(bucket|sum|count)$")
 WAIT_S_MAX: Final = 60.0
 SCRAPE_S: Final = 0.2
-MAY_BE_EMPTY: Final = {"Failed requests", "Hot accounts", "Subscription lag", "Gateway responses", "Gateway latency"}
+MAY_BE_EMPTY: Final = {
+    "Failed requests",
+    "Hot accounts",
+    "Subscription lag",
+    "Gateway responses",
+    "Gateway latency",
+    "Unmatched items",
+    "Unmatched amount",
+    "Subscription delay",
+}
 """Panels without figures while nothing of the kind happened."""
 
 
@@ -64,7 +77,7 @@ def program(name: str) -> str:
 @pytest.mark.long
 def test_alert_rules_fire_in_each_outage_but_not_in_a_rolling_restart() -> None:
     tried = subprocess.run(
-        [program("promtool"), "test", "rules", "alerts_test.yml"],
+        [program("promtool"), "test", "rules", "alerts_test.yml", "business_alerts_test.yml"],
         cwd=MONITORING,
         capture_output=True,
         text=True,
@@ -107,6 +120,7 @@ async def test_live_cluster_exports_every_metric_used_by_alerts_and_panels(tmp_p
     reference = (ROOT / "docs" / "reference" / "metrics.md").read_text()
     assert not [name for name in names if name.startswith("posting_engine_") and f"`{name}`" not in reference]
     names |= set(re.findall(r"^# TYPE (\w+)", GatewayMetrics(int).render().decode(), re.MULTILINE))
+    names |= set(NAMES.findall(reference.partition("## `match --follow`")[2]))
     assert len(asked) > 20
     assert not [name for name in asked if name not in names and OF_HISTOGRAMS.sub("", name) not in names]
 
@@ -218,10 +232,36 @@ async def test_real_prometheus_has_data_for_each_panel_and_fires_no_false_alert(
         await looking
 
 
-def targets(config: ClusterConfig, folder: Path) -> Any:
+@pytest.mark.long
+async def test_runbook_commands_show_the_cause_of_each_business_alert(tmp_path: Path) -> None:
+    async def follow(words: list[str]) -> str:
+        values = {"DATE": "2020-01-01", "ACCOUNT": id_text(bank)}
+        return await cluster.command(*(values.get(word, word) for word in words), "--json")
+
+    async with running(two_groups(tmp_path)) as cluster:
+        (bank,), (seller,) = cluster.accounts(0), cluster.accounts(1)
+        await cluster.node.make_accounts(bank, seller)
+        payment, refusal = cluster.pay(bank, seller, 5), cluster.pay(bank, identity(404))
+        reversal = cluster.pay(bank, seller, 5, kind=TransferKind.TRANSFER_KIND_REVERSE, followed=payment.id)
+        hold = cluster.pay(bank, seller, 5, kind=TransferKind.TRANSFER_KIND_RESERVE)
+        await cluster.post(payment, refusal, reversal, hold)
+        (tmp_path / "statement.xml").write_text(CAMT)
+        await cluster.command("match", str(tmp_path / "statement.xml"), "--account", id_text(bank))
+        action, places = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE, [GroupPosition(group=0), GroupPosition(group=1)]
+        request = KeepPlaceRequest(subscription="books", instance=bank, action=action, places=places)
+        await cluster.node.posting.KeepPlace(request, timeout=WAIT_S_MAX)
+
+        assert id_text(refusal.id) in await follow(advised("ApprovalRateDropped"))
+        assert id_text(reversal.id) in await follow(advised("ReversalsHigh"))
+        assert id_text(hold.id) in await follow(advised("OldReservations"))
+        assert "INVOICE-17" in await follow(advised("UnmatchedItems"))
+        assert "books" in await follow(advised("SubscriptionBehind"))
+
+
+def targets(config: ClusterConfig, folder: Path, *options: str) -> Any:
     """What the command prints."""
     done = CliRunner().invoke(
-        posting_engine, ["targets", "--config", str(write_cluster(config, folder))], standalone_mode=False
+        posting_engine, ["targets", *options, "--config", str(write_cluster(config, folder))], standalone_mode=False
     )
     if done.exception is not None:
         raise done.exception
@@ -247,6 +287,16 @@ def test_scrape_targets_have_identity_labels_and_reachable_addresses(tmp_path: P
 def test_scrape_targets_command_rejects_an_invalid_gateway_address(url: str) -> None:
     result = CliRunner().invoke(posting_engine, ["targets", "--gateway", url])
     assert result.exit_code == ExitCode.USAGE and "--gateway" in result.output
+
+
+def test_matcher_is_scraped_without_tls_under_the_label_of_its_cluster(tmp_path: Path) -> None:
+    config = secured(two_groups(tmp_path), tmp_path)
+    labels = {"job": "posting-engine", "cluster": config.cluster_id, "matcher": "127.0.0.1:7500", "__scheme__": "http"}
+    assert targets(config, tmp_path, "--matcher", "127.0.0.1:7500")[-1] == {
+        "targets": ["127.0.0.1:7500"],
+        "labels": labels,
+    }
+    assert "is not HOST:PORT" in CliRunner().invoke(posting_engine, ["targets", "--matcher", "7500"]).output
 
 
 def test_scrape_targets_of_a_standby_have_the_standby_label(tmp_path: Path) -> None:

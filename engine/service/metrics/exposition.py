@@ -374,9 +374,18 @@ class NodeMetrics:
             "Journal rows that a named subscription has not processed yet.",
             labels=("subscription",),
         )
+        subscription_age = GaugeMetricFamily(
+            PREFIX + "subscription_lag_seconds",
+            "Age of the last journal row that a named subscription has processed; 0 if no row is waiting.",
+            labels=("subscription",),
+        )
         for cursor in filterfalse(is_pin, self._replica.machine.ledger_state.cursors):
-            subscription_lag.add_metric((cursor.subscription,), max(0, ledger_values.next_position - cursor.position))
+            lag_rows = max(0, ledger_values.next_position - cursor.position)
+            age_s = _age_s(cursor.before_ns) if cursor.before_ns else self._replica.uptime_ms() / 1000
+            subscription_lag.add_metric((cursor.subscription,), lag_rows)
+            subscription_age.add_metric((cursor.subscription,), age_s if lag_rows else 0)
         yield subscription_lag
+        yield subscription_age
 
     def _reused_id_metrics(self, next_position: int) -> Iterator[Metric]:
         findings = self._replica.reused_ids

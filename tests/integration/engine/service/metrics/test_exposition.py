@@ -97,6 +97,10 @@ async def test_metrics_report_subscription_lag(tmp_path: Path) -> None:
         behind = (await figures(address))["posting_engine_subscription_lag_rows", "books"]
         await node.post(transfer(200, BANK, BOB))
         later = (await figures(address))["posting_engine_subscription_lag_rows", "books"]
+        assert (await figures(address))["posting_engine_subscription_lag_seconds", "books"] > 0
+        request.places[0].position = 5 + int(later)
+        await node.posting.KeepPlace(request, timeout=10)
+        assert (await figures(address))["posting_engine_subscription_lag_seconds", "books"] == 0
     assert (behind, later) == (1 + 3 + 31 - 5, behind + 1), "settings, accounts, and transfers"
 
 
