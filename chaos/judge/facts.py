@@ -167,6 +167,19 @@ class RunningTotal:
         return self._totals[bisect_left(self._times, time_ns)]
 
 
+class Periods:
+    """A set of periods, each given by its first and last nanosecond."""
+
+    def __init__(self, periods: Sequence[tuple[int, int]]) -> None:
+        """Index the periods, which may overlap and may come in any order."""
+        self._starts = RunningTotal((start_ns, 1) for start_ns, _ in periods)
+        self._ends = RunningTotal((end_ns, 1) for _, end_ns in periods)
+
+    def overlap(self, from_ns: int, until_ns: int) -> bool:
+        """Return whether any of the periods shares an instant with the given one."""
+        return self._starts.before(until_ns + 1) > self._ends.before(from_ns)
+
+
 def moves_money(leg: RecordedLeg) -> bool:
     """Return whether a leg moves money, rather than only reserving or releasing it."""
     return leg.kind in ("POST", "COMMIT", "REVERSE")

@@ -4,7 +4,7 @@ from itertools import accumulate
 from typing import Final
 
 from chaos.history import CLOCK_FAULT
-from chaos.judge.facts import NEVER, HistoryFacts, RunningTotal
+from chaos.judge.facts import NEVER, HistoryFacts, Periods
 
 SKEW_MARGIN_NS: Final = 5 * 10**9
 """The clocks count as wrong for this long before and after a payment whose booking time lies outside its call."""
@@ -31,9 +31,5 @@ class ClusterClock:
         ]
         # A group's time never goes back, so it can stay ahead long after a clock fault was undone.
         periods += [(note.at_ns, NEVER) for note in facts.history.notes if note.kind == CLOCK_FAULT]
-        self._starts = RunningTotal((start_ns, 1) for start_ns, _ in periods)
-        self._ends = RunningTotal((end_ns, 1) for _, end_ns in periods)
-
-    def may_be_skewed(self, from_ns: int, until_ns: int) -> bool:
-        """Return whether the history suggests that a group's clock was wrong during a period."""
-        return self._starts.before(until_ns + 1) > self._ends.before(from_ns)
+        self.skewed = Periods(periods)
+        """The periods in which a group's clock may have been wrong."""

@@ -7,7 +7,7 @@ A transfer has the counters "posted" (0 or 1) and "reversed". A reservation also
 The counters ignore expiries. A condition allows for them instead (see `ReservationEffects`).
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from math import inf
 from typing import Final
@@ -23,7 +23,16 @@ from chaos.history import (
     RecordedLeg,
 )
 from chaos.judge.control_periods import ControlPeriods
-from chaos.judge.facts import AMOUNT_ALL, NEVER, POSTED, HistoryFacts, ObservedPayment, is_variable, moves_money
+from chaos.judge.facts import (
+    AMOUNT_ALL,
+    NEVER,
+    POSTED,
+    HistoryFacts,
+    ObservedPayment,
+    Periods,
+    is_variable,
+    moves_money,
+)
 from chaos.judge.serializability.clocks import ClusterClock
 from chaos.judge.serializability.operations import Condition, CounterKey, Operation
 from chaos.judge.serializability.reservations import ReservationEffects
@@ -48,6 +57,8 @@ class LedgerModel:
         groups = {result.group for payment in facts.payments for result in payment.first_results or ()}
         groups |= {balance.group or 0 for call in facts.answered_calls(BALANCES) for balance in call.result}
         self._has_several_groups = len(groups) > 1
+        self._split_accounts = facts.multi_group_accounts | _find_split_accounts(facts)
+        self._forced = _index_forced_legs(facts) if self._has_several_groups else {}
         self._changed_accounts = facts.overdrafts | _find_changed_accounts(facts)
         self._unknown_since_ns: dict[str, int] = {}
         """For each account or transfer id, when the first payment with an unknown effect on it was sent."""
@@ -87,7 +98,7 @@ class LedgerModel:
         description = f"call {call.number} read the balance of {', '.join(call.names)}"
         operation = Operation(description, call.sent_ns, call.responded_ns or 0)
         # Across groups, a read of several, split or busy accounts relies on the order of booking times.
-        if self._has_several_groups and self._clock.may_be_skewed(operation.sent_ns, operation.responded_ns):
+        if self._has_several_groups and self._clock.skewed.overlap(operation.sent_ns, operation.responded_ns):
             operation.is_skipped = True
             return operation
         for name, balance in balances:
@@ -170,8 +181,13 @@ class LedgerModel:
         if leg.kind in ("COMMIT", "RELEASE") or not self._knows_limits(leg):
             return
         amount = self._reservations.reserved_changes.get(leg.id, 0) if leg.kind == "ADJUST" else leg.amount
-        period, is_forced = (operation.sent_ns, operation.responded_ns), "FORCE" in leg.flags
-        balances_debit, balances_credit = "BALANCING_DEBIT" in leg.flags, "BALANCING_CREDIT" in leg.flags
+        period = operation.sent_ns, operation.responded_ns
+        # FORCE does not wait for a prepared leg, so a concurrent one can take the funds or room that the leg has found.
+        sides = self._forced.keys() & {(leg.debit, "debit"), (leg.credit, "credit")}
+        is_forced = "FORCE" in leg.flags or any(self._forced[side].overlap(*period) for side in sides)
+        # A balancing leg locks only one bucket of a split account.
+        balances_debit = "BALANCING_DEBIT" in leg.flags and leg.debit not in self._split_accounts
+        balances_credit = "BALANCING_CREDIT" in leg.flags and leg.credit not in self._split_accounts
         has_added_limit = self._periods.find_certain(Control.BALANCE_LIMIT, leg.debit, *period)
         is_limited = self._facts.history.accounts[leg.debit].is_limited or has_added_limit
         has_maximum = self._periods.find_certain(Control.BALANCE_MAX, leg.credit, *period)
@@ -181,9 +197,9 @@ class LedgerModel:
             self._require(operation, (leg.debit, "funds"), amount, inf)
         if amount > 0 and (balances_credit or (has_maximum and not is_forced)):
             self._require(operation, (leg.credit, "exposure"), -inf, max(maxima) - amount)
-        if is_capped and balances_debit and not balances_credit:
+        if is_capped and balances_debit and "BALANCING_CREDIT" not in leg.flags:
             self._require(operation, (leg.debit, "funds"), -inf, amount)
-        if is_capped and balances_credit and not balances_debit:
+        if is_capped and balances_credit and "BALANCING_DEBIT" not in leg.flags:
             self._require(operation, (leg.credit, "exposure"), min(maxima) - amount, inf)
 
     def _explain_refusal(self, operation: Operation, payment: ObservedPayment) -> None:
@@ -209,7 +225,7 @@ class LedgerModel:
 
     def _knows_limits(self, leg: RecordedLeg) -> bool:
         """Return whether a leg's limits are known and exact. A bucket may not know that FORCE overdrew its account."""
-        may_miss_debt = leg.debit in self._facts.forced_accounts and leg.debit in self._facts.multi_group_accounts
+        may_miss_debt = leg.debit in self._facts.forced_accounts and leg.debit in self._split_accounts
         return not may_miss_debt and self._changed_accounts.isdisjoint((leg.debit, leg.credit))
 
 
@@ -218,6 +234,26 @@ def _has_unknown_effect(payment: ObservedPayment) -> bool:
         return payment.took_effect is None
     results = zip(payment.sent_legs, payment.responses[0][1], strict=True)
     return any(result.moved is None and (is_variable(leg) or leg.amount == AMOUNT_ALL) for leg, result in results)
+
+
+def _index_forced_legs(facts: HistoryFacts) -> dict[tuple[str, str], Periods]:
+    """Return the calls of the posted legs with FORCE, by account and side."""
+    calls = defaultdict[tuple[str, str], list[tuple[int, int]]](list)
+    for payment in facts.payments:
+        for leg in payment.legs:
+            if payment.took_effect and "FORCE" in leg.flags:
+                for side in ((leg.debit, "debit"), (leg.credit, "credit")):
+                    calls[side].append((payment.first_sent_ns, payment.first_response_ns))
+    return {side: Periods(periods) for side, periods in calls.items()}
+
+
+def _find_split_accounts(facts: HistoryFacts) -> set[str]:
+    return {
+        name
+        for call in facts.answered_calls(BALANCES)
+        for name, balance in zip(call.names, call.result, strict=True)
+        if balance.overdraft is None
+    }
 
 
 def _find_changed_accounts(facts: HistoryFacts) -> set[str]:

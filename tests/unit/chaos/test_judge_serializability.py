@@ -138,6 +138,16 @@ def test_concurrent_credits_share_the_room_under_a_maximum_balance(amount, outco
     )
 
 
+@pytest.mark.parametrize(("flags", "group", "is_valid"), [("FORCE", 1, True), ("FORCE", 0, False), ("", 1, False)])
+def test_only_force_may_overtake_a_payment_that_another_group_decides(flags, group, is_valid):
+    payments = post(10, 30, pay("a", "b", 30)), post(11, 12, pay("a", "bank", 5, flags))
+    assert has_order(*payments, read(20, BALANCES, b=balance(0, 20, group=group))) == is_valid
+
+
+def test_sweep_of_a_split_account_may_miss_concurrent_money():
+    assert has_order(*sweeps(30, 20), read(30, BALANCES, a=balance(30, 50)._replace(overdraft=None)))
+
+
 def test_reservation_may_expire_at_any_time_but_never_returns():
     reserved, expired = balance(0, 30, 8), balance(0, 30)
     assert has_order(post(3, 4, HOLD), read(10, BALANCES, a=reserved), read(20, BALANCES, a=expired))
