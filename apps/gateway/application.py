@@ -20,7 +20,7 @@ from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import DependentTransfer, Input
 from apps.gateway.monitoring import GatewayMetrics, Readiness
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
-from apps.gateway.operations import DAY_PARAMETER, Call, Operation
+from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
 from apps.gateway.resources import accounts, days, events, orders, payments, posting, totals, transfers
@@ -140,8 +140,10 @@ class Gateway:
                 session.end_request()
 
     async def _acquire_session(self, request: IncomingRequest, operation: Operation) -> Session:
+        if (fail_fast := request.header(b"fail-fast")) not in (None, "true", "false"):
+            raise invalid_field(FAIL_FAST, f"must be true or false; got {quote_value(fail_fast or '')}")
         try:
-            return await self._sessions.acquire(request.header(b"authorization"))
+            return await self._sessions.acquire(request.header(b"authorization"), fail_fast=fail_fast == "true")
         except NotAllowed as fault:
             if fault.reason != ROLE_MISSING:
                 raise

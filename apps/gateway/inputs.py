@@ -337,7 +337,21 @@ class NewRefund(TransferInput, kw_only=True):
     """Any leg of each further chain of the same order, such as the split that followed a capture."""
 
 
-class PageQuery(Input, kw_only=True):
+class ReadQuery(Input, kw_only=True):
+    """The consistency of a read."""
+
+    consistency: Literal["linearizable", "stale"] = "linearizable"
+    """A `stale` read waits for no open transaction and needs no leader, but can miss recent writes."""
+
+
+class SingleAccountQuery(Input):
+    """The consistency with which one account is read."""
+
+    consistency: Literal["linearizable", "stale", "partial"] = "linearizable"
+    """A `stale` read never waits, but can miss recent writes. `partial` also skips buckets that cannot be reached."""
+
+
+class PageQuery(ReadQuery, kw_only=True):
     """The parameters that every list has."""
 
     limit: Annotated[int, Meta(ge=1, le=PAGE_ITEMS_MAX)] = 100
@@ -430,7 +444,7 @@ class HoldQuery(PageQuery, kw_only=True):
     """The account on either side of the holds."""
 
 
-class BalanceQuery(Input):
+class BalanceQuery(ReadQuery, kw_only=True):
     """Selects a point in an account's history."""
 
     at: Time

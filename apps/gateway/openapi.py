@@ -14,7 +14,7 @@ import msgspec
 
 from apps.gateway import inputs, outputs, problems
 from apps.gateway.decoding import JSON_MEDIA_TYPE
-from apps.gateway.operations import DAY_PARAMETER, IDEMPOTENCY_KEY, Operation
+from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, IDEMPOTENCY_KEY, Operation
 from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.resources import events
 from apps.gateway.schema_types import Date, Id
@@ -163,6 +163,9 @@ def _describe_operation(operation: Operation) -> Json:
 
 def _describe_parameters(operation: Operation) -> list[Json]:
     parameters = [_describe_path_parameter(name) for name in re.findall(r"{(\w+)}", operation.path)]
+    if not operation.is_stream:
+        header = _describe_header(FAIL_FAST, "Get status 503 at once if the request needs a group that is down.")
+        parameters.append(header | {"schema": {"type": "string", "enum": ["true", "false"]}})
     if operation.method == "POST":
         description = (
             "Replaces `id`. A key that is not an id stands for `name:KEY`. In a chain, the ids of all "

@@ -14,6 +14,7 @@ from apps.gateway.values import NAME_PREFIX, NAMED_PREFIXES, parse_id
 from postingengine import Id, leg_id, parse_named_id
 
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
+FAIL_FAST: Final = "Fail-Fast"
 DAY_PARAMETER: Final = "day"
 """The only path parameter that is a date instead of an id."""
 

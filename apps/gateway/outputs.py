@@ -6,7 +6,7 @@ because a generated client must not fail on a value that a later version adds.
 
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from apps.gateway.schema_types import (
     Amount,
@@ -160,6 +160,19 @@ class Limits(Struct):
     """The amount that is still allowed this month."""
 
 
+class Staleness(Struct):
+    """The ways in which the balances of a stale read can differ from the current balances."""
+
+    age_ms: int | None
+    """The maximum age of the balances, or null if it is unknown."""
+    debits_undecided: Amount
+    """The amount that open cross-group transactions may debit. `available` excludes it."""
+    credits_undecided: Amount
+    """The amount that open cross-group transactions may credit."""
+    missing_groups: list[int]
+    """The groups whose buckets of a split account are left out of all amounts."""
+
+
 class Account(Struct):
     """An account with its current balances."""
 
@@ -215,6 +228,8 @@ class Account(Struct):
     """The value to send as `expected_version` in the next update."""
     created_at: Time
     """When the account was created."""
+    staleness: Staleness | UnsetType = UNSET
+    """Present only if the `consistency` was `stale` or `partial`."""
 
 
 class AccountRevision(Struct):

@@ -37,10 +37,10 @@ class EngineAddress(NamedTuple):
     ca: Path | None
     """The authority that signed the routers' certificates, or None for the system's authorities."""
 
-    def connect(self, token: str) -> AsyncClient:
+    def connect(self, token: str, fail_fast: bool = False) -> AsyncClient:
         """Build the client for one caller. The CA file is read each time, so that a replaced authority is picked up."""
         credentials = token_credentials(token, self.ca) if self.needs_tokens else None
-        return AsyncClient(self.routers, credentials=credentials, timeout_s=self.timeout_s)
+        return AsyncClient(self.routers, credentials=credentials, timeout_s=self.timeout_s, fail_fast=fail_fast)
 
     def anonymous_credentials(self) -> grpc.ChannelCredentials | None:
         """Return the credentials for health checks. Raises ValueError if the CA file cannot be read."""

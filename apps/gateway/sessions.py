@@ -12,7 +12,7 @@ import re
 import time
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import invalid_field, problem_of_fault, quote_value, request_error
@@ -135,91 +135,96 @@ class Session:
         self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
 
 
+class _SessionKey(NamedTuple):
+    token: str
+    fail_fast: bool
+
+
 class SessionPool:
     """The sessions of all callers. Use it only on the event loop."""
 
-    def __init__(self, connect: Callable[[str], AsyncClient], *, needs_tokens: bool, sessions_max: int) -> None:
+    def __init__(self, connect: Callable[[str, bool], AsyncClient], *, needs_tokens: bool, sessions_max: int) -> None:
         """Create an empty pool.
 
-        `connect` builds the client for a token. If `needs_tokens` is False, all callers share one session.
+        `connect` builds the client for a token and its `fail_fast`. Without `needs_tokens`, all tokens count as equal.
         """
         self.needs_tokens = needs_tokens
         self._connect, self._sessions_max = connect, sessions_max
-        self._sessions: OrderedDict[str, Session] = OrderedDict()
+        self._sessions: OrderedDict[_SessionKey, Session] = OrderedDict()
         """The verified sessions by token, with the least recently used first."""
-        self._verifications: dict[str, asyncio.Task[None]] = {}
+        self._verifications: dict[_SessionKey, asyncio.Task[None]] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
         """Return the number of verified sessions."""
         return len(self._sessions)
 
-    async def acquire(self, authorization: str | None) -> Session:
+    async def acquire(self, authorization: str | None, *, fail_fast: bool = False) -> Session:
         """Return the session for a request's Authorization header. Call its `end_request` afterwards.
 
         Raises `ProblemError` or `Fault`.
         """
-        token = _parse_token(authorization) if self.needs_tokens else ""
-        while (session := self._sessions.get(token)) is None or session.is_rejected:
-            await _join_task(self._verifications.get(token) or self._start_verification(token))
-        self._sessions.move_to_end(token)
+        key = _SessionKey(_parse_token(authorization) if self.needs_tokens else "", fail_fast)
+        while (session := self._sessions.get(key)) is None or session.is_rejected:
+            await _join_task(self._verifications.get(key) or self._start_verification(key))
+        self._sessions.move_to_end(key)
         session.begin_request()
         return session
 
     def close_idle(self) -> None:
         """Close the sessions that no request has used for a while, such as those of replaced tokens."""
         idle_since_s = time.monotonic() - IDLE_S_MAX
-        for token, session in list(self._sessions.items()):
-            if token and not session.requests and session.last_used_s < idle_since_s:
-                self._evict(token)
+        for key, session in list(self._sessions.items()):
+            if key.token and not session.requests and session.last_used_s < idle_since_s:
+                self._evict(key)
 
     async def close(self) -> None:
         """Close all sessions."""
         for verification in self._verifications.values():
             verification.cancel()
         await asyncio.gather(*self._verifications.values(), return_exceptions=True)
-        for token in list(self._sessions):
-            self._evict(token)
+        for key in list(self._sessions):
+            self._evict(key)
         await asyncio.gather(*self._closing)
 
-    def _start_verification(self, token: str) -> "asyncio.Task[None]":
+    def _start_verification(self, key: _SessionKey) -> "asyncio.Task[None]":
         if len(self._verifications) >= UNVERIFIED_SESSIONS_MAX:
             raise request_error(429, "TOO_MANY_TOKENS", "the gateway is checking too many new tokens: retry shortly")
-        verification = self._verifications[token] = asyncio.create_task(self._verify(token))
+        verification = self._verifications[key] = asyncio.create_task(self._verify(key))
         verification.add_done_callback(lambda task: task.cancelled() or task.exception())
         return verification
 
-    async def _verify(self, token: str) -> None:
+    async def _verify(self, key: _SessionKey) -> None:
         """Try a new or rejected token, and keep its session if the engine accepts the token."""
         try:
-            if (rejected_session := self._sessions.get(token)) is not None:
+            if (rejected_session := self._sessions.get(key)) is not None:
                 await rejected_session.read_ledgers()
                 return
-            session = Session(self._connect(token))
+            session = Session(self._connect(*key))
             try:
                 await session.read_ledgers()
                 self._make_room()
             except BaseException:
                 await session.close()
                 raise
-            self._sessions[token] = session
+            self._sessions[key] = session
         finally:
-            del self._verifications[token]
+            del self._verifications[key]
 
     def _make_room(self) -> None:
         if len(self._sessions) < self._sessions_max:
             return
-        idle_token = next((token for token, session in self._sessions.items() if not session.requests), None)
-        if idle_token is None:
+        idle_key = next((key for key, session in self._sessions.items() if not session.requests), None)
+        if idle_key is None:
             message = (
                 f"the gateway has reached its limit of {self._sessions_max} different tokens with requests in "
                 "progress: retry, or raise --tokens-max"
             )
             raise request_error(429, "TOO_MANY_TOKENS", message)
-        self._evict(idle_token)
+        self._evict(idle_key)
 
-    def _evict(self, token: str) -> None:
-        closing = asyncio.create_task(self._sessions.pop(token).close())
+    def _evict(self, key: _SessionKey) -> None:
+        closing = asyncio.create_task(self._sessions.pop(key).close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 

@@ -258,6 +258,12 @@ class Balance(Extended, _Balance):
     """Remaining velocity limits for debits, if any. Not a tuple field, because programs unpack the tuple."""
     credit_allowance: Allowance | None = None
     """Remaining velocity limits for credits, if any."""
+    debits_undecided: int = 0
+    """In a stale read, the minor units that open cross-group transactions may debit. `available` excludes them."""
+    credits_undecided: int = 0
+    """In a stale read, the minor units that open cross-group transactions may credit."""
+    missing_groups: tuple[int, ...] = ()
+    """With `Consistency.PARTIAL`, the groups whose buckets are left out of all amounts."""
 
     def whole(self, minor: int) -> Decimal:
         """Convert minor units to an exact `Decimal` of major units, such as 1250 to 12.50. Nothing is rounded.

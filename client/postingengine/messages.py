@@ -301,7 +301,9 @@ def decode_read_points(points: Sequence[types_pb2.ReadPoint]) -> tuple[ReadPoint
     return tuple(map(read_point, points[:]))
 
 
-def decode_balance(state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int) -> Balance:
+def decode_balance(
+    state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int, missing_groups: Iterable[int] = ()
+) -> Balance:
     """Decode only the balance of an account."""
     account, totals = state.account, state.balances
     fields = (
@@ -315,6 +317,10 @@ def decode_balance(state: account_pb2.AccountState, point: types_pb2.ReadPoint, 
         read_point(point),
     )
     balance = _new_tuple(Balance, fields)
+    if totals.HasField("debits_under_way"):
+        balance.debits_undecided = unsigned(totals.debits_under_way)
+        balance.credits_undecided = unsigned(totals.credits_under_way)
+        balance.missing_groups = tuple(missing_groups)
     if account.HasField("debit_limits"):
         balance.debit_allowance = _decode_allowance(totals.debit_allowance)
     if account.HasField("credit_limits"):
@@ -322,9 +328,11 @@ def decode_balance(state: account_pb2.AccountState, point: types_pb2.ReadPoint, 
     return balance
 
 
-def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int) -> AccountState:
+def account_state(
+    state: account_pb2.AccountState, point: types_pb2.ReadPoint, scale: int, missing_groups: Iterable[int] = ()
+) -> AccountState:
     """Decode an account and its balance."""
-    account, balance = state.account, decode_balance(state, point, scale)
+    account, balance = state.account, decode_balance(state, point, scale, missing_groups)
     fields = (
         IdBytes(account.id),
         account.ledger,

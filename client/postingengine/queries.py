@@ -68,6 +68,8 @@ def _request_accounts(
     request = api.GetAccountsRequest(
         ids=id_bytes, consistency=reads.consistency(freshness), only_balances=only_balances
     )
+    if freshness is Consistency.PARTIAL:
+        request.return_partial_success = True
     return reads.read(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
 
 
@@ -119,7 +121,8 @@ class Queries(ABC):
             ledger = account.ledger
             known_ledger = reads.known_ledgers.get(ledger)
             scale = known_ledger.scale if known_ledger else (await reads.scales({ledger}, deadline_s))[ledger]
-            balances.append(decode_balance(state, item.read_at, scale))
+            missing_groups = item.missing if freshness is Consistency.PARTIAL else ()
+            balances.append(decode_balance(state, item.read_at, scale, missing_groups))
         return balances
 
     async def account(

@@ -65,6 +65,11 @@ class Consistency(Enum):
     """The read includes at least the writes that were acknowledged to this client."""
     STALE = "stale"
     """The read returns the server's current state without waiting. Its `read_at` says how old that state is."""
+    PARTIAL = "partial"
+    """Like STALE, but `balance` and `account` leave out the buckets of a split account that cannot be reached.
+
+    Check `Balance.missing_groups`. The same applies to `balances` and `accounts`.
+    """
 
 
 Freshness = Consistency | Mapping[int, int]
@@ -170,11 +175,11 @@ class Reader(ABC):
 
         A missing account becomes None.
         """
-        items = [(item.state, item.read_at) for item in answers]
+        items = [(item.state, item) for item in answers]
         scales = await self.scales({state.account.ledger for state, _ in items if state.account.id}, deadline_s)
         return [
-            account_state(state, point, scales[state.account.ledger]) if state.account.id else None
-            for state, point in items
+            account_state(state, item.read_at, scales[state.account.ledger], item.missing) if state.account.id else None
+            for state, item in items
         ]
 
     async def read_balance_at(
@@ -213,7 +218,7 @@ class Reader(ABC):
         """Encode the requested consistency as a protobuf message, which the caller must not change."""
         if freshness is Consistency.LINEARIZABLE:
             return _LINEARIZABLE
-        if freshness is Consistency.STALE:
+        if freshness is Consistency.STALE or freshness is Consistency.PARTIAL:
             return _STALE
         return at_least(freshness if isinstance(freshness, Mapping) else self._own_writes())
 

@@ -5,7 +5,7 @@ A request about an account goes to the account's home group. A lookup by transfe
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from typing import Final
 
@@ -48,6 +48,7 @@ from router.request_context import (
 )
 from router.split.balance_batches import SplitBalanceBatch, can_share_snapshot
 from router.split.buckets import BucketManager
+from router.split.partial_reads import PartialBucketReader
 from router.split.reads import (
     BucketReading,
     SplitAccountReader,
@@ -178,6 +179,8 @@ class ReadHandlers:
         The buckets of the accounts in the split map are read concurrently with the home groups, to save a round trip.
         """
         _check_item_count(query.ids)
+        if query.return_partial_success and query.consistency.HasField("stale"):
+            return api.GetAccountsResponse(accounts=await self._read_reachable_buckets(query, caller))
         early_read = None
         if split_accounts := [account for account in query.ids if self.is_in_split_map(account)]:
             call_group, deadline_s = self.bind_caller(caller), caller.deadline_s
@@ -191,12 +194,28 @@ class ReadHandlers:
                 early_read.cancel()
         return api.GetAccountsResponse(accounts=responses)
 
-    async def _read_accounts(
-        self, query: api.GetAccountsRequest, caller: CallerContext, early_read: Awaitable[BucketReading] | None
+    async def _read_reachable_buckets(
+        self, query: api.GetAccountsRequest, caller: CallerContext
     ) -> list[account_pb2.AccountAnswer]:
-        """Return the response for each account. `early_read` must have been started under the current placement."""
-        epoch, call_group = self._directory.placement.epoch, self.fan_out.bind_caller(caller)
-        items_by_group = self._items_by_group(query.ids)
+        """Return the response for each account. A split account needs its home group only if the map omits it."""
+        split = {item: account for item, account in enumerate(query.ids) if self.is_in_split_map(account)}
+        responses, _ = await self._read_at_homes(query, caller, split)
+        split |= {item: query.ids[item] for item, response in enumerate(responses) if is_bucket(response)}
+        reader = PartialBucketReader(self._buckets, self.bind_caller, caller)
+        combined = await reader.read(split, self._directory.groups) if split else {}
+        return [combined.get(item, response) for item, response in enumerate(responses)]
+
+    async def _read_at_homes(
+        self, query: api.GetAccountsRequest, caller: CallerContext, skipped_items: Container[int] = ()
+    ) -> tuple[list[account_pb2.AccountAnswer], bool]:
+        """Return each account's response from its home group, and whether all of those groups have responded."""
+        call_group, items_by_group = self.fan_out.bind_caller(caller), self._items_by_group(query.ids)
+        if skipped_items:
+            items_by_group = {
+                group: remaining_items
+                for group, items in items_by_group.items()
+                if (remaining_items := [item for item in items if item not in skipped_items])
+            }
         if any(len(account) != ID_BYTES for account in query.ids):  # Let one group reject the whole request.
             items_by_group = {min(items_by_group): [*range(len(query.ids))]}
 
@@ -207,13 +226,22 @@ class ReadHandlers:
 
         results = await gather_responses({group: read(group, items) for group, items in items_by_group.items()})
         responses: list[account_pb2.AccountAnswer] = [account_pb2.AccountAnswer()] * len(query.ids)
-        needs_snapshot = query.consistency.WhichOneof("level") in (None, "linearizable")
         for group, result in results.items():
-            if isinstance(result, Fault) and (len(results) == 1 or result.reason in MOVED_REASONS):
+            if isinstance(result, Fault) and (
+                len(items_by_group[group]) == len(query.ids) or result.reason in MOVED_REASONS
+            ):
                 raise CallFailed(result)
-            needs_snapshot &= not isinstance(result, Fault)
             for index, item in enumerate(items_by_group[group]):
                 responses[item] = _failed_account(result, item) if isinstance(result, Fault) else result[index]
+        return responses, not separate_faults(results)[1]
+
+    async def _read_accounts(
+        self, query: api.GetAccountsRequest, caller: CallerContext, early_read: Awaitable[BucketReading] | None
+    ) -> list[account_pb2.AccountAnswer]:
+        """Return the response for each account. `early_read` must have been started under the current placement."""
+        epoch = self._directory.placement.epoch
+        responses, is_complete = await self._read_at_homes(query, caller)
+        needs_snapshot = is_complete and query.consistency.WhichOneof("level") in (None, "linearizable")
         items = (
             items_needing_snapshot(responses)
             if needs_snapshot

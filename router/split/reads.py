@@ -251,12 +251,12 @@ class SplitAccountReader:
         combined_response = deepcopy(self._home_response(account, bucket_responses))
         if combined_response.WhichOneof("answer") == "state":
             combined_response.state.balances.CopyFrom(
-                _sum_balances([response.state.balances for response in bucket_responses.values()])
+                sum_balances([response.state.balances for response in bucket_responses.values()])
             )
             combined_response.buckets.extend(
                 _build_bucket_state(bucket_responses[group], responses[share][group]) for group, share in shares.items()
             )
-            _set_staleness_to_oldest(combined_response.read_at, bucket_responses.values())
+            set_staleness_to_oldest(combined_response.read_at, bucket_responses.values())
         return combined_response
 
     def _home_response(self, account: bytes, responses: Mapping[int, M]) -> M:
@@ -287,7 +287,7 @@ class SplitAccountReader:
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
         home_response = self._home_response(request.account, responses)
-        _set_staleness_to_oldest(home_response.read_at, responses.values())
+        set_staleness_to_oldest(home_response.read_at, responses.values())
         return GetBalanceAtResponse(balance=balance, read_at=home_response.read_at, ledger=home_response.ledger)
 
     async def _read_group_balances(
@@ -347,7 +347,7 @@ class SplitAccountReader:
             pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
-            _set_staleness_to_oldest(read_at, pages.values())
+            set_staleness_to_oldest(read_at, pages.values())
         entries = list(_merge_entries(pending_by_group, cursors, request, size))
         for group, _ in open_cursors:
             next_cursor = pending_by_group[group].cursor() if group in pending_by_group else _END_CURSOR
@@ -540,12 +540,15 @@ def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) 
     }
 
 
-def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
+def sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
     """Add up the balances that callers' transfers produced in a split account's buckets (`heads`).
 
     The balances from moves between buckets (`moves`) count only toward `balance` and `available`.
     """
-    sums = {name: sum(unsigned(getattr(balances, name)) for balances in heads) for name in AccountCounters._fields}
+    names: tuple[str, ...] = AccountCounters._fields
+    if any(balances.HasField("debits_under_way") for balances in heads):
+        names += ("debits_under_way", "credits_under_way")
+    sums = {name: sum(unsigned(getattr(balances, name)) for balances in heads) for name in names}
     counters: dict[str, Any] = {name: uint128(total) for name, total in sums.items()}
     moved_amount = sum(signed(balances.balance) for balances in moves)
     return Balances(
@@ -570,14 +573,14 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
     moves = share.state.balances
     return BucketState(
         group=head.read_at.group,
-        balances=_sum_balances([head.state.balances], [moves]),
+        balances=sum_balances([head.state.balances], [moves]),
         moved_in=moves.balance,
         moving_out=uint128(0),
         log_index=head.read_at.log_index,
     )
 
 
-def _set_staleness_to_oldest(point: ReadPoint, responses: Iterable[_BalanceResponse | ListEntriesResponse]) -> None:
+def set_staleness_to_oldest(point: ReadPoint, responses: Iterable[_BalanceResponse | ListEntriesResponse]) -> None:
     """Set the staleness of a combined response to that of the stalest group response in it."""
     if ages := [response.read_at.stale_ms for response in responses if response.read_at.HasField("stale_ms")]:
         point.stale_ms = max(ages)

@@ -215,3 +215,34 @@ def test_page_never_shows_a_hold_as_open_that_its_coordinator_may_have_ended():
             assert (await call(caller, ListTransfersRequest(account=id_of(name)))).group == VICTIM
 
     lived(LAYOUT, "reserve a b 5 id=captured\nreserve h b 5 id=expired timeout=2", scenario)
+
+
+@pytest.mark.parametrize("account", ["stays", "b"], ids=["home is up", "home is down"])
+def test_partial_read_reports_the_money_in_the_reachable_buckets(account):
+    layout = LAYOUT._replace(homes=(*LAYOUT.homes, ("shop", dict(LAYOUT.homes)[account])))
+    history = """
+    account shop limit=debits
+    split shop
+    post b shop 100 id=far
+    post h shop 7 id=near
+    post shop a 60 id=needs_a_move
+    wait 1
+    """
+
+    async def scenario(caller):
+        request = api.GetAccountsRequest(ids=map(id_of, ("shop", "a")), with_buckets=True)
+        buckets = [bucket.balances.balance.low for bucket in (await call(caller, request)).accounts[0].buckets]
+        request.MergeFrom(api.GetAccountsRequest(consistency={"stale": {}}, return_partial_success=True))
+        shop, _ = (await call(caller, request)).accounts
+        assert (shop.missing, shop.state.balances.balance.low) == ([], 47)
+        await take_down(caller, "frozen", post("post h shop 2 id=credit + post a b 5 id=debit"))
+        shop, payer = (await call(caller, request, 30)).accounts
+        assert (shop.missing, shop.state.balances.balance.low) == ([VICTIM], sum(buckets[1:]))
+        assert (payer.missing, payer.state.balances.debits_under_way.low) == ([], 5)
+        assert shop.state.balances.HasField("credits_under_way")
+        request.consistency.Clear()
+        del request.ids[1:]
+        result = await call(caller, request)
+        assert (result if isinstance(result, Fault) else fault_from_status(result.accounts[0].fault)).group == VICTIM
+
+    lived(layout, history, scenario)

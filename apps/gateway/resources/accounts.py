@@ -43,7 +43,9 @@ from postingengine import (
     AccountStatus,
     AccountUpdate,
     Allowance,
+    Balance,
     Basis,
+    Consistency,
     Entry,
     Fault,
     Ledger,
@@ -174,17 +176,19 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
     return _build_receipt(result, call.path_id)
 
 
-async def get_account(call: Call, _: inputs.Input) -> outputs.Account:
+async def get_account(call: Call, query: inputs.SingleAccountQuery) -> outputs.Account:
     """Read an account and its balances.
 
-    The balances include every transfer that was acknowledged before this request.
+    By default, the balances include every transfer that was acknowledged before this request.
     """
-    return await _render_account(call.session, await read_account(call.session, call.path_id))
+    consistency = Consistency(query.consistency)
+    return await _render_account(call.session, await read_account(call.session, call.path_id, consistency), consistency)
 
 
 async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.AccountList:
     """Search for accounts."""
     search: AccountSearch = {"name": query.name, "codes": query.code, "page_accounts": query.limit}
+    search["consistency"] = consistency = Consistency(query.consistency)
     if query.metadata:
         search["metadata"] = parse_metadata_filter(query.metadata)
     if query.reference:
@@ -202,7 +206,7 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
         raise invalid_field("ledger", "is required in a search by balance", "FIELD_MISSING")
     page = await read_first_page(call.session.client.account_pages(cursor=query.cursor, **search))
     states = filterfalse(_is_overdrawn, page) if query.overdrawn is False else page
-    accounts = [await _render_account(call.session, state) for state in states]
+    accounts = [await _render_account(call.session, state, consistency) for state in states]
     return outputs.AccountList(bool(page.next_cursor), page.next_cursor or None, accounts)
 
 
@@ -218,7 +222,11 @@ async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> 
     `/v1/transfers` with `account` and `only_refusals`.
     """
     pages = call.session.client.account_history_pages(
-        call.path_id, newest_first=query.newest_first, page_revisions=query.limit, cursor=query.cursor
+        call.path_id,
+        newest_first=query.newest_first,
+        page_revisions=query.limit,
+        consistency=Consistency(query.consistency),
+        cursor=query.cursor,
     )
     page = await read_first_page(pages)
     data = [await _render_revision(call.session, revision) for revision in page]
@@ -228,7 +236,9 @@ async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> 
 async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
     """Read an account's balance at a point in time."""
     time_ns, basis = parse_time(query.at, "at"), Basis[query.basis.upper()]
-    totals = await call.session.client.balance_at(call.path_id, time_ns, basis=basis)
+    totals = await call.session.client.balance_at(
+        call.path_id, time_ns, basis=basis, consistency=Consistency(query.consistency)
+    )
     amounts = (totals.posted, totals.debits_posted, totals.credits_posted)
     return outputs.PastBalance(*(format_amount(amount, totals.scale) for amount in amounts))
 
@@ -245,6 +255,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
         to_time=parse_time(query.to_time, "to"),
         newest_first=query.newest_first,
         page_entries=query.limit,
+        consistency=Consistency(query.consistency),
         cursor=query.cursor,
     )
     page = await read_first_page(pages)
@@ -261,9 +272,11 @@ async def list_ledgers(call: Call, _: inputs.Input) -> outputs.LedgerList:
     return outputs.LedgerList(False, None, [outputs.Ledger(ledger.code, ledger.scale) for ledger in ledgers])
 
 
-async def read_account(session: Session, id: bytes) -> AccountState:
+async def read_account(
+    session: Session, id: bytes, consistency: Consistency = Consistency.LINEARIZABLE
+) -> AccountState:
     """Read one account. Raises `ProblemError` if it does not exist."""
-    (state,) = await session.client.accounts([id])
+    (state,) = await session.client.accounts([id], consistency=consistency)
     if state is None:
         raise request_error(404, "ACCOUNT_NOT_FOUND", f"there is no account {format_id(id)}", "account")
     return state
@@ -310,7 +323,7 @@ def _build_receipt(result: Result, account: bytes) -> outputs.AccountReceipt:
     )
 
 
-async def _render_account(session: Session, state: AccountState) -> outputs.Account:
+async def _render_account(session: Session, state: AccountState, consistency: Consistency) -> outputs.Account:
     balance, scale = state.balance, state.balance.scale
     return outputs.Account(
         id=format_id(state.id),
@@ -337,6 +350,16 @@ async def _render_account(session: Session, state: AccountState) -> outputs.Acco
         metadata=dict(state.metadata),
         version=state.version,
         created_at=format_time(state.created_at),
+        staleness=UNSET if consistency is Consistency.LINEARIZABLE else _render_staleness(balance),
+    )
+
+
+def _render_staleness(balance: Balance) -> outputs.Staleness:
+    return outputs.Staleness(
+        balance.read_at.stale_ms,
+        format_amount(balance.debits_undecided, balance.scale),
+        format_amount(balance.credits_undecided, balance.scale),
+        list(balance.missing_groups),
     )
 
 
@@ -390,7 +413,7 @@ OPERATIONS: Final = (
         outputs.AccountBatchReceipt,
         takes_key=False,
     ),
-    Operation("GET", "/v1/accounts/{account}", get_account, inputs.Input, outputs.Account),
+    Operation("GET", "/v1/accounts/{account}", get_account, inputs.SingleAccountQuery, outputs.Account),
     Operation(
         "POST", "/v1/accounts/{account}/updates", update_account, inputs.NewAccountUpdate, outputs.AccountReceipt, 201
     ),

@@ -25,6 +25,7 @@ from apps.gateway.values import (
 from postingengine import (
     AMOUNT_ALL,
     ChainState,
+    Consistency,
     IdBytes,
     Kind,
     Ledger,
@@ -44,29 +45,30 @@ _HOLD_STATES: Final[dict[ReservationState, Literal["open", "committed", "release
 }
 
 
-async def get_transfer(call: Call, _: inputs.Input) -> outputs.Transfer:
+async def get_transfer(call: Call, query: inputs.ReadQuery) -> outputs.Transfer:
     """Read a transfer of any kind.
 
     A refused transfer is found too. Do not treat 404 as a failed payment, because the request may still be on its way.
     """
-    return await _render_transfer(call.session, await read_transfer(call.session, call.path_id, "transfer"))
+    stored = await read_transfer(call.session, call.path_id, "transfer", Consistency(query.consistency))
+    return await _render_transfer(call.session, stored)
 
 
-async def get_hold(call: Call, _: inputs.Input) -> outputs.Transfer:
+async def get_hold(call: Call, query: inputs.ReadQuery) -> outputs.Transfer:
     """Read a hold and its state."""
-    stored = await read_transfer(call.session, call.path_id, "hold")
+    stored = await read_transfer(call.session, call.path_id, "hold", Consistency(query.consistency))
     if stored.transfer.kind is not Kind.RESERVE:
         message = f"{format_id(call.path_id)} is not a hold: read it at /v1/transfers"
         raise request_error(404, "HOLD_NOT_FOUND", message, "hold")
     return await _render_transfer(call.session, stored)
 
 
-async def get_transfer_history(call: Call, _: inputs.Input) -> outputs.History:
+async def get_transfer_history(call: Call, query: inputs.ReadQuery) -> outputs.History:
     """Read the audit trail of a transfer.
 
     The steps show who requested the transfer, and its commits, releases and reversals.
     """
-    history = await call.session.client.history(call.path_id)
+    history = await call.session.client.history(call.path_id, consistency=Consistency(query.consistency))
     scale = (await _ledger_of(call.session, history.transfer)).scale
     steps = [
         outputs.HistoryStep(
@@ -84,12 +86,12 @@ async def get_transfer_history(call: Call, _: inputs.Input) -> outputs.History:
     return outputs.History(await _render_transfer(call.session, history.transfer), steps, list(history.missing))
 
 
-async def get_chain(call: Call, _: inputs.Input) -> outputs.Chain:
+async def get_chain(call: Call, query: inputs.ReadQuery) -> outputs.Chain:
     """Read the chain of a transfer.
 
     The id can be that of any leg. A refused chain is found too.
     """
-    legs = await call.session.client.chain(call.path_id)
+    legs = await call.session.client.chain(call.path_id, consistency=Consistency(query.consistency))
     return outputs.Chain([await _render_transfer(call.session, leg) for leg in legs])
 
 
@@ -118,7 +120,7 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
         search["side"] = Side[query.side.upper()]
     ledger = None if query.ledger is None else await call.session.ledger_by_code(query.ledger)
     if query.amount_min is not None or query.amount_max is not None:
-        ledger = ledger or await _ledger_of_account(call.session, query.account)
+        ledger = ledger or await _ledger_of_account(call.session, query.account, Consistency(query.consistency))
         if query.amount_min is not None:
             search["amount_min"] = parse_amount(query.amount_min, ledger, "amount_min")
         if query.amount_max is not None:
@@ -133,18 +135,22 @@ async def list_holds(call: Call, query: inputs.HoldQuery) -> outputs.TransferLis
     return await _read_page(call.session, {"account": parse_id(query.account, "account"), "open_holds": True}, query)
 
 
-async def read_transfer(session: Session, id: bytes, noun: str) -> StoredTransfer:
+async def read_transfer(
+    session: Session, id: bytes, noun: str, consistency: Consistency = Consistency.LINEARIZABLE
+) -> StoredTransfer:
     """Read one transfer. If it does not exist, raises `ProblemError`, which calls it `noun`."""
-    (stored,) = await session.client.transfers([id])
+    (stored,) = await session.client.transfers([id], consistency=consistency)
     if stored is None:
         raise request_error(404, f"{noun.upper()}_NOT_FOUND", f"there is no {noun} {format_id(id)}", noun)
     return stored
 
 
-async def _ledger_of_account(session: Session, account: str | None) -> Ledger:
+async def _ledger_of_account(session: Session, account: str | None, consistency: Consistency) -> Ledger:
     if account is None:
         raise invalid_field("ledger", "or account is required in a search by amount", "FIELD_MISSING")
-    return await session.ledger_by_number((await read_account(session, parse_id(account, "account"))).ledger)
+    return await session.ledger_by_number(
+        (await read_account(session, parse_id(account, "account"), consistency)).ledger
+    )
 
 
 async def _ledger_of(session: Session, stored: StoredTransfer) -> Ledger:
@@ -153,7 +159,7 @@ async def _ledger_of(session: Session, stored: StoredTransfer) -> Ledger:
 
 
 async def _read_page(session: Session, search: Search, query: inputs.PageQuery) -> outputs.TransferList:
-    search["page_transfers"] = query.limit
+    search["page_transfers"], search["consistency"] = query.limit, Consistency(query.consistency)
     page = await read_first_page(session.client.transfer_pages(cursor=query.cursor, **search))
     transfers = [await _render_transfer(session, stored) for stored in page]
     return outputs.TransferList(bool(page.next_cursor), page.next_cursor or None, transfers)
@@ -201,9 +207,9 @@ def _render_hold(stored: StoredTransfer, scale: int) -> outputs.HoldState | None
 
 OPERATIONS: Final = (
     Operation("GET", "/v1/transfers", list_transfers, inputs.TransferQuery, outputs.TransferList),
-    Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.Input, outputs.Transfer),
-    Operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history, inputs.Input, outputs.History),
-    Operation("GET", "/v1/transfers/{transfer}/chain", get_chain, inputs.Input, outputs.Chain),
+    Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.ReadQuery, outputs.Transfer),
+    Operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history, inputs.ReadQuery, outputs.History),
+    Operation("GET", "/v1/transfers/{transfer}/chain", get_chain, inputs.ReadQuery, outputs.Chain),
     Operation("GET", "/v1/holds", list_holds, inputs.HoldQuery, outputs.TransferList),
-    Operation("GET", "/v1/holds/{hold}", get_hold, inputs.Input, outputs.Transfer),
+    Operation("GET", "/v1/holds/{hold}", get_hold, inputs.ReadQuery, outputs.Transfer),
 )

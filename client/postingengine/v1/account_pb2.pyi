@@ -232,16 +232,18 @@ class AccountState(_message.Message):
     def __init__(self, account: _Optional[_Union[Account, _Mapping]] = ..., version: _Optional[int] = ..., created_at: _Optional[int] = ..., balances: _Optional[_Union[Balances, _Mapping]] = ..., redacted: _Optional[bool] = ...) -> None: ...
 
 class AccountAnswer(_message.Message):
-    __slots__ = ("state", "fault", "read_at", "buckets")
+    __slots__ = ("state", "fault", "read_at", "buckets", "missing")
     STATE_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
     state: AccountState
     fault: _status_pb2.Status
     read_at: _types_pb2.ReadPoint
     buckets: _containers.RepeatedCompositeFieldContainer[BucketState]
-    def __init__(self, state: _Optional[_Union[AccountState, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., buckets: _Optional[_Iterable[_Union[BucketState, _Mapping]]] = ...) -> None: ...
+    missing: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, state: _Optional[_Union[AccountState, _Mapping]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., read_at: _Optional[_Union[_types_pb2.ReadPoint, _Mapping]] = ..., buckets: _Optional[_Iterable[_Union[BucketState, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BucketState(_message.Message):
     __slots__ = ("group", "balances", "moved_in", "moving_out", "log_index")

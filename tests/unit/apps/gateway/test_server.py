@@ -55,7 +55,7 @@ async def running_gateway(
     client, listening_socket, stop = FakeClient(), socket.create_server(("127.0.0.1", 0)), asyncio.Event()
 
     class FakeEngine(EngineAddress):
-        def connect(self, token: str) -> FakeClient:
+        def connect(self, token: str, fail_fast: bool) -> FakeClient:
             return client
 
     async def wait_for_stop() -> None:

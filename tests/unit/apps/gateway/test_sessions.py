@@ -19,7 +19,7 @@ class Pool(SessionPool):
         super().__init__(self.connect, needs_tokens=True, sessions_max=2)
         self.clients: list[FakeClient] = []
 
-    def connect(self, token: str) -> FakeClient:
+    def connect(self, token: str, fail_fast: bool) -> FakeClient:
         self.clients.append(FakeClient(token))
         if token.startswith("slow"):
             self.clients[-1].may_respond.clear()
