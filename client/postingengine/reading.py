@@ -80,6 +80,11 @@ _LINEARIZABLE: Final = types_pb2.Consistency(linearizable=types_pb2.Consistency.
 _STALE: Final = types_pb2.Consistency(stale=types_pb2.Consistency.Stale())
 
 
+def _deny_turn(turn: "asyncio.Future[bool]") -> None:
+    if not turn.done():
+        turn.set_result(False)
+
+
 class _ReadWindow:
     """Limits the concurrent reads of one method. It needs a timer only while reads are waiting."""
 
@@ -87,7 +92,7 @@ class _ReadWindow:
         self._loop, self._endpoints = asyncio.get_running_loop(), endpoints
         self.shedder = LoadShedder(self._loop, backlog_s_max)
         self._started_s: dict[Attempts, float] = {}
-        self._waiting = deque[tuple[Attempts, asyncio.Future[None]]]()
+        self._waiting = deque[tuple[Attempts, asyncio.Future[bool]]]()
         self._overtaken_until_s = -inf
         """The latest start time of a read that has got a response."""
         self._timer: asyncio.TimerHandle | None = None
@@ -105,11 +110,12 @@ class _ReadWindow:
         self._waiting.append((read, turn))
         if self._timer is None:
             self._drop_slow_reads()
+        timer = self._loop.call_later(read.left_s() * SLOT_WAIT_SHARE_MAX, _deny_turn, turn)
         try:
-            async with asyncio.timeout(read.left_s() * SLOT_WAIT_SHARE_MAX):
-                await turn
-        except TimeoutError:
-            raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=read.count) from None
+            if not await turn:
+                raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=read.count)
+        finally:
+            timer.cancel()
 
     def record_response(self, read: Attempts) -> None:
         self._overtaken_until_s = max(self._overtaken_until_s, self._started_s.get(read, -inf))
@@ -121,7 +127,7 @@ class _ReadWindow:
             if not turn.done():
                 if not self.try_enter(next_read):
                     return
-                turn.set_result(None)
+                turn.set_result(True)
             self._waiting.popleft()
 
     def set_aside(self, ticket: Ticket, read: Attempts) -> None:

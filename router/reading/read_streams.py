@@ -24,6 +24,9 @@ from router.reading.read_batches import compute_batch_scale
 
 STREAM_READS_MAX: Final = 1024
 """A stream is not read while this many of its reads have no result, or a result that the client has not accepted."""
+STREAM_BYTES_MAX: Final = 32 << 20
+"""While the client has not accepted this many bytes of results, its stream is not read and further results fail."""
+_TOO_MANY_BYTES: Final = overloaded("the client accepts its results too slowly: retry, and request smaller pages")
 CALLS_PER_BATCH_SCALE: Final = 400
 """The calls that a client must be allowed per unit of its batch scale: full windows of three methods, and its posts."""
 
@@ -83,9 +86,9 @@ class _ReadStream:
         self._server, self._context, self._loop = server, context, asyncio.get_running_loop()
         identity = get_caller_identity(context)
         self.limited_name = None if identity is None or identity.is_member else identity.name
-        self._pending, self._unsent_count = set[Read](), 0
-        self._frames = asyncio.Queue[bytes]()  # `STREAM_READS_MAX` bounds it.
-        self._writer, self._has_sent = ResultWriter(self._frames.put_nowait), asyncio.Event()
+        self._pending, self._unsent_count, self._unsent_bytes = set[Read](), 0, 0
+        self._frames = asyncio.Queue[bytes]()  # `STREAM_BYTES_MAX` bounds it.
+        self._writer, self._has_sent = ResultWriter(self._queue_frame), asyncio.Event()
         self.receiver = asyncio.create_task(self._receive())
         self.receiver.add_done_callback(lambda _: self._frames.put_nowait(b""))
 
@@ -94,6 +97,7 @@ class _ReadStream:
             if frame := await self._frames.get():
                 await self._context.write(frame)
                 self._unsent_count -= count_results(frame)
+                self._unsent_bytes -= len(frame)
                 self._has_sent.set()
         if not self.receiver.cancelled() and (fault := self.receiver.result()) is not None:
             raise CallFailed(fault)
@@ -113,7 +117,7 @@ class _ReadStream:
             except CallFailed as error:
                 return error.fault
             self._start_reads(frame, reads_all_ledgers)
-            while self._unsent_count >= STREAM_READS_MAX:
+            while self._unsent_count >= STREAM_READS_MAX or self._unsent_bytes >= STREAM_BYTES_MAX:
                 self._has_sent.clear()
                 await self._has_sent.wait()
         return None
@@ -157,7 +161,11 @@ class _ReadStream:
 
     def _reply(self, read: Read, result: ReadResult) -> None:
         self._pending.discard(read)
-        self._writer.add(read.tag, result)
+        self._writer.add(read.tag, result if self._unsent_bytes < STREAM_BYTES_MAX else _TOO_MANY_BYTES)
+
+    def _queue_frame(self, frame: bytes) -> None:
+        self._unsent_bytes += len(frame)
+        self._frames.put_nowait(frame)
 
 
 class _FramedCall:

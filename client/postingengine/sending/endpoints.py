@@ -7,6 +7,7 @@ import random
 import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 import grpc
@@ -21,6 +22,7 @@ from postingengine.sending.link_connection import AsyncBinaryConnection, Transpo
 from postingengine.sending.read_stream import ReadStream, StreamResult
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
+    ABANDONED_S_MAX,
     REQUEST_BYTES_MAX,
     AttemptFailed,
     PartialResultsCallback,
@@ -185,6 +187,8 @@ class Endpoint:
         self._loop = asyncio.get_running_loop()
         self._last_response_s = 0.0
         """Event loop time of the server's last response."""
+        self._abandoned_since_s = -inf
+        """The start of the first cancelled call. It counts only if it is later than the last response."""
         self.may_connect = asyncio.Event()
         self.may_connect.set()
         """Event that calls wait for before they connect. It is cleared while this process forks."""
@@ -282,6 +286,7 @@ class Endpoint:
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
+                self._handle_cancellation(started_s)
                 raise
             raise AttemptFailed(_CLOSED) from None  # gRPC raises this if the client closed the channel.
         finally:
@@ -486,6 +491,14 @@ class Endpoint:
         elif now_s - max(started_s, self._last_response_s) >= UNRESPONSIVE_S_MAX:
             self._replace_channel()
         return AttemptFailed(status)
+
+    def _handle_cancellation(self, started_s: float) -> None:
+        """Replace an unresponsive connection whose calls never time out, because their callers give up first."""
+        if self._abandoned_since_s < self._last_response_s:
+            self._abandoned_since_s = started_s
+        elif self._loop.time() - self._abandoned_since_s >= ABANDONED_S_MAX:
+            self._abandoned_since_s = -inf
+            self._replace_channel()
 
     def _unsent_status(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> ErrorStatus | None:
         """If gRPC failed to connect, return a status which says that the request cannot have taken effect. Return None

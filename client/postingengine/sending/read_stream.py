@@ -25,6 +25,7 @@ from postingengine.read_frames import (
 )
 from postingengine.sending.link import CONNECT_S_MAX, PORT_KEY, TransportOffer, parse_offer
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
+from postingengine.sending.stream import UNRESPONSIVE_S_MAX
 
 FRAME_READS: Final = 32
 """A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
@@ -55,6 +56,8 @@ class ReadStream:
         self._frames = asyncio.Queue[bytes]()  # An unresponsive stream is closed after its reads have timed out.
         self._decoder = ResultDecoder()
         self._next_number, self._used_s = 0, self._loop.time()
+        self._silent_since_s = inf
+        """The time at which the first frame after the router's last response was sent."""
         self._timer_due_s = self._used_s + IDLE_S_MAX
         self._timer = self._loop.call_at(self._timer_due_s, self._expire_due)
         self.task = self._loop.create_task(self._run(host))
@@ -92,6 +95,7 @@ class ReadStream:
     def _send(self, method: int, reads: list[_PendingRead]) -> None:
         first_number, now_s = self._next_number, self._loop.time()
         self._next_number, self._used_s = first_number + len(reads), now_s
+        self._silent_since_s = min(self._silent_since_s, now_s)
         self._pending.update(enumerate(reads, first_number))
         timeouts_s = [deadline_s - now_s for _, deadline_s, _ in reads]
         self._set_timer(now_s + min(timeouts_s))
@@ -102,7 +106,7 @@ class ReadStream:
             self._connection.write_at_once(frame)
 
     def _receive(self, frame: bytes) -> None:
-        self.has_responded = True
+        self.has_responded, self._silent_since_s = True, inf
         for number, result in self._decoder.decode(frame):
             read = self._pending.pop(number & ~FAILED, None)
             if read is None or read[0].done():
@@ -119,11 +123,14 @@ class ReadStream:
 
     def _expire_due(self) -> None:
         now_s, self._timer_due_s = max(self._loop.time(), self._timer_due_s), inf  # A timer may fire slightly early.
-        for number in [number for number, read in self._pending.items() if read[1] <= now_s]:
+        expired_numbers = [number for number, read in self._pending.items() if read[1] <= now_s]
+        for number in expired_numbers:
             future = self._pending.pop(number)[0]
             if not future.done():
                 future.set_result(_TIMED_OUT)
-        if self._pending or self._unsent or now_s < self._used_s + IDLE_S_MAX:
+        if expired_numbers and now_s - self._silent_since_s >= UNRESPONSIVE_S_MAX:
+            self.close()  # Other calls prove nothing, because a load balancer may send them to another router.
+        elif self._pending or self._unsent or now_s < self._used_s + IDLE_S_MAX:
             self._set_timer(min((read[1] for read in self._pending.values()), default=self._used_s + IDLE_S_MAX))
         else:
             self.has_responded |= self.is_ready

@@ -43,6 +43,8 @@ OPEN_S_MAX: Final = 5.0
 """Timeout for the server's initial metadata. A server that sends none is an older release."""
 UNRESPONSIVE_S_MAX: Final = 1.0
 """If a batch times out and the stream has had no response for this long, the stream is closed."""
+ABANDONED_S_MAX: Final = 3.0
+"""A connection is replaced if its callers have cancelled their calls for this long without any response."""
 CLOSE_S_MAX: Final = 0.5
 
 BATCH_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "the server did not respond in time")
@@ -150,6 +152,10 @@ class PostingStream:
             )
             response: PostTransfersResponse = await future
             return response
+        except asyncio.CancelledError:
+            if self._waiting_since_s is not None and self._loop.time() - self._waiting_since_s >= ABANDONED_S_MAX:
+                self.end("it did not answer")
+            raise
         finally:
             del self._waiting[batch_number], self._deadlines_s[batch_number]
             self._unsent.pop(batch_number, None)

@@ -79,7 +79,7 @@ async def pay_with_fee(client):
 async def attempt(call):
     try:
         await call
-    except Fault as fault:
+    except (Fault, TimeoutError) as fault:
         return "rejected" if isinstance(fault, NotAdmitted) else "failed"
     return "succeeded"
 
@@ -229,3 +229,46 @@ def test_shedding_ends_even_if_the_normal_latency_exceeds_the_first_wait_limit(c
 def test_short_overload_long_after_an_earlier_overload_is_queued_again():
     first, second = run(load(pay, 3 * CAPACITY_PER_S, 0, 5), load(pay, 3 * CAPACITY_PER_S, 10, 10.8))
     assert first["rejected"] and second.keys() == {"succeeded"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("flow", [pay, AsyncClient.ledgers])
+def test_callers_own_timeout_starts_the_shedding(flow):
+    async def with_own_timeout(client):
+        await asyncio.wait_for(flow(client, timeout_s=60), 1)
+
+    # The cluster first works off the calls that were abandoned before the shedding started.
+    _, calls = run(*(load(with_own_timeout, 3 * CAPACITY_PER_S, *period_s) for period_s in ((0, 8), (8, 10))))
+    assert calls["succeeded"] >= 0.7 * 2 * CAPACITY_PER_S and calls["rejected"] > 2 * calls["failed"], calls
+
+
+def test_impatient_caller_does_not_get_a_backfill_rejected():
+    backfill = partial(AsyncClient.ledgers, timeout_s=60)
+    impatient = load(lambda client: asyncio.wait_for(backfill(client), 0.1), 10, 1, 2)
+    cancelled, calls = run(impatient, load(backfill, 2 * CAPACITY_PER_S, 0, 2))
+    assert (cancelled.keys(), calls.keys()) == ({"failed"}, {"succeeded"})
+
+
+def test_shedding_starts_before_a_long_timeout_if_the_backlog_slows_the_event_loop(cluster):
+    cluster.capacity_per_s, rate_per_s, running = 100 * CAPACITY_PER_S, 400, set()
+
+    async def read(client):
+        # A call costs processor time, and the garbage collector makes that cost grow with the waiting calls.
+        loop = asyncio.get_running_loop()
+        loop.virtual_s += (0.5 + len(running) / 10_000) / rate_per_s
+        running.add(task := asyncio.current_task())
+        try:
+            await client.ledgers(timeout_s=60)
+            loop.virtual_s += 1.5 / rate_per_s
+        finally:
+            running.remove(task)
+
+    async def caller(client):
+        tasks = []
+        while (now_s := asyncio.get_running_loop().time()) < 40:
+            tasks += [asyncio.create_task(attempt(read(client))) for _ in range(int(now_s * rate_per_s) - len(tasks))]
+            await asyncio.sleep(ARRIVAL_INTERVAL_S)
+        return Counter(await asyncio.gather(*tasks))
+
+    (calls,) = run(caller)
+    assert calls.keys() == {"succeeded", "rejected"}, calls
