@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from engine.core.cross_group.driver import DriverContext, build_reserve_step, next_steps, reportable_decision
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
+from engine.core.cross_group.superseded_plans import is_superseded
 from engine.core.cross_group.withdrawal import omit_fences
 from engine.core.outcomes import Outcome, is_conflict
 from tests.model.rules import RULES, Rules
@@ -98,6 +99,8 @@ def _faulty_worker(rules: Rules, at: int, mine: TransactionState, overdue: bool)
 def told(rules: Rules, own: PlannedTransaction, states: States) -> TransactionState | None:
     """Return the response that a caller may get. It is the engine's own response, unless a rule is off."""
     right = reportable_decision(own, states)
+    if right and not rules.followers_start_at_home and is_superseded(own, omit_fences(states)):
+        right = states.get(own.coordinator, right)  # Routers of earlier releases do not recognize superseded plans.
     if right and not rules.standoffs_refused and _is_standoff(own, right, states):
         return None
     if right or rules is RULES:

@@ -34,7 +34,8 @@ for two different transfers.
    rows (`workers_ask`). Otherwise a recovery worker commits its prepared debit of 30 although the coordinator refused
    the credit.
 9. If a plan for the same rows is on record, drive that plan instead of a new one. Otherwise a retry after an account
-   split waits for groups that have prepared the first plan and ignore the second.
+   split waits for groups that have prepared the first plan and ignore the second. If a participant has decided another
+   plan, release this plan at once, and report that decision (`engine.core.cross_group.superseded_plans`).
 10. Only the recovery worker of a prepared participant aborts at the deadline, and only while another participant has
     not prepared (`aborts_by_holders_only`, `deadline_aborts`). Otherwise a router that times out aborts a valid payment
     just before another router decides it. With two groups there is no other participant, so the worker always proceeds
@@ -66,6 +67,7 @@ from engine.core.cross_group.move_legs import has_same_transfers, list_caller_le
 from engine.core.cross_group.plan import PlannedTransaction, conflict_outcomes
 from engine.core.cross_group.prepare_order import select_next_groups
 from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
+from engine.core.cross_group.superseded_plans import is_superseded
 from engine.core.cross_group.withdrawal import (
     build_fence_step,
     find_earliest_prepare,
@@ -239,6 +241,9 @@ def _before_decision(
             else [_conflict_command(transaction, conflicting_state)]
         )
     refused_states = [logged_state for logged_state in same_plan if logged_state.state is State.REFUSED]
+    if not refused_states and is_superseded(transaction, states):
+        prepared_groups = (group for group in transaction.participants if _is_prepared(states.get(group), transaction))
+        return [StepCommand(Step.RELEASE, group, transaction) for group in prepared_groups]
     if prepared_states:  # A group that refused another plan of the same rows will never prepare this plan.
         refused_states += [
             logged_state
@@ -405,7 +410,8 @@ def reportable_decision(own: PlannedTransaction, states: Mapping[int, Transactio
         for transaction in transactions
         if has_same_transfers(transaction, own) and _is_posted(transaction, states)
     ]
-    for transaction in posted_transactions or transactions:
+    current_transactions = [transaction for transaction in transactions if not is_superseded(transaction, states)]
+    for transaction in posted_transactions or current_transactions or transactions:
         coordinator_state = states.get(transaction.coordinator)
         if coordinator_state is not None and has_same_transfers(transaction, own):
             result = _reportable_decision_for_plan(transaction, coordinator_state, states)
