@@ -71,6 +71,7 @@ COMMANDS_BY_TASK: Final = {
         "groups": ("cli.admin.groups", "groups"),
         "split": ("cli.admin.hot", "split"),
         "merge": ("cli.admin.hot", "merge"),
+        "route-chains": ("cli.admin.route_chains", "route_chains"),
         "replicas": ("cli.admin.replicas", "replicas"),
         "lead": ("cli.admin.replicas", "lead"),
         "replace": ("cli.admin.replicas", "replace"),

@@ -29,7 +29,7 @@ from engine.core.bounds import (
     SLOTS,
 )
 from engine.core.roles import Policy
-from engine.core.settings import NEWEST_HASH_VERSION, Ledger, Settings, SlotRange, list_slot_owners
+from engine.core.settings import NEWEST_HASH_VERSION, ChainRouting, Ledger, Settings, SlotRange, list_slot_owners
 from engine.exit_codes import EngineStopped, ExitCode
 
 # Checks for YAML that parses differently from how it reads. YAML silently keeps the last of two equal keys, and it
@@ -651,6 +651,7 @@ def initial_settings(config: ClusterConfig) -> Settings:
         slots=slot_ranges(config.groups),
         placement_hash=NEWEST_HASH_VERSION,
         unique_ids=config.unique_ids,
+        chain_routing=ChainRouting.ON,
     )
 
 

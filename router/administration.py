@@ -49,6 +49,7 @@ class AdminHandlers:
             "ChangeReplicas": partial(self._forward, "ChangeReplicas"),
             "AddLedger": settings.add_ledger,
             "RenameLedger": settings.rename_ledger,
+            "RouteChains": settings.route_chains,
             "ReadDays": settings.read_days,
             "CloseDay": settings.close_day,
             "ReportDay": status_reader.report_day,

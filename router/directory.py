@@ -14,12 +14,12 @@ import numpy.typing as npt
 from engine.config import ClusterConfig, GroupConfig, initial_settings
 from engine.core.placement import compute_account_slots
 from engine.core.roles import Roles
-from engine.core.settings import LEGACY_HASH_VERSION, Ledger, Settings, SlotRange, list_slot_owners
+from engine.core.settings import LEGACY_HASH_VERSION, ChainRouting, Ledger, Settings, SlotRange, list_slot_owners
 from engine.rpc import faults
 from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.direct_routes import build_routes_metadata
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.group_client import GroupClient, create_group_client
+from engine.rpc.group_client import SEARCHES_ORIGINALS, GroupClient, create_group_client
 from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
@@ -103,6 +103,10 @@ class ClusterDirectory:
         """The newest access-control roles that any node has reported, or None before the first report."""
         self.unique_ids = config.unique_ids
         """Whether cluster.yml or any node has reported the setting `unique_ids`."""
+        self.chain_routing = ChainRouting.OFF
+        """The latest stage of chain routing that any node has reported."""
+        self.routing_metadata: Metadata = ()
+        """The metadata by which a request states that it follows `chain_routing`."""
         self._warned_unknown_roles = False
         """Whether the warning about roles from a newer release has been logged."""
         self.loaded = asyncio.Event()
@@ -229,6 +233,8 @@ class ClusterDirectory:
 
     def _adopt(self, description: Description) -> None:
         self.unique_ids |= description.unique_ids
+        if description.chain_routing > self.chain_routing:
+            self.chain_routing, self.routing_metadata = ChainRouting(description.chain_routing), (SEARCHES_ORIGINALS,)
         if self._has_new_roles(description):
             self.roles = read_roles(description)
         if self._has_new_placement(description):
@@ -243,6 +249,7 @@ class ClusterDirectory:
 
     def _is_newer(self, description: Description) -> bool:
         has_new_setting = description.unique_ids and not self.unique_ids
+        has_new_setting |= description.chain_routing > self.chain_routing
         return has_new_setting or self._has_new_placement(description) or self._has_new_roles(description)
 
     def _has_new_placement(self, description: Description) -> bool:

@@ -108,6 +108,7 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
         placement_epoch=newest_description.placement_epoch,
         hash_seed=newest_description.hash_seed,
         placement_hash=newest_description.placement_hash,
+        chain_routing=max(description.chain_routing for description in descriptions),
         unique_ids=any(description.unique_ids for description in descriptions),
         ledgers=newest_description.ledgers,
         differences=sorted(

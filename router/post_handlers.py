@@ -337,13 +337,13 @@ class PostHandlers:
             results.merge_retry(rows, await retry)
         return results
 
-    def _epochs(self) -> tuple[int, int]:
-        return self.directory.placement.epoch, self.buckets.map.epoch
+    def _epochs(self) -> tuple[int, int, int]:
+        return self.directory.placement.epoch, self.buckets.map.epoch, self.directory.chain_routing
 
     def _create_dispatcher(self, transfers: Words, request: _PostRequest) -> BatchDispatcher:
         batch, deadline_s, caller = request
         placement = self.directory.placement
-        sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
+        sent_as = StepRequestOptions((*caller, *self.directory.routing_metadata), placement.epoch, batch.attempt)
         network = GroupNetwork(
             self.lanes,
             partial(post_local, self.directory.client, sent_as, batch),
@@ -352,6 +352,7 @@ class PostHandlers:
             self.buckets.posting_services(),
             placement.placement_hash,
             self._limits.live_batch_transfers_max,
+            self.directory.chain_routing,
         )
         dispatcher = BatchDispatcher(transfers, network, sent_as, deadline_s, self.state, batch.texts)
         dispatcher.origin.hurries_final_steps = batch.with_balances

@@ -10,6 +10,7 @@ from engine.config import ClusterConfig
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
 from engine.rpc.security.callers import CallerIdentity
+from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import CHANGE_LEDGERS, LedgerChanges, SendSettingsRequest
 from engine.settings.roles import RoleChanges
@@ -45,6 +46,13 @@ class ClusterSettingsHandlers:
     ) -> messages.RenameLedgerResponse:
         """Rename a ledger in every group."""
         return await LedgerChanges(*self._change_arguments(caller), request.changed_by).rename(request)
+
+    async def route_chains(
+        self, request: messages.RouteChainsRequest, caller: CallerContext
+    ) -> messages.RouteChainsResponse:
+        """Turn on chain routing in every group."""
+        await ChainRoutingChange(*self._change_arguments(caller), request.changed_by).turn_on()
+        return messages.RouteChainsResponse()
 
     async def change_roles(
         self, request: messages.ChangeRolesRequest, caller: CallerContext, asker: CallerIdentity | None

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Words
 from engine.core.id_tables import hash_ids
@@ -98,11 +99,12 @@ class SplitMap:
         """Return an account's home group and the journal position of its split, as `route_transfer` needs them."""
         return AccountPlacement(home, self._epoch_by_account.get(account))
 
-    def route_batch(self, transfers: Words, homes: Sides) -> BatchRouting:
+    def route_batch(self, transfers: Words, homes: Sides, *, routes_chains: bool = False) -> BatchRouting:
         """Return the groups that run the transfers of a batch, shape (n, 16).
 
-        Unlinked transfers follow the rule of `route_transfer`. Chains of several legs run in their accounts' home
-        groups.
+        The *anchors* of a transfer or chain are its unsplit accounts, or else the account that was split last. If they
+        share a home group, every leg runs there. Otherwise the legs run in their accounts' home groups, and so do all
+        chains without `routes_chains`. A split only removes anchors, so it never changes a route within one group.
         """
         if not self.splits:
             return BatchRouting(homes, None)
@@ -110,10 +112,21 @@ class SplitMap:
             self._look_up_epochs(transfers[:, DEBIT : DEBIT + 2]),
             self._look_up_epochs(transfers[:, CREDIT : CREDIT + 2]),
         )
-        by_map = (np.minimum(debit, credit) != _NEVER_SPLIT) & _single_transfer_mask(transfers)
+        by_map = np.minimum(debit, credit) != _NEVER_SPLIT
         if not by_map.any():
             return BatchRouting(homes, None)
         group = np.where(debit > credit, homes[:, 0], homes[:, 1])
+        if (transfers[:, LAST_WORD] & LINKED_BIT).any():
+            starts = chain_starts(transfers)
+            leg_counts = np.diff(starts, append=len(transfers))
+            anchor_epochs = np.maximum.reduceat(np.maximum(debit, credit), starts).repeat(leg_counts)
+            is_anchor = np.stack((debit, credit), axis=1) == anchor_epochs[:, None]
+            group = np.maximum.reduceat(group * is_anchor.any(axis=1), starts).repeat(leg_counts)
+            must_cross = np.logical_or.reduceat((is_anchor & (homes != group[:, None])).any(axis=1), starts)
+            is_routed = np.logical_or.reduceat(by_map, starts) & ~must_cross & (routes_chains or leg_counts == 1)
+            if not is_routed.any():
+                return BatchRouting(homes, None)
+            by_map = is_routed.repeat(leg_counts)
         return BatchRouting(np.where(by_map[:, None], group[:, None], homes).astype(np.uint16), by_map)
 
     def _build_index(self) -> None:
@@ -138,11 +151,3 @@ class SplitMap:
             is_match = (self._ids[indexes] == ids[rows]).all(axis=1)
             epochs[rows[is_match]] = self._epochs_by_key[indexes[is_match]]
         return epochs
-
-
-def _single_transfer_mask(transfers: Words) -> npt.NDArray[np.bool_]:
-    """Return a mask of the transfers that are not part of a chain."""
-    is_linked = (transfers[:, LAST_WORD] & LINKED_BIT) != 0
-    is_single: npt.NDArray[np.bool_] = ~is_linked
-    is_single[1:] &= ~is_linked[:-1]
-    return is_single

@@ -24,6 +24,7 @@ from postingengine.v1.admin_service_pb2 import (
     CloseDayResponse,
     ReadDaysResponse,
     RenameLedgerResponse,
+    RouteChainsResponse,
 )
 from router.cluster_status import ClusterStatusReader
 from router.reading.fan_out import CallerContext
@@ -108,6 +109,7 @@ class DirectNodeClient:
             "CloseDay": settings.close_day,
             "ChangeCalendar": settings.change_calendar,
             "ReadSettings": settings.read,
+            "RouteChains": partial(settings.send_to_one_group, "RouteChains", RouteChainsResponse),
             "ChangeRoles": partial(settings.send_to_one_group, "ChangeRoles", ChangeRolesResponse),
         }
         if self._credentials is not None:  # Only nodes and routers may write to another group's log.

@@ -1,5 +1,6 @@
 """The replicated settings, which affect how log records are applied and can be changed only by a log record."""
 
+from enum import IntEnum
 from typing import Annotated, Final, cast
 
 import msgspec
@@ -61,6 +62,15 @@ class SlotCutover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """
 
 
+class ChainRouting(IntEnum):
+    """The stages by which a cluster lets chains run on buckets (`engine.settings.chain_routing`)."""
+
+    OFF = 0
+    ANNOUNCED = 1
+    """Routers and leaders allow for chains on buckets, but routers do not send any yet."""
+    ON = 2
+
+
 class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The replicated settings of a cluster.
 
@@ -91,6 +101,8 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """The resharding cutovers so far, oldest first."""
     unique_ids: bool = False
     """Whether a transfer's id must be claimed before it is posted (`engine.core.id_claims`). It is never turned off."""
+    chain_routing: ChainRouting = ChainRouting.OFF
+    """Whether chains run on the buckets of split accounts. It only advances."""
 
 
 def encode_settings(settings: Settings) -> bytes:
@@ -104,6 +116,7 @@ def encode_settings(settings: Settings) -> bytes:
         "days": CalendarState(),
         "cuts": (),
         "unique_ids": False,
+        "chain_routing": ChainRouting.OFF,
     }
     for name, default in defaults.items():
         if fields[name] == default:
@@ -180,6 +193,8 @@ def _check_permanent_fields(before: Settings, after: Settings) -> str | None:
         return "the hash that places accounts cannot be changed"
     if before.unique_ids and not after.unique_ids:
         return "unique ids cannot be turned off"
+    if after.chain_routing < before.chain_routing:
+        return "chain routing cannot be turned off"
     scales = {ledger.ledger: ledger.scale for ledger in after.ledgers}
     changed_ledgers = [ledger.ledger for ledger in before.ledgers if scales.get(ledger.ledger) != ledger.scale]
     return f"ledger {changed_ledgers[0]} is missing, or has another scale" if changed_ledgers else None

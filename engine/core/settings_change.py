@@ -17,7 +17,7 @@ from engine.core.account_metadata import SetAccountMetadata
 from engine.core.business_days import CloseDay, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.limit_zones import LimitZone
 from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
-from engine.core.settings import Ledger, Settings, SlotCutover, check_change
+from engine.core.settings import ChainRouting, Ledger, Settings, SlotCutover, check_change
 from engine.exit_codes import EngineStopped, ExitCode
 
 # The cursors of named subscriptions.
@@ -118,6 +118,12 @@ class RequireUniqueIds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     """A logged change that permanently turns on `Settings.unique_ids`."""
 
 
+class AdvanceChainRouting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="advance chain routing"):
+    """A logged change that advances `Settings.chain_routing`, unless it has reached `stage`."""
+
+    stage: ChainRouting
+
+
 class MoveSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
     """A logged change that moves slots and their accounts to a new group (`engine.core.reshard_history`)."""
 
@@ -182,6 +188,7 @@ SettingsChange: TypeAlias = (
     | SetAccountMetadata
     | DayEnds
     | LimitZone
+    | AdvanceChainRouting
     | RequireUniqueIds
 )
 
@@ -222,6 +229,8 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
         return None if problem_with_cut(settings, change.cut) else _apply_cutover(settings, change.cut)
     if isinstance(change, CloseDay | SetCalendar):
         new_settings = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
+    elif isinstance(change, AdvanceChainRouting):
+        new_settings = msgspec.structs.replace(settings, chain_routing=change.stage)
     elif isinstance(change, RequireUniqueIds):
         new_settings = msgspec.structs.replace(settings, unique_ids=True)
     else:
@@ -298,6 +307,7 @@ def describe_settings(settings: Settings) -> dict[str, str]:
         **describe_roles(settings.roles),
         **describe_days(settings.days),
         **({"unique_ids": "on"} if settings.unique_ids else {}),
+        **({"chain_routing": settings.chain_routing.name.lower()} if settings.chain_routing else {}),
     }
 
 

@@ -979,6 +979,8 @@ no bucket for a transfer, it rejects the transfer with FAILED_PRECONDITION and B
 """
 IDS_CLAIMED: Final = ("ids-claimed", "yes")
 """The metadata entry by which a router states that it has claimed a request's ids (`engine.core.id_claims`)."""
+SEARCHES_ORIGINALS: Final = ("searches-originals", "yes")
+"""The metadata entry by which a router states that it knows of chain routing (`router.posting.original_search`)."""
 ROW_CALLERS_KEY: Final = "postingengine-row-callers"
 """The metadata key with which a router names the caller of each transfer of a shared batch, separated by spaces.
 

@@ -23,6 +23,7 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
+from engine.core.settings import ChainRouting
 from engine.rpc.driver.runs import Numbers
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.steps import StepRequestOptions
@@ -106,7 +107,8 @@ class BatchDispatcher:
         if homes is None:
             homes = confine_internal_accounts(transfers, network.home_groups(transfers))
             self._variable_rows = np.concatenate((find_balancing_rows(transfers), find_full_reversals(transfers)))
-        self.sides, by_map = network.splits.map.route_batch(transfers, homes)
+        routes_chains = network.chain_routing is ChainRouting.ON
+        self.sides, by_map = network.splits.map.route_batch(transfers, homes, routes_chains=routes_chains)
         """The debit group and credit group of each of the batch's `n` transfers, shape (n, 2)."""
         self._context = BatchContext(
             transfers,

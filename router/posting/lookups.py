@@ -79,7 +79,7 @@ async def query_groups(driver: TransactionDriver) -> bool:
 async def read_account_flags(context: BatchContext, groups_by_account: Mapping[bytes, int]) -> dict[bytes, int]:
     """Read the flags of accounts, given their home groups. A missing account has none. Raises `CallFailed`."""
     flags_by_account = dict[bytes, int]()
-    for item in start_lookups(context, AccountFlagsItem, groups_by_account.items()):
+    for _, item in start_lookups(context, AccountFlagsItem, groups_by_account.items()):
         for account, (flags,) in zip(item.ids, await item.wait() or (), strict=False):
             if flags != AccountFlagsItem.UNKNOWN:
                 flags_by_account[account] = flags
@@ -92,15 +92,15 @@ async def read_account_flags(context: BatchContext, groups_by_account: Mapping[b
 
 def start_lookups(
     context: BatchContext, kind: type[LookupItem], lookups: Iterable[tuple[bytes, int]]
-) -> list[LookupItem]:
-    """Queue lookups, each given as an id and a group. Raises `CallFailed` for an unknown group."""
+) -> list[tuple[int, LookupItem]]:
+    """Queue lookups, each given as an id and a group, and return each item after its group. Raises `CallFailed`."""
     ids_by_group: dict[int, list[bytes]] = {}
     for looked_up_id, group in lookups:
         ids_by_group.setdefault(group, []).append(looked_up_id)
     items = []
     for group, ids in ids_by_group.items():
         for start in range(0, len(ids), PART_SIZE_MAX):
-            items.append(item := kind(context.origin, ids[start : start + PART_SIZE_MAX]))
+            items.append((group, item := kind(context.origin, ids[start : start + PART_SIZE_MAX])))
             context.network.lanes[group].put(item)
     return items
 

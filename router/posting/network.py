@@ -13,7 +13,7 @@ from engine.core.cross_group.move_legs import LimitedAccount
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import Words
 from engine.core.placement import compute_account_slots
-from engine.core.settings import LEGACY_HASH_VERSION
+from engine.core.settings import LEGACY_HASH_VERSION, ChainRouting
 from engine.core.split.pools import AccountSide
 from engine.rpc.driver.lanes import Lanes
 from engine.rpc.driver.origin import Origin
@@ -117,6 +117,12 @@ class GroupNetwork(NamedTuple):
     placement_hash: int = LEGACY_HASH_VERSION
     live_rows_max: int = LimitsConfig().live_batch_transfers_max
     """The most local transfers of one call that a group treats as live traffic."""
+    chain_routing: ChainRouting = ChainRouting.OFF
+
+    @property
+    def groups(self) -> list[int]:
+        """The groups that own accounts, in ascending order."""
+        return [int(group) for group in np.flatnonzero(np.bincount(self.group_of_slot))]
 
     def home_groups(self, transfers: Words) -> npt.NDArray[np.uint16]:
         """Return the home groups of each transfer's debit account and credit account, shape (n, 2)."""

@@ -5,6 +5,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+import numpy as np
+
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.excerpts import PROBE_ATTEMPT
 from engine.core.cross_group.move_legs import read_caller_rows
@@ -21,10 +23,12 @@ from engine.core.cross_group.plan import (
     original_ids,
     originals_within_chain,
     plan_for_refusal,
+    plan_in_one_group,
     plan_transaction,
 )
 from engine.core.cross_group.resolved_plan import plan_resolved, relies_on_returned_amount
 from engine.core.cross_group.states import REFUSED_STATES, State, TransactionState
+from engine.core.cross_group.step_record import Sides
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind
 from engine.core.split.buckets import choose_anchor_account
@@ -49,9 +53,13 @@ class TransactionPlanner:
     transfers ran.
     """
 
-    def __init__(self, rows: bytes, sides: Iterable[LegGroups]) -> None:
-        """Start from `sides`, which holds each leg's groups under the current placement."""
-        self.rows, self._sides = rows, list(sides)
+    def __init__(self, rows: bytes, sides: Iterable[LegGroups], anchor_group: int | None = None) -> None:
+        """Start from `sides`, which holds each leg's groups under the current placement.
+
+        A chain with an `anchor_group` runs on that group's buckets, unless one of its originals involves another group.
+        Its `sides` must be its home groups, so that routers with different maps choose the same cross-group plan.
+        """
+        self.rows, self._sides, self._anchor_group = rows, list(sides), anchor_group
         self._originals_within_chain = originals_in_chain = originals_within_chain(rows)
         self.original_ids: Mapping[int, bytes] = {
             leg: original_id for leg, original_id in original_ids(rows).items() if leg not in originals_in_chain
@@ -66,6 +74,8 @@ class TransactionPlanner:
         The keys are leg indexes. See `place_with_dependents`.
         """
         self._originals: dict[int, OriginalPlacement] = {}
+        self._decided_legs = set[int]()
+        """The legs whose originals were reported by their coordinators. A participant's plan may be superseded."""
         self._accounts = {leg: _leg_account_ids(rows, original) for leg, original in originals_in_chain.items()}
         """For each leg that commits, releases or reverses a transfer, the two account ids of that original transfer."""
         self._remaining_amounts: dict[bytes, int] = {}
@@ -80,12 +90,69 @@ class TransactionPlanner:
         """The number of transfers in the transaction."""
         return len(self._sides)
 
-    def record_originals(self, transaction: PlannedTransaction) -> None:
-        """Record the groups and accounts of any original transfers that `transaction` contains."""
+    @property
+    def sides(self) -> Sides:
+        """The groups of each leg before its original is considered, shape (n, 2)."""
+        return np.array(self._sides, np.uint16)
+
+    @property
+    def local_group(self) -> int | None:
+        """The group on whose buckets the whole chain runs, given the originals found so far, or None."""
+        group = self._anchor_group
+        is_local = group is not None and all(
+            original == (LegGroups(group, group), group) for original in self._originals.values()
+        )
+        return group if is_local else None
+
+    @property
+    def has_all_originals(self) -> bool:
+        """Whether every original transfer has been found."""
+        return len(self._originals) == len(self.original_ids)
+
+    def list_unexplained_accounts(self) -> list[bytes]:
+        """Return the accounts whose split could explain why an original is missing, or ran in another group."""
+        return sorted(
+            {
+                account
+                for leg in self.original_ids
+                for side, account in enumerate(_leg_account_ids(self.rows, leg))
+                if leg not in self._originals or self._originals[leg].side[side] != self._sides[leg][side]
+            }
+        )
+
+    def list_legs_to_search(self, splits: SplitMap) -> list[int]:
+        """Return the legs between two split accounts whose originals no coordinator has reported."""
+        legs = (leg for leg in self.original_ids if leg not in self._decided_legs)
+        return [leg for leg in legs if all(account in splits for account in _leg_account_ids(self.rows, leg))]
+
+    def list_originals_outside(self, group: int) -> list[int]:
+        """Return the legs whose originals ran without `group`."""
+        return [leg for leg, original in self._originals.items() if group not in (*original.side, original.coordinator)]
+
+    def forget_originals(self, legs: Iterable[int]) -> None:
+        """Treat the originals of some legs as missing."""
+        for leg in legs:
+            del self._originals[leg], self._accounts[leg]
+            self._decided_legs.discard(leg)
+
+    def record_originals(self, transaction: PlannedTransaction, group: int | None = None) -> None:
+        """Record the groups and accounts of any original transfers that `transaction` contains.
+
+        `group` is the group in which a lookup found the transaction, or None if the response to a step has named it.
+        """
         for index, original_id in enumerate(leg_ids(transaction)):
-            for leg in self._legs_by_original.get(original_id, ()):
-                self._originals[leg] = OriginalPlacement(transaction.plan.sides[index], transaction.coordinator)
-                self._accounts[leg] = _leg_account_ids(transaction.rows, index)
+            if original_id in self._legs_by_original:
+                placement = OriginalPlacement(transaction.plan.sides[index], transaction.coordinator)
+                self._record(original_id, placement, _leg_account_ids(transaction.rows, index), group)
+
+    def _record(
+        self, original_id: bytes, placement: OriginalPlacement, accounts: tuple[bytes, bytes], group: int | None
+    ) -> None:
+        for leg in self._legs_by_original[original_id]:
+            if group is None or leg not in self._decided_legs:
+                self._originals[leg], self._accounts[leg] = placement, accounts
+            if group == placement.coordinator:
+                self._decided_legs.add(leg)
 
     def build_plan(self, *, must_resolve: bool = False) -> PlannedTransaction | PlanFault:
         """Assign the legs to groups, using the original transfers found so far, or return why that is impossible.
@@ -93,6 +160,8 @@ class TransactionPlanner:
         An original transfer that was not found is assumed to be unlinked. The amounts in a resolved plan are meaningful
         only after `read_remaining_amounts`.
         """
+        if (group := self.local_group) is not None:
+            return plan_in_one_group(self.rows, [LegGroups(group, group)] * self.leg_count)
         sides = self._place_legs()
         if not must_resolve:
             transaction = plan_transaction(self.rows, sides, self._originals or NO_ORIGINALS)
@@ -251,14 +320,16 @@ class TransactionPlanner:
     async def look_up_originals(self, context: BatchContext) -> None:
         """Find out where the original transfers ran that have not been found yet. Raises `CallFailed`.
 
-        Each original is looked up in the home groups of its accounts.
+        Each original is looked up in the groups of its leg.
         """
-        missing_ids = [
-            (leg, original_id) for leg, original_id in self.original_ids.items() if leg not in self._originals
-        ]
-        lookups = dict.fromkeys((original_id, group) for leg, original_id in missing_ids for group in self._sides[leg])
+        legs = [leg for leg in self.original_ids if leg not in self._originals]
+        await self.look_up_in_groups(context, [(leg, group) for leg in legs for group in self._sides[leg]])
+
+    async def look_up_in_groups(self, context: BatchContext, lookups: list[tuple[int, int]]) -> None:
+        """Look up originals. Each lookup is a leg's index and the group to ask. Raises `CallFailed`."""
+        distinct_lookups = dict.fromkeys((self.original_ids[leg], group) for leg, group in lookups)
         unclear_ids = set[bytes]()
-        for item in start_lookups(context, OriginalsItem, lookups):
+        for group, item in start_lookups(context, OriginalsItem, distinct_lookups):
             if (entries := await item.wait()) is None:
                 unclear_ids.update(item.ids)
                 continue
@@ -267,25 +338,24 @@ class TransactionPlanner:
             ):
                 if status == OriginalsItem.FOUND:
                     placement = OriginalPlacement(LegGroups(debit_group, credit_group), coordinator)
-                    for leg in self._legs_by_original[original_id]:
-                        self._originals[leg], self._accounts[leg] = placement, (debit, credit)
+                    self._record(original_id, placement, (debit, credit), group)
                 elif status != OriginalsItem.MISSING:
                     unclear_ids.add(original_id)
         if unclear_ids:
             await self._probe_originals(
-                context, [leg for leg, original_id in missing_ids if original_id in unclear_ids]
+                context, [(leg, group) for leg, group in lookups if self.original_ids[leg] in unclear_ids]
             )
 
-    async def _probe_originals(self, context: BatchContext, legs: list[int]) -> None:
+    async def _probe_originals(self, context: BatchContext, lookups: list[tuple[int, int]]) -> None:
         """Find the originals of some legs with queries, which every release answers for any transfer.
 
         A long chain first requests the whole transaction of its first original, because it usually commits or reverses
-        one other chain. It then asks one home per original, and the other home only if that fails.
+        one other chain. It then asks one home per original, and the other groups only if that fails.
         """
-        lookups = [(leg, group) for leg in legs for group in self._sides[leg]]
         if len(self._legs_by_original) > LOOKUP_AT_ONCE_MAX:
             await self._look_up(context, lookups[:2], 0)
-            await self._look_up(context, lookups[1::2], PROBE_ATTEMPT)
+            credit_lookups = [(leg, group) for leg, group in lookups if group == self._sides[leg].credit]
+            await self._look_up(context, credit_lookups, PROBE_ATTEMPT)
             lookups = [(leg, group) for leg, group in lookups if group != self._sides[leg].credit]
         await self._look_up(context, lookups, PROBE_ATTEMPT)
 
@@ -296,14 +366,13 @@ class TransactionPlanner:
             query_group(context, group, self._build_probe(leg, group), attempt)
             for (_, group), leg in probed_legs.items()
         ]
-        states = (logged for logged in await asyncio.gather(*queries) if logged is not None)
         transactions = {
-            logged.transaction.digest: logged.transaction
-            for logged in states
-            if logged.state not in _STATES_WITHOUT_ORIGINAL
+            (logged.transaction.digest, group): logged.transaction
+            for (_, group), logged in zip(probed_legs, await asyncio.gather(*queries), strict=True)
+            if logged is not None and logged.state not in _STATES_WITHOUT_ORIGINAL
         }
-        for transaction in transactions.values():
-            self.record_originals(transaction)
+        for (_, group), transaction in transactions.items():
+            self.record_originals(transaction, group)
 
     def _build_probe(self, leg: int, group: int) -> PlannedTransaction:
         """Build a dummy transaction with the id of a leg's original transfer, in order to query a group for that id.

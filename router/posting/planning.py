@@ -21,16 +21,18 @@ from engine.core.cross_group.states import TransactionState
 from engine.core.formats.records import AMOUNT_ALL, CREDIT, DEBIT, KIND_BYTE, RECORD_BYTES, VARIABLE_FLAGS, Kind
 from engine.core.id_tables import RecentIds
 from engine.rpc.driver.items import select_texts
-from engine.rpc.driver.transaction import OriginalElsewhere, PlanWithdrawn, TransactionDriver
+from engine.rpc.driver.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, invalid, outcome_unknown
 from engine.rpc.texts import has_metadata
 from router.posting.batch_results import BatchResults
 from router.posting.bucket_chains import drive_on_buckets
 from router.posting.claims import find_id_conflicts
+from router.posting.classify import list_accounts
 from router.posting.coordinator_choice import choose_coordinator, order_groups
 from router.posting.local_driver import LocalDriver
 from router.posting.lookups import query_groups, read_account_flags
 from router.posting.network import BatchContext
+from router.posting.original_search import ROUTE_OUTDATED, search_originals
 from router.posting.planner import ENTANGLED_AMOUNTS, PLAN_FAULT_MESSAGES, VARIABLE_LEGS_UNSUPPORTED, TransactionPlanner
 from router.posting.refusals import check_credit_limit, refuse_missing_original
 
@@ -111,6 +113,8 @@ class PlanningSession:
         if planner.original_ids and (is_redirected or planner.leg_count > 1):
             await planner.look_up_originals(context)
         for _ in range(PLAN_ATTEMPTS_MAX):
+            if planner.original_ids and context.network.chain_routing:
+                await search_originals(context, context.transfers[self._rows], planner)
             await self._move_legs_to_original_buckets()
             driver = await self._create_driver(is_redirected)
             own, driver.is_begun = driver.own, replayed is False
@@ -128,6 +132,10 @@ class PlanningSession:
                 return driver, await drive_on_buckets(driver, planner, self._splits, self._deadline_s)
             except OriginalElsewhere as elsewhere:
                 planner.record_originals(elsewhere.transaction)
+            except RouteDoubted:
+                self._results.newly_logged.update(self._rows if driver.replayed is False else ())
+                await self._splits.fetch_map(list_accounts(context.transfers[self._rows]), self._deadline_s)
+                raise CallFailed(ROUTE_OUTDATED) from None
             except PlanWithdrawn:
                 planner.doubted_digest = driver.own.digest
             except CallFailed as error:
@@ -144,11 +152,11 @@ class PlanningSession:
         """
         planner = self._planner
         planner.moved_legs = {}
-        if planner.original_ids and (accounts := planner.accounts_off_home()):
+        if planner.original_ids and planner.local_group is None and (accounts := planner.accounts_off_home()):
             planner.moved_legs = planner.place_with_dependents(await self._splits.fetch_map(accounts, self._deadline_s))
         if not planner.moved_legs or isinstance(own := planner.build_plan(), PlanFault):
             return
-        dropped_groups = set(self._context.sides[self._rows].reshape(-1).tolist()).difference(own.groups)
+        dropped_groups = set(planner.sides.reshape(-1).tolist()).difference(own.groups)
         if (await find_id_conflicts(self._context, dict.fromkeys(self._rows, dropped_groups))).known_rows:
             planner.moved_legs = {}
         elif self._recent:
@@ -161,7 +169,7 @@ class PlanningSession:
         conclude that the account has moved and that the plan is stale. Raises `CallFailed`.
         """
         span = slice(self._rows.start, self._rows.stop)
-        if own.packed_sides == (homes := self._context.sides[span]).tobytes():
+        if own.packed_sides == (homes := self._planner.sides).tobytes():
             return
         is_off_home = np.array([own.plan.sides[leg] for leg in list_caller_legs(own)], np.uint16) != homes
         ids = self._context.transfers[span, DEBIT : CREDIT + 2].reshape(-1, 2)[is_off_home.reshape(-1)]
@@ -188,7 +196,9 @@ class PlanningSession:
         driver.mismatched_leg = planner.mismatched_leg
         if self._must_query_first(transaction) and not await query_groups(driver):
             raise CallFailed(VARIABLE_LEGS_UNSUPPORTED)
-        if planner.missing_leg is not None and (transaction.is_cross_group or is_redirected):
+        if planner.missing_leg is not None and (
+            transaction.is_cross_group or (is_redirected and planner.local_group is None)
+        ):
             if resolved := await planner.resolve_refusal(
                 transaction.plan, self._splits.read_remaining, self._deadline_s
             ):
@@ -223,7 +233,7 @@ class PlanningSession:
         return transaction.is_cross_group and (is_long or (not is_known and _has_variable_leg(transaction.rows)))
 
     async def _read_flags(self, accounts: Set[bytes]) -> dict[bytes, int]:
-        homes = self._context.sides[self._rows.start : self._rows.stop].tolist()
+        homes = self._planner.sides.tolist()
         legs = zip(LEG_SUMMARY.iter_unpack(self._planner.rows), homes, strict=True)
         ends = (end for summary, groups in legs for end in zip(summary[:2], groups, strict=True))
         return await read_account_flags(

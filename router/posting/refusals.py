@@ -22,7 +22,13 @@ from engine.core.formats.records import AMOUNT_ALL, LAST_WORD, LINKED_BIT, Kind,
 from engine.core.outcomes import Outcome
 from engine.rpc.driver.lanes import Lanes
 from engine.rpc.driver.origin import Origin
-from engine.rpc.driver.transaction import BucketUnderfunded, OriginalElsewhere, TransactionDriver, mark_in_progress
+from engine.rpc.driver.transaction import (
+    BucketUnderfunded,
+    OriginalElsewhere,
+    RouteDoubted,
+    TransactionDriver,
+    mark_in_progress,
+)
 from engine.rpc.faults import CallFailed, Fault, Reason
 from router.posting.batch_results import BatchResults
 from router.posting.lookups import send_step
@@ -47,7 +53,7 @@ async def refuse_missing_original(driver: TransactionDriver, leg: int) -> None:
     """
     own, states = driver.own, driver.states
     may_prepare = not (own.plan.resolved or takes_all_remaining(own.rows) or list_variable_legs(own))
-    with suppress(OriginalElsewhere, BucketUnderfunded):  # The group has logged nothing.
+    with suppress(OriginalElsewhere, BucketUnderfunded, RouteDoubted):  # The group has logged nothing.
         while may_prepare:
             _, commands = driver.choose_steps()
             # If a group is in doubt, the round brings no news, but the chain is refused in any case.

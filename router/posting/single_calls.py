@@ -163,7 +163,8 @@ class SingleCall:
         if self._data[_ROW_END:] == _FIRST_ATTEMPTS[1]:
             self.deadline_s = self._handler.loop.time() + HANDOVER_S
             self._handler.handovers.add(self)
-        sent_as = StepRequestOptions(caller_metadata(self._context), posting.directory.placement.epoch)
+        caller = (*caller_metadata(self._context), *posting.directory.routing_metadata)
+        sent_as = StepRequestOptions(caller, posting.directory.placement.epoch)
         origin = build_origin(sent_as, self._caller_deadline_s)
         self._driver = TransactionDriver(build_transaction(row, self._plan), posting.lanes, origin)
         self._driver.is_alone = self._is_claim_postponed

@@ -184,7 +184,7 @@ class TransactionPoster:
     async def _plan_and_drive(
         self, transaction: _Transaction, replayed: bool | None = None, original: PlannedTransaction | None = None
     ) -> None:
-        planner = TransactionPlanner(transaction.packed, transaction.sides)
+        planner = self._create_planner(transaction)
         if original is not None:
             planner.record_originals(original)
         session = PlanningSession(self._context, self._results, self._state.recent, transaction.rows, planner)
@@ -193,23 +193,32 @@ class TransactionPoster:
         else:
             self._report(transaction, *decided)
 
+    def _create_planner(self, transaction: _Transaction) -> TransactionPlanner:
+        context, rows = self._context, transaction.rows
+        if len(rows) == 1 or context.routed_by_map is None or not context.routed_by_map[rows.start]:
+            return TransactionPlanner(transaction.packed, transaction.sides)
+        homes = context.network.home_groups(context.transfers[rows])
+        return TransactionPlanner(transaction.packed, unpack_sides(homes.tobytes()), transaction.sides[0].debit)
+
     async def _check_routes(self) -> None:
         """Mark transfers as stale if a recent account split explains why their participants miss their originals.
 
         After a split, an original may have run entirely in the coordinator. The participant's refusal would then be
-        wrong, and must not reach the coordinator.
+        wrong, and must not reach the coordinator. A chain is always stale, because a group has reported the split.
         """
         doubted, self._doubted, network = self._doubted, [], self._context.network
-        transfers = self._context.transfers[[transaction.rows.start for transaction, _ in doubted]]
+        transfers = self._context.transfers[[row for transaction, _ in doubted for row in transaction.rows]]
         try:
             newest_map = await network.splits.fetch_map(list_accounts(transfers), self._context.deadline_s)
         except CallFailed as error:
             for transaction, driver in doubted:
                 self._fail(transaction, driver.mark_in_doubt(error).fault)
             return
-        is_moved = newest_map.route_batch(transfers, network.home_groups(transfers)).routed_by_map
-        for index, (transaction, driver) in enumerate(doubted):
-            if newest_map is network.splits.map or is_moved is None or not is_moved[index]:
+        for transaction, driver in doubted:
+            if len(transaction.rows) == 1 and (
+                newest_map is network.splits.map
+                or newest_map.has_none_of(list_accounts(self._context.transfers[transaction.rows]))
+            ):
                 driver.start(partial(self._on_end, transaction))
             else:
                 self._results.stale += transaction.rows

@@ -172,7 +172,7 @@ class DescribeClusterRequest(_message.Message):
     def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "router_version", "has_certificates", "unique_ids")
+    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "router_version", "has_certificates", "unique_ids", "chain_routing")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HASH_SEED_FIELD_NUMBER: _ClassVar[int]
@@ -185,6 +185,7 @@ class DescribeClusterResponse(_message.Message):
     ROUTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     HAS_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_IDS_FIELD_NUMBER: _ClassVar[int]
+    CHAIN_ROUTING_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     placement_epoch: int
     hash_seed: int
@@ -197,7 +198,8 @@ class DescribeClusterResponse(_message.Message):
     router_version: str
     has_certificates: bool
     unique_ids: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ...) -> None: ...
+    chain_routing: int
+    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ...) -> None: ...
 
 class ListOpenRequest(_message.Message):
     __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers")
@@ -616,6 +618,16 @@ class RenameLedgerResponse(_message.Message):
     ledger: _types_pb2.Ledger
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
     def __init__(self, ledger: _Optional[_Union[_types_pb2.Ledger, _Mapping]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ...) -> None: ...
+
+class RouteChainsRequest(_message.Message):
+    __slots__ = ("changed_by",)
+    CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    changed_by: str
+    def __init__(self, changed_by: _Optional[str] = ...) -> None: ...
+
+class RouteChainsResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ReadSettingsRequest(_message.Message):
     __slots__ = ()

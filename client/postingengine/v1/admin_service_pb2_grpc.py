@@ -67,6 +67,11 @@ class AdminServiceStub:
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.MergeAccountRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.MergeAccountResponse.FromString,
                 _registered_method=True)
+        self.RouteChains = channel.unary_unary(
+                '/postingengine.v1.AdminService/RouteChains',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.RouteChainsRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.RouteChainsResponse.FromString,
+                _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/postingengine.v1.AdminService/TransferLeadership',
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipRequest.SerializeToString,
@@ -190,6 +195,15 @@ class AdminServiceServicer:
         - FAILED_PRECONDITION (ACCOUNT_NOT_SPLIT): the account was never split.
         - UNAVAILABLE (MERGE_UNFINISHED): reservations were still open at the deadline. Funds that were moved stay in the
         home group, so retry the call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RouteChains(self, request, context):
+        """Permanently lets a chain run on the buckets of split accounts, if its other accounts share a group. New clusters
+        start with this setting. The call fails with FAILED_PRECONDITION (CALL_UNKNOWN) until an upgrade is final. A retry
+        is safe, and completes an interrupted call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -342,6 +356,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.MergeAccount,
                     request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.MergeAccountRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_admin__service__pb2.MergeAccountResponse.SerializeToString,
+            ),
+            'RouteChains': grpc.unary_unary_rpc_method_handler(
+                    servicer.RouteChains,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.RouteChainsRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.RouteChainsResponse.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
@@ -577,6 +596,33 @@ class AdminService:
             '/postingengine.v1.AdminService/MergeAccount',
             postingengine_dot_v1_dot_admin__service__pb2.MergeAccountRequest.SerializeToString,
             postingengine_dot_v1_dot_admin__service__pb2.MergeAccountResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RouteChains(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/RouteChains',
+            postingengine_dot_v1_dot_admin__service__pb2.RouteChainsRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.RouteChainsResponse.FromString,
             options,
             channel_credentials,
             insecure,

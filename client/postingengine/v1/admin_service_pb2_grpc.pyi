@@ -18,6 +18,7 @@ class AdminServiceStub:
     ReportHeat: grpc.UnaryUnaryMultiCallable[messages.ReportHeatRequest, messages.ReportHeatResponse]
     SplitAccount: grpc.UnaryUnaryMultiCallable[messages.SplitAccountRequest, messages.SplitAccountResponse]
     MergeAccount: grpc.UnaryUnaryMultiCallable[messages.MergeAccountRequest, messages.MergeAccountResponse]
+    RouteChains: grpc.UnaryUnaryMultiCallable[messages.RouteChainsRequest, messages.RouteChainsResponse]
     TransferLeadership: grpc.UnaryUnaryMultiCallable[messages.TransferLeadershipRequest, messages.TransferLeadershipResponse]
     ChangeReplicas: grpc.UnaryUnaryMultiCallable[messages.ChangeReplicasRequest, messages.ChangeReplicasResponse]
     AddLedger: grpc.UnaryUnaryMultiCallable[messages.AddLedgerRequest, messages.AddLedgerResponse]
@@ -41,6 +42,7 @@ class AdminServiceAsyncStub:
     ReportHeat: grpc.aio.UnaryUnaryMultiCallable[messages.ReportHeatRequest, messages.ReportHeatResponse]
     SplitAccount: grpc.aio.UnaryUnaryMultiCallable[messages.SplitAccountRequest, messages.SplitAccountResponse]
     MergeAccount: grpc.aio.UnaryUnaryMultiCallable[messages.MergeAccountRequest, messages.MergeAccountResponse]
+    RouteChains: grpc.aio.UnaryUnaryMultiCallable[messages.RouteChainsRequest, messages.RouteChainsResponse]
     TransferLeadership: grpc.aio.UnaryUnaryMultiCallable[messages.TransferLeadershipRequest, messages.TransferLeadershipResponse]
     ChangeReplicas: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeReplicasRequest, messages.ChangeReplicasResponse]
     AddLedger: grpc.aio.UnaryUnaryMultiCallable[messages.AddLedgerRequest, messages.AddLedgerResponse]
@@ -75,6 +77,9 @@ class AdminServiceServicer:
     def MergeAccount(
         self, request: messages.MergeAccountRequest, context: grpc.aio.ServicerContext[messages.MergeAccountRequest, messages.MergeAccountResponse]
     ) -> Awaitable[messages.MergeAccountResponse]: ...
+    def RouteChains(
+        self, request: messages.RouteChainsRequest, context: grpc.aio.ServicerContext[messages.RouteChainsRequest, messages.RouteChainsResponse]
+    ) -> Awaitable[messages.RouteChainsResponse]: ...
     def TransferLeadership(
         self, request: messages.TransferLeadershipRequest, context: grpc.aio.ServicerContext[messages.TransferLeadershipRequest, messages.TransferLeadershipResponse]
     ) -> Awaitable[messages.TransferLeadershipResponse]: ...

@@ -18,12 +18,14 @@ class PartKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PART_KIND_TRANSFERS: _ClassVar[PartKind]
     PART_KIND_ORIGINALS: _ClassVar[PartKind]
     PART_KIND_ACCOUNT_FLAGS: _ClassVar[PartKind]
+    PART_KIND_SEARCH_CLAIMS: _ClassVar[PartKind]
 PART_KIND_UNSPECIFIED: PartKind
 PART_KIND_STEPS: PartKind
 PART_KIND_RUNS: PartKind
 PART_KIND_TRANSFERS: PartKind
 PART_KIND_ORIGINALS: PartKind
 PART_KIND_ACCOUNT_FLAGS: PartKind
+PART_KIND_SEARCH_CLAIMS: PartKind
 
 class StepRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "placement_epoch", "rows", "steps", "attempt", "parts")
@@ -44,7 +46,7 @@ class StepRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., placement_epoch: _Optional[int] = ..., rows: _Optional[bytes] = ..., steps: _Optional[bytes] = ..., attempt: _Optional[int] = ..., parts: _Optional[_Iterable[_Union[RequestPart, _Mapping]]] = ...) -> None: ...
 
 class RequestPart(_message.Message):
-    __slots__ = ("kind", "row_count", "payload", "placement_epoch", "attempt", "callers", "caller_rows", "texts", "ids_claimed", "split_epoch", "is_tentative", "is_bulk", "is_shared")
+    __slots__ = ("kind", "row_count", "payload", "placement_epoch", "attempt", "callers", "caller_rows", "texts", "ids_claimed", "split_epoch", "is_tentative", "is_bulk", "is_shared", "searches_originals")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROW_COUNT_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_FIELD_NUMBER: _ClassVar[int]
@@ -58,6 +60,7 @@ class RequestPart(_message.Message):
     IS_TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     IS_BULK_FIELD_NUMBER: _ClassVar[int]
     IS_SHARED_FIELD_NUMBER: _ClassVar[int]
+    SEARCHES_ORIGINALS_FIELD_NUMBER: _ClassVar[int]
     kind: PartKind
     row_count: int
     payload: bytes
@@ -71,7 +74,8 @@ class RequestPart(_message.Message):
     is_tentative: bool
     is_bulk: bool
     is_shared: bool
-    def __init__(self, kind: _Optional[_Union[PartKind, str]] = ..., row_count: _Optional[int] = ..., payload: _Optional[bytes] = ..., placement_epoch: _Optional[int] = ..., attempt: _Optional[int] = ..., callers: _Optional[_Iterable[str]] = ..., caller_rows: _Optional[_Iterable[int]] = ..., texts: _Optional[bytes] = ..., ids_claimed: _Optional[bool] = ..., split_epoch: _Optional[int] = ..., is_tentative: _Optional[bool] = ..., is_bulk: _Optional[bool] = ..., is_shared: _Optional[bool] = ...) -> None: ...
+    searches_originals: bool
+    def __init__(self, kind: _Optional[_Union[PartKind, str]] = ..., row_count: _Optional[int] = ..., payload: _Optional[bytes] = ..., placement_epoch: _Optional[int] = ..., attempt: _Optional[int] = ..., callers: _Optional[_Iterable[str]] = ..., caller_rows: _Optional[_Iterable[int]] = ..., texts: _Optional[bytes] = ..., ids_claimed: _Optional[bool] = ..., split_epoch: _Optional[int] = ..., is_tentative: _Optional[bool] = ..., is_bulk: _Optional[bool] = ..., is_shared: _Optional[bool] = ..., searches_originals: _Optional[bool] = ...) -> None: ...
 
 class PartResponse(_message.Message):
     __slots__ = ("answers", "log_index", "fault", "must_wait")

@@ -315,6 +315,12 @@ class AccountFlagsItem(LookupItem):
     UNKNOWN = 0xFFFF_FFFF
 
 
+class SearchClaimsItem(LookupItem):
+    """Logs the results of searches for originals. Each of its ids is a whole claim, and an entry is its conflict."""
+
+    part_kind, entry = peer.PART_KIND_SEARCH_CLAIMS, struct.Struct("<B")
+
+
 def select_texts(rows: bytes, texts: Texts) -> Texts:
     """Do the work of `select_referenced_texts` for the few packed rows of one transaction."""
     selected_texts: Texts = {}

@@ -1,8 +1,12 @@
 """The properties that all steps, transfers and lookups of one call share."""
 
-from engine.rpc.group_client import CALLER_KEY, IDS_CLAIMED
+from typing import Final
+
+from engine.rpc.group_client import CALLER_KEY, IDS_CLAIMED, SEARCHES_ORIGINALS
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.texts import NO_TEXTS, Texts
+
+_COMBINABLE_MARKS: Final = frozenset({IDS_CLAIMED, SEARCHES_ORIGINALS})
 
 
 class Origin:
@@ -24,5 +28,5 @@ class Origin:
         self.identity = str(metadata.pop(CALLER_KEY, ""))
         self.marks = tuple(metadata.items())
         """The request metadata other than the caller's identity."""
-        self.can_combine = self.marks in ((), (IDS_CLAIMED,))
+        self.can_combine = _COMBINABLE_MARKS.issuperset(self.marks)
         """False if the call has metadata that a combined request cannot carry, such as a trace context."""

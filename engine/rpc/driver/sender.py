@@ -39,7 +39,13 @@ from engine.rpc.faults import (
     outcome_unknown,
     unavailable,
 )
-from engine.rpc.group_client import LINK_REQUEST_BYTES_MAX, RETRY_ELSEWHERE_REASONS, GroupClient
+from engine.rpc.group_client import (
+    IDS_CLAIMED,
+    LINK_REQUEST_BYTES_MAX,
+    RETRY_ELSEWHERE_REASONS,
+    SEARCHES_ORIGINALS,
+    GroupClient,
+)
 from engine.rpc.message_parts import JOINED_FIELD_BYTES_MAX, MessageParts, count_bytes, encode_field_header
 from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
 from engine.rpc.tcp_transport.client import StartedCall
@@ -339,7 +345,8 @@ class GroupSender:
                 callers=callers,
                 caller_rows=caller_rows,
                 texts=encode_texts(_join_texts(part).items()),
-                ids_claimed=bool(first.origin.marks),
+                ids_claimed=IDS_CLAIMED in first.origin.marks,
+                searches_originals=SEARCHES_ORIGINALS in first.origin.marks,
                 **fields,
             )
         size = sum(map(len, all_rows))

@@ -70,7 +70,7 @@ class OriginalElsewhere(Exception):
 
 
 class RouteDoubted(Exception):
-    """Raised if a participant misses a single transfer's original, which a recent account split could explain."""
+    """Raised if a participant reports an account split, or misses an original in a way that a split could explain."""
 
 
 class BucketUnderfunded(CallFailed):
@@ -375,6 +375,8 @@ class TransactionDriver:
         elif self.doubts_route and command.step is _RESERVE and reply.reason in _MISSING_ORIGINAL_REASONS:
             self.doubts_route = False
             self._errors += (RouteDoubted(),)
+        elif reply.reason == Outcome.ACCOUNT_IS_SPLIT and command.transaction.leg_count > 1:
+            error = RouteDoubted()
         elif reply.reason == Outcome.ACCOUNT_IS_SPLIT:
             error = CallFailed(stale_placement("an account of this transfer was split; retry with the same id"))
         elif reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED and not self.context.must_withdraw:

@@ -532,6 +532,7 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     _ADMIN + "TransferLeadership": _OPERATE,
     _ADMIN + "ChangeReplicas": _OPERATE,
     _ADMIN + "AddLedger": _OPERATE,
+    _ADMIN + "RouteChains": _OPERATE,
     _ADMIN + "RenameLedger": RoleRequirement(
         (Role.OPERATE,), lambda data: (_parse_or_empty(admin.RenameLedgerRequest, data).ledger,)
     ),

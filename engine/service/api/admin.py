@@ -45,6 +45,7 @@ from engine.service.reading.settings import read_settings
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.standby import STANDBY_FAULT, ArchiveLog
+from engine.settings.chain_routing import ChainRoutingChange
 from engine.settings.days import DayChanges
 from engine.settings.ledgers import (
     CHANGE_LEDGERS,
@@ -85,6 +86,8 @@ from postingengine.v1.admin_service_pb2 import (
     ReplicaRole,
     ReportHeatRequest,
     ReportHeatResponse,
+    RouteChainsRequest,
+    RouteChainsResponse,
     ServedAt,
     SlotRange,
     StandbyPlace,
@@ -198,6 +201,7 @@ class AdminServicer:
             hash_seed=config.hash_seed if settings is None else settings.hash_seed,
             placement_hash=0 if settings is None else settings.placement_hash,
             unique_ids=config.unique_ids or (settings is not None and settings.unique_ids),
+            chain_routing=0 if settings is None else settings.chain_routing,
             groups=self._describe_groups(settings),
             ledgers=[] if settings is None else ledger_messages(open_ledgers(settings)),
             differences=[
@@ -281,6 +285,11 @@ class AdminServicer:
     async def RenameLedger(self, request: RenameLedgerRequest, context: Context) -> RenameLedgerResponse:  # noqa: N802
         """Rename a ledger in every group, as a router would."""
         return await LedgerChanges(*self._build_change_context(context), request.changed_by).rename(request)
+
+    async def RouteChains(self, request: RouteChainsRequest, context: Context) -> RouteChainsResponse:  # noqa: N802
+        """Turn on chain routing in every group, as a router would."""
+        await ChainRoutingChange(*self._build_change_context(context), request.changed_by).turn_on()
+        return RouteChainsResponse()
 
     async def ChangeRoles(self, request: ChangeRolesRequest, context: Context) -> ChangeRolesResponse:  # noqa: N802
         """Change roles in every group, as a router would."""

@@ -19,6 +19,7 @@ from engine.core.formats.records import (
     ID,
     LAST_WORD,
     LEDGER_WORD,
+    LINKED_BIT,
     RECORD_BYTES,
     RECORD_DTYPE,
     AccountFlag,
@@ -419,32 +420,40 @@ async def defer_cross_group_retries(
 ) -> BatchResponse:
     """Withhold the outcomes of retried cross-group transfers, so that the router finishes those transfers.
 
-    This concerns transfers that crossed groups before their account was split into buckets. The other group may not
-    have applied the decision yet, and the response to every kind except POST must wait until it has. `words` holds the
-    batch's transfer rows, shape (n, 16). Raises `CallFailed` at `deadline_s` (event loop time).
+    This concerns transfers and chains that crossed groups although they are now routed to this group's buckets. The
+    other groups may not have applied the decision yet, and every response except that to a single POST must wait until
+    they have. `words` holds the batch's transfer rows, shape (n, 16). Raises `CallFailed` at `deadline_s` (event loop
+    time).
     """
     results = answered.results
-    if not (results["flags"] & ResultFlag.REPLAYED).any():
+    is_deferred = results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+    if is_deferred.any():  # A chain with originals may be stored with move legs, which its retry does not have.
+        is_deferred &= ~spread_over_chains(words, ~is_deferred) & (
+            extract_kinds(words[:, LAST_WORD]) > RecordKind.RESERVE
+        )
+        is_deferred &= spread_over_chains(words, words[:, LAST_WORD] & LINKED_BIT != 0)
+    elif not (results["flags"] & ResultFlag.REPLAYED).any():
         return answered
     is_replayed = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
-    replayed_items = np.flatnonzero(is_replayed & (extract_kinds(words[:, LAST_WORD]) != RecordKind.POST))
-    if not len(replayed_items):
-        return answered
-    positions = results["position"][replayed_items]
-    try:
-        rows = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.journal.rows_at(positions))
-    except CallFailed as error:  # the batch is logged
-        raise CallFailed(after_unknown(error.fault)) from error
-    results = results.copy()
-    cross_group_items = replayed_items[read_row_steps(rows) == Step.DECIDE]
-    results[cross_group_items] = (
-        NO_POSITION,
-        0,
-        Outcome.UNSPECIFIED,
-        ResultFlag.DECIDED_ELSEWHERE,
-        replica.identity.group,
-    )
-    return BatchResponse(results, answered.faults, answered.log_indexes)
+    is_replayed &= (extract_kinds(words[:, LAST_WORD]) != RecordKind.POST) | (words[:, LAST_WORD] & LINKED_BIT != 0)
+    if len(positions := results["position"][is_replayed]):
+        try:
+            rows = await replica.read(
+                CURRENT_STATE, deadline_s, lambda: replica.machine.store.journal.rows_at(positions)
+            )
+        except CallFailed as error:  # the batch is logged
+            raise CallFailed(after_unknown(error.fault)) from error
+        is_deferred[is_replayed] = read_row_steps(rows) == Step.DECIDE
+    items = np.flatnonzero(spread_over_chains(words, is_deferred)).tolist()
+    return redirect_items(answered, items, replica.identity.group)
+
+
+def redirect_items(response: BatchResponse, items: list[int], group: int) -> BatchResponse:
+    """Return a response that makes a router finish `items` as transactions, in place of their results or faults."""
+    results, redirected_items = response.results.copy(), set(items)
+    results[items] = (NO_POSITION, 0, Outcome.UNSPECIFIED, ResultFlag.DECIDED_ELSEWHERE, group)
+    faults = [fault for fault in response.faults if fault.item not in redirected_items]
+    return BatchResponse(results, faults, response.log_indexes)
 
 
 def _parse_bucket_rows(packed: bytes) -> Words:

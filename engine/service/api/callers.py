@@ -6,13 +6,14 @@ from typing import Final, NamedTuple
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.formats.records import CREDIT, DEBIT, as_words
-from engine.core.settings import owns_all_slots
+from engine.core.settings import ChainRouting, owns_all_slots
 from engine.rpc.faults import CallFailed, stale_placement
 from engine.rpc.group_client import (
     CALLER_KEY,
     EPOCH_KEY,
     IDS_CLAIMED,
     RESENDS_WAITING,
+    SEARCHES_ORIGINALS,
     SNAPSHOT_TIME_KEY,
     SPLIT_EPOCH_KEY,
     is_read_only,
@@ -35,6 +36,9 @@ Such clients are refused after a second group takes over accounts.
 """
 IDS_NOT_CLAIMED: Final = stale_placement(
     "this cluster has `unique_ids`, so transfers must come through a router of this release, which claims their ids"
+)
+ROUTER_OUTDATED: Final = stale_placement(
+    "this cluster has chain routing, so transfers must come through a router of this release: upgrade the router"
 )
 METADATA_CACHE_SIZE: Final = 256
 """Size of the cache of parsed metadata. A router sends identical metadata with each request of a caller."""
@@ -59,6 +63,8 @@ class RequestMetadata(NamedTuple):
     """The placement epoch by which a client chose this leader among several groups. See `AT_LEADER_KEY`."""
     has_claimed_ids: bool = False
     """Whether the router has claimed the ids of the request's transfers. See `IDS_CLAIMED`."""
+    searches_originals: bool = False
+    """Whether the router knows of chain routing. See `SEARCHES_ORIGINALS`."""
 
 
 def parse_request_metadata(context: Context) -> RequestMetadata:
@@ -101,7 +107,8 @@ def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None
     if is_missing_claims(sender, replica):
         raise CallFailed(IDS_NOT_CLAIMED)
     if not sender.is_at_leader:
-        require_placement(sender, replica)
+        if sender.epoch is not None:
+            require_current_router(sender.epoch, sender, replica)
         return sender.epoch
     if sender.client_epoch is not None:
         require_epoch(sender.client_epoch, replica)
@@ -121,6 +128,18 @@ def check_direct_route(replica: Replica, rows: bytes) -> None:
         ledger_state, accounts = replica.machine.ledger_state, as_words(bytearray(rows))[:, DEBIT : CREDIT + 2]
         if not ledger_state.tables.slot_is_ours[ledger_state.compute_slots(accounts.reshape(-1, 2))].all():
             raise CallFailed(stale_placement("an account's placement key names another group: post through a router"))
+
+
+def require_current_router(epoch: int, sender: RequestMetadata, replica: Replica) -> None:
+    """Raise `CallFailed` (PLACEMENT_STALE) if a router has an old placement `epoch`, or has missed chain routing."""
+    require_epoch(epoch, replica)
+    if not sender.searches_originals and get_chain_routing(replica):
+        raise CallFailed(ROUTER_OUTDATED)
+
+
+def get_chain_routing(replica: Replica) -> ChainRouting:
+    """Return the stage of chain routing that this group must enforce, which is OFF until it has a bucket."""
+    return replica.settings().chain_routing if replica.recalls.buckets.has_buckets else ChainRouting.OFF
 
 
 def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:
@@ -161,6 +180,7 @@ def _parse_metadata(metadata: Metadata) -> RequestMetadata:
         RESENDS_WAITING[0] in headers,
         int(client_epoch) if client_epoch.isdecimal() else None,
         IDS_CLAIMED[0] in headers,
+        SEARCHES_ORIGINALS[0] in headers,
     )
 
 

@@ -25,12 +25,7 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
 
     A group's first claim also logs the setting, so that the group keeps enforcing it whatever cluster.yml says later.
     """
-    if len(payload) % CLAIM_BYTES or not 0 < len(payload) <= BATCH_TRANSFERS_MAX * CLAIM_BYTES:
-        message = (
-            f"a request to check ids for uniqueness must hold 1 to {BATCH_TRANSFERS_MAX} claims of {CLAIM_BYTES} "
-            f"bytes; got {len(payload)} bytes; check that the router and this node run the same release"
-        )
-        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
+    _require_claims(payload)
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
@@ -54,6 +49,29 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
                 "the uniqueness check of the ids did not finish before the deadline; retry with the same ids"
             )
         ) from None
+
+
+async def log_search_claims(replica: Replica, payload: bytes, caller: Caller, deadline_s: float) -> bytes:
+    """Do the work of `log_claims` for the results of searches (`router.posting.original_search`).
+
+    These claims belong to the home group of a split account, which never moves, so their ids need no slot.
+    """
+    _require_claims(payload)
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            return await replica.batcher.log_claims(payload, Caller(caller.identity, 1))
+    except TimeoutError:
+        message = "the search for an original transfer did not finish before the deadline; retry with the same ids"
+        raise CallFailed(outcome_unknown(message)) from None
+
+
+def _require_claims(payload: bytes) -> None:
+    if len(payload) % CLAIM_BYTES or not 0 < len(payload) <= BATCH_TRANSFERS_MAX * CLAIM_BYTES:
+        message = (
+            f"a request to check ids for uniqueness must hold 1 to {BATCH_TRANSFERS_MAX} claims of {CLAIM_BYTES} "
+            f"bytes; got {len(payload)} bytes; check that the router and this node run the same release"
+        )
+        raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
 
 
 def starts_caller_transfers(rows: bytes | memoryview, payload: bytes) -> bool:

@@ -13,6 +13,7 @@ from engine.core.limit_zones import LimitZone
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.core.settings_change import (
+    AdvanceChainRouting,
     AwaitCutover,
     BecomeCluster,
     MoveSlots,
@@ -22,7 +23,7 @@ from engine.core.settings_change import (
 )
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.replication.interface import LEVEL_7
+from engine.replication.interface import LEVEL_7, LEVEL_9
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
 from engine.service.api.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
@@ -53,6 +54,8 @@ async def change_ledgers(
         await log_cutover(replica, change, identity, request.not_before, request.attempt)
         return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
+    if isinstance(change, AdvanceChainRouting) and not settings.chain_routing:
+        replica.gate.require("chain routing", LEVEL_9)
     if change is not None and apply_settings_change(settings, change) is not None:
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 import numpy as np
@@ -18,7 +18,7 @@ from engine.core.velocity_limits import find_exempt_rows
 from engine.replication.interface import LEVEL_7
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
-from engine.rpc.faults import CallFailed, Fault, with_item_index
+from engine.rpc.faults import CallFailed, Fault, stale_placement, with_item_index
 from engine.rpc.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
 from engine.rpc.grpc.server import Context
 from engine.rpc.moved_amounts import mask_open_amounts
@@ -30,7 +30,7 @@ from engine.rpc.responses import (
 )
 from engine.rpc.security.callers import denied_transfers
 from engine.rpc.texts import NO_TEXTS, Texts
-from engine.service.api.buckets import defer_cross_group_retries, missing_buckets
+from engine.service.api.buckets import defer_cross_group_retries, missing_buckets, redirect_items
 from engine.service.api.callers import (
     RequestMetadata,
     check_direct_route,
@@ -39,6 +39,7 @@ from engine.service.api.callers import (
     peer_address,
     truncate_identity,
 )
+from engine.service.api.chain_routes import find_items_to_search
 from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
@@ -48,6 +49,7 @@ from engine.storage.stored_outcomes import read_stored_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
 """Callback that records a batch's results and faults in the metrics."""
+_NOT_SUBMITTED: Final = stale_placement("the original transfer may be in another group: post through a router")
 
 
 class PostRequest(msgspec.Struct, frozen=True):
@@ -114,8 +116,21 @@ async def serve_post(replica: Replica, request: PostRequest, deadline_s: float, 
     """Post a request's transfers, and return the serialized `PostTransfersResponse`. Raises `CallFailed`."""
     batch = request.batch
     with WriteScope():
-        response = await post(replica, batch.words, request.faults, request.caller, deadline_s, batch.texts)
+        if items := await find_items_to_search(replica, batch.words, request.caller, deadline_s):
+            response = await _post_others(replica, request, items, deadline_s)
+        else:
+            response = await post(replica, batch.words, request.faults, request.caller, deadline_s, batch.texts)
         return await _serialize_response(replica, request, response, deadline_s, count)
+
+
+async def _post_others(replica: Replica, request: PostRequest, items: list[int], deadline_s: float) -> BatchResponse:
+    """Redirect the valid transfers among `items` to a router without logging them, and post the rest of the request."""
+    batch = request.batch
+    faults = index_faults_by_item(find_item_faults(batch.words, request.faults))
+    placeholders = {item: with_item_index(_NOT_SUBMITTED, item) for item in items if item not in faults}
+    all_faults = sorted((faults | placeholders).values(), key=fault_item_index)
+    response = await post(replica, batch.words, all_faults, request.caller, deadline_s, batch.texts)
+    return redirect_items(response, list(placeholders), replica.identity.group)
 
 
 async def finish_post(

@@ -34,6 +34,7 @@ from engine.peer.v1.peer_service_pb2 import (
     PART_KIND_ACCOUNT_FLAGS,
     PART_KIND_ORIGINALS,
     PART_KIND_RUNS,
+    PART_KIND_SEARCH_CLAIMS,
     PART_KIND_STEPS,
     PART_KIND_TRANSFERS,
     PartResponse,
@@ -56,10 +57,10 @@ from engine.service.api.callers import (
     is_missing_claims,
     parse_request_metadata,
     peer_address,
-    require_epoch,
+    require_current_router,
     truncate_identity,
 )
-from engine.service.api.id_claims import starts_caller_transfers
+from engine.service.api.id_claims import log_search_claims, starts_caller_transfers
 from engine.service.api.lookups import read_account_flags, read_originals
 from engine.service.api.post_requests import PostRequest, serve_post
 from engine.service.api.runs import handle_runs
@@ -86,6 +87,7 @@ _LEADER_REASONS: Final = frozenset(
 _LOOKUPS: Final[dict[int, Callable[[Replica, bytes, Caller, float], Coroutine[Any, Any, bytes]]]] = {
     PART_KIND_ORIGINALS: read_originals,
     PART_KIND_ACCOUNT_FLAGS: read_account_flags,
+    PART_KIND_SEARCH_CLAIMS: log_search_claims,
 }
 
 
@@ -104,7 +106,7 @@ def check_step_routing(
 ) -> None:
     """Raise `CallFailed` if new transactions were routed by an old placement, or their ids should have been claimed."""
     if caller.epoch is not None:
-        require_epoch(caller.epoch, replica)
+        require_current_router(caller.epoch, sender, replica)
         if is_missing_claims(sender, replica) and starts_caller_transfers(rows, payload):
             raise CallFailed(IDS_NOT_CLAIMED)
 
@@ -182,7 +184,13 @@ class StepRequestHandler:
         if kind in _LOOKUPS:
             return await _LOOKUPS[kind](self._replica, payload, caller, deadline_s), self._replica.machine.applied_index
         sender = RequestMetadata(
-            caller.identity, caller.epoch, part.split_epoch > 0, False, 0, has_claimed_ids=part.ids_claimed
+            caller.identity,
+            caller.epoch,
+            part.split_epoch > 0,
+            False,
+            0,
+            has_claimed_ids=part.ids_claimed,
+            searches_originals=part.searches_originals,
         )
         if kind == PART_KIND_TRANSFERS:
             return await self._post_transfers(part, rows, caller, sender, deadline_s), 0
@@ -214,7 +222,7 @@ class StepRequestHandler:
         replica = self._replica
         if is_missing_claims(sender, replica):
             raise CallFailed(IDS_NOT_CLAIMED)
-        require_epoch(part.placement_epoch, replica)
+        require_current_router(part.placement_epoch, sender, replica)
         require_count(part.row_count, "rows")
         transfers = as_words(rows)
         if not (transfers.flags.aligned and transfers.flags.writeable):

@@ -42,6 +42,7 @@ from engine.core.outcomes import BLOCK_OUTCOMES, Outcome
 from engine.replication.interface import LEVEL_8
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.api.blocked_steps import handle_blocked_steps
+from engine.service.api.chain_routes import mask_outdated_chains
 from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.api.step_validation import require_supported_steps
 from engine.service.api.underfunded_steps import (
@@ -88,6 +89,14 @@ async def handle_steps(
     require_supported_steps(replica, record, scan.features, caller)
     if isinstance(record, SingleStep):
         return await _pass_gate(replica, record, caller, deadline_s)
+    if caller.epoch is not None and (is_outdated := mask_outdated_chains(replica, record)) is not None:
+        outcomes = StepBatchResult(build_provisional_responses(len(is_outdated), IN_DOUBT), 0)
+        outcomes.answers.entries["reason"] = Outcome.ACCOUNT_IS_SPLIT
+        if is_outdated.all():
+            return outcomes
+        record, caller = select_callers_steps(record, caller, ~is_outdated)
+        others = await handle_steps(replica, record, caller, deadline_s, check_stored_first=check_stored_first)
+        return _replace_outcomes(outcomes, ~is_outdated, others)
     if scan.features & versions.BLOCKED_ABORT and not replica.gate.allows(LEVEL_8):
         record = _without_block_reasons(record)
     is_probable_retry = caller.never_waits and _is_probable_retry(replica, record)

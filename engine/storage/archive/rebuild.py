@@ -7,6 +7,7 @@ from engine.core.business_days import CloseDay, SetCalendar
 from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.settings import Settings
 from engine.core.settings_change import (
+    AdvanceChainRouting,
     AnnounceLedger,
     BecomeCluster,
     OpenLedger,
@@ -209,4 +210,6 @@ def plan_settings_changes(
     changes += map(CloseDay, closed_days[len(group_settings.days.closed) :])
     if any(settings.unique_ids for settings in all_settings) and not group_settings.unique_ids:
         changes.append(RequireUniqueIds())
+    if (stage := max(settings.chain_routing for settings in all_settings)) > group_settings.chain_routing:
+        changes.append(AdvanceChainRouting(stage))
     return [*changes, BecomeCluster(cluster_id)]

@@ -12,7 +12,7 @@ import pytest
 from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
-from engine.core.settings import Settings, SlotRange
+from engine.core.settings import ChainRouting, Settings, SlotRange
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.driver.sender import DEADLINE_MARGIN_S
 from engine.rpc.faults import CallFailed, Reason, fault_from_status, stale_placement, unavailable
@@ -86,6 +86,7 @@ class Directory:
 
     def __init__(self, known: Placement, newest: Placement) -> None:
         self.placement, self.newest, self.unique_ids = known, newest, False
+        self.chain_routing, self.routing_metadata = ChainRouting.OFF, ()
         self.config, self.replicas = SimpleNamespace(cluster_id="test"), None
         self.clients = [Client(self, group) for group in (0, 1)]
         self.down: set[int] = set()

@@ -85,6 +85,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "AdminService/TransferLeadership": (admin.TransferLeadershipRequest(), {Role.OPERATE}),
     "AdminService/ChangeReplicas": (admin.ChangeReplicasRequest(replicas=["a"]), {Role.OPERATE}),
     "AdminService/AddLedger": (admin.AddLedgerRequest(code="EUR", scale=2), {Role.OPERATE}),
+    "AdminService/RouteChains": (admin.RouteChainsRequest(), {Role.OPERATE}),
     "AdminService/RenameLedger": (admin.RenameLedgerRequest(ledger=1, code="EUR"), {Role.OPERATE}),
     "AdminService/ReadDays": (admin.ReadDaysRequest(), set(Role)),
     "AdminService/CloseDay": (admin.CloseDayRequest(date="2026-12-17"), {Role.OPERATE}),

@@ -44,7 +44,7 @@ ACCOUNTS, TRANSFERS = 5, 12
 WRITES = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "SplitAccount", "MergeAccount"),
     *("TransferLeadership", "ChangeReplicas", "AddLedger", "RenameLedger", "ChangeRoles", "CloseDay"),
-    *("ChangeCalendar", "MarkTime", "NoteBackup"),
+    *("ChangeCalendar", "MarkTime", "NoteBackup", "RouteChains"),
 }
 SHARED_FIELDS = {
     *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),

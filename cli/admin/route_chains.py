@@ -1,0 +1,25 @@
+"""The `route-chains` command, which turns on chain routing in a cluster from an earlier release."""
+
+import click
+
+from apps.common.cluster_reader import ClusterReader
+from apps.common.output import print_line
+from cli.admin.ledgers import by_option
+from cli.options import with_cluster
+from postingengine.v1.admin_service_pb2 import RouteChainsRequest
+
+
+@click.command("route-chains")
+@by_option
+@with_cluster
+def route_chains(cluster: ClusterReader, by: str) -> None:
+    """Let chains run on the buckets of split accounts.
+
+    A chain then runs in one group if its unsplit accounts share that group. New clusters already work this way. In an
+    older cluster, run this command after `upgrade --finalize`. If it is interrupted, run it again.
+
+    The change is permanent. Routers of earlier releases can no longer post to a cluster with split accounts, and two
+    different chains with one id no longer meet in a split account's home group.
+    """
+    cluster.call("RouteChains", RouteChainsRequest(changed_by=by))
+    print_line("chain routing is on in every group")
