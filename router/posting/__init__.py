@@ -58,8 +58,8 @@ group 0's recovery worker repeats DECIDE, learns that the transfer is posted, an
 **The two posting paths.** `dispatch` finds the groups of each transfer, and runs both paths concurrently through the
 groups' lanes:
 
-- Within a group (`local_driver`): the group posts the transfer or chain in one log record. An unlinked transfer with a
-  split account usually runs here too, unless the router does not know of the split or its original spanned groups.
+- Within a group (`local_driver`): the group posts the transfer or chain in one log record. A payment with split
+  accounts runs here if its other accounts share a group, unless its originals ran elsewhere (`original_search`).
 - Between groups (`transactions`): each transfer or chain gets a plan (`planning`) and a driver. `single_calls` starts
   that driver without building a batch.
 
