@@ -16,6 +16,7 @@ from tests.checker.lifecycle import planted_faults as lifecycle_faults
 from tests.checker.lifecycle.runner import find_violation
 from tests.checker.placements import histories as placements
 from tests.checker.placements.comparing import compare_placements
+from tests.checker.routes import schedules as routes
 from tests.checker.scenario import Scenario
 
 
@@ -36,14 +37,17 @@ class Mode(NamedTuple):
         return history
 
 
+def _run_lifecycle(scenario: Scenario, seed: int) -> list[History]:
+    return [History(scenario, violation=find_violation(scenario, seed))]
+
+
 MODES: Final = {
     "contention": Mode(contention.generate_scenario, runner.sweep),
     "interleavings": Mode(interleavings.generate_scenario, runner.sweep),
-    "lifecycle": Mode(
-        lifecycle.generate_scenario,
-        lambda scenario, seed: [History(scenario, violation=find_violation(scenario, seed))],
-    ),
+    "lifecycle": Mode(lifecycle.generate_scenario, _run_lifecycle),
     "placements": Mode(placements.generate_scenario, compare_placements),
+    "routes": Mode(routes.generate_scenario, runner.sweep),
+    "routes-lifecycle": Mode(routes.generate_sequential_scenario, _run_lifecycle),
 }
 PLANTED_FAULTS: Final = {
     **contention_faults.PLANTED_FAULTS,

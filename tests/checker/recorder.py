@@ -12,7 +12,7 @@ from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, sen
 from tests.checker.history import History, Request, Step, items_of
 from tests.checker.limits import SHEDDING_LIMITS
 from tests.checker.responses import build_message, describe_attempt, describe_fault
-from tests.checker.scenario import Operation, Until, format_command
+from tests.checker.scenario import Operation, RouteChains, Until, format_command
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster
 from tests.equality.play import id_of, skip_periods
@@ -55,6 +55,8 @@ class Recorder:
                 await self._add_group(request)
             case Merge(name):  # A merge may fail for as long as a reservation is open, so it gets one attempt.
                 await send(cluster, request.operation.router, admin.MergeAccountRequest(account=id_of(name)), 3.0)
+            case RouteChains():
+                await self._send(request, admin.RouteChainsRequest(), may_retry)
             case Split(name):
                 # While a group is being added, the caller cannot know whether the router already counts it.
                 for buckets in sorted({len(cluster.begun), len(cluster.nodes)}):

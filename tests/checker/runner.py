@@ -18,6 +18,7 @@ from tests.checker.scheduler import Scheduler
 from tests.checker.violations import Violation
 from tests.equality import cluster as simulated
 from tests.equality.cluster import Cluster
+from tests.support.router.old_routing import start_with_routing
 
 TRAILING_CALLS_S: Final = 0.03
 """How long a trap stays armed after the response, because a router sends its last commits in the background."""
@@ -31,7 +32,12 @@ def check(scenario: Scenario, seed: int) -> History:
     """Run a scenario whose interruptions all have a position. `seed` determines the delays of all messages."""
     history = History(scenario)
     try:
-        with cheap_processes(), simulated.cluster(seed, scenario.layout()) as cluster, deterministic(cluster, seed):
+        with (
+            cheap_processes(),
+            start_with_routing(scenario.initial_routing),
+            simulated.cluster(seed, scenario.layout()) as cluster,
+            deterministic(cluster, seed),
+        ):
             cluster.loop.run_until_complete(_Run(cluster, history).play())
             cluster.judge_again()
         check_order(history)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, TypeAlias
 
+from engine.core.settings import ChainRouting
 from tests.equality.acts import Act, Grow, Opening, read_lines, text_of
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 
@@ -39,7 +40,13 @@ class Audit:
     """Reads all accounts and waits for open transactions if a write has failed, and then resolves that write."""
 
 
-Command: TypeAlias = Act | Until | Audit
+@dataclass(frozen=True)
+class RouteChains:
+    """Turns on chain routing. The cluster of a scenario with this command starts without it."""
+
+
+Command: TypeAlias = Act | Until | Audit | RouteChains
+_WORDS: Final = {"audit": Audit(), "route-chains": RouteChains()}
 
 
 class Start(StrEnum):
@@ -147,6 +154,10 @@ class Scenario:
             yield operation.command
             yield from (rival.command for rival in operation.rivals)
 
+    @property
+    def initial_routing(self) -> ChainRouting:
+        return ChainRouting.OFF if RouteChains() in self.commands() else ChainRouting.ON
+
     def layout(self) -> Layout:
         """Return the placement of the accounts, and the groups that will be added."""
         homes = tuple((command.name, command.home or 0) for command in self.commands() if isinstance(command, Opening))
@@ -170,7 +181,7 @@ def format_command(command: Command) -> str:
     """Format a command as the start of a script line."""
     if isinstance(command, Until):
         return f"until {command.time_s}"
-    return "audit" if isinstance(command, Audit) else text_of(command)
+    return next((word for word, known in _WORDS.items() if known == command), None) or text_of(command)
 
 
 def parse_script(text: str) -> Scenario:
@@ -219,4 +230,4 @@ def _parse_command(text: str) -> Command:
     word, _, argument = text.partition(" ")
     if word == "until":
         return Until(float(argument))
-    return Audit() if word == "audit" else read_lines(text)[0].act
+    return _WORDS.get(word) or read_lines(text)[0].act

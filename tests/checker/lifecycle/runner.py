@@ -20,10 +20,11 @@ from tests.checker.lifecycle.reads import CHECKS, ReadChecker
 from tests.checker.lifecycle.reports import ReportChecker
 from tests.checker.lifecycle.subscriptions import Consumer
 from tests.checker.lifecycle.writes import WriteChecker
-from tests.checker.scenario import Scenario
+from tests.checker.scenario import RouteChains, Scenario
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import DATE, ENDS, id_of, name_of, skip_periods
+from tests.support.router.old_routing import start_with_routing
 
 CONCURRENT_READS_MAX = 32
 DEPOSED_READ_S = 0.5
@@ -36,7 +37,7 @@ RECOVERY_S = 20.0
 
 def find_violation(scenario: Scenario, seed: int) -> Violation | None:
     """Play a scenario, and return its first violation. `seed` determines the routers and the delays of all messages."""
-    with deploy(seed, choose_shape(scenario)) as cluster:
+    with start_with_routing(scenario.initial_routing), deploy(seed, choose_shape(scenario)) as cluster:
         try:
             cluster.loop.run_until_complete(_Run(cluster).play(list(scenario.commands())))
             cluster.judge_again()
@@ -114,6 +115,8 @@ class _Run:
                 await cluster.wait_until(cluster.loop.time() + seconds)
             case operations.Expire(periods):
                 await skip_periods(cluster, periods)
+            case RouteChains():
+                await call(cluster, ROUTER, admin.RouteChainsRequest())
             case operations.Away(group):
                 cluster.be_late(group, math.inf)
             case operations.Back():

@@ -1,0 +1,1 @@
+"""Sales with commissions, and their captures and refunds, while the routes of their chains change."""
