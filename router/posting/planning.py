@@ -63,6 +63,18 @@ def plan_from_rows(rows: bytes, sides: tuple[LegGroups, ...]) -> PlannedTransact
     return order_groups(transaction) if is_chain else transaction
 
 
+def may_have_run_on_buckets(context: BatchContext, chain: PlannedTransaction, *, misses_original: bool = False) -> bool:
+    """Return whether a cross-group chain must look for an attempt from before a cutover separated its anchors.
+
+    Only the anchors' two groups know that attempt. A third group could refuse the retry, and a fourth could log that
+    refusal as its coordinator. A chain with a missing original can be refused by the coordinator alone.
+    """
+    if len(chain.groups) < 4 - misses_original or context.origin.sent_as.placement_epoch <= 1:
+        return False
+    accounts = [account for summary in LEG_SUMMARY.iter_unpack(chain.rows) for account in summary[:2]]
+    return bool(context.network.chain_routing) and not context.network.splits.map.has_none_of(accounts)
+
+
 def build_driver(context: BatchContext, own: PlannedTransaction) -> TransactionDriver:
     """Return the driver of one of a batch's transactions."""
     driver = TransactionDriver(own, context.network.lanes, context.origin)
@@ -227,6 +239,8 @@ class PlanningSession:
 
         The coordinator of variable legs depends on the accounts' limits, which can change between attempts.
         """
+        if may_have_run_on_buckets(self._context, transaction, misses_original=self._planner.missing_leg is not None):
+            return True
         lanes, is_retry = self._context.network.lanes, self._context.expects_replays
         is_known = not is_retry and all(lanes[group].sender.accepts_all_steps for group in transaction.groups)
         is_long = transaction.leg_count > LEGACY_CHAIN_LEGS_MAX

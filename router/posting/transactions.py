@@ -42,7 +42,13 @@ from router.posting.batch_results import BatchResults
 from router.posting.classify import list_accounts
 from router.posting.network import BatchContext
 from router.posting.planner import TransactionPlanner
-from router.posting.planning import PlanningSession, build_driver, plan_from_rows, require_metadata_support
+from router.posting.planning import (
+    PlanningSession,
+    build_driver,
+    may_have_run_on_buckets,
+    plan_from_rows,
+    require_metadata_support,
+)
 from router.posting.refusals import is_conflicting_chain, refuse_conflicting_chain
 from router.posting.state import PostingState
 
@@ -139,7 +145,7 @@ class TransactionPoster:
 
     def _start(self, transaction: _Transaction) -> None:
         own = None if self._is_redirected else plan_from_rows(transaction.packed, transaction.sides)
-        if own is None:
+        if own is None or may_have_run_on_buckets(self._context, own):
             self._spawn(transaction, self._plan_and_drive(transaction))
             return
         on_end, handed_over = partial(self._on_end, transaction), self._state.handed_over

@@ -3,8 +3,10 @@
 import pytest
 
 from engine.core.cross_group.states import Step
+from engine.core.settings import ChainRouting
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of
+from tests.support.router.old_routing import start_with_routing
 from tests.support.router.split_cluster import NO_ANSWER, SplitCluster, run_scenario
 
 ACCOUNTS = "account user\naccount shop\naccount payer\n"
@@ -126,5 +128,6 @@ def test_retry_after_an_account_split_finishes_the_reversal_left_by_a_crashed_ro
 @pytest.mark.parametrize("amount", [1, 60])
 def test_chain_reusing_the_id_of_an_interrupted_underfunded_chain_gets_an_id_conflict(amount: int) -> None:
     chain = "post user loan {} id=t + post user loan 1 id=t2"
-    response = retry_after_crash(LOAN, chain.format(50), chain.format(amount))
+    with start_with_routing(ChainRouting.OFF):  # The chain must cross groups.
+        response = retry_after_crash(LOAN, chain.format(50), chain.format(amount))
     assert response.startswith("ID_REUSED_WITH_DIFFERENT_AMOUNT")

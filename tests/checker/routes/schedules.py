@@ -45,10 +45,12 @@ class _ScriptBuilder:
     def build(self) -> list[str]:
         rng, lines = self._rng, self._lines
         lines += ["groups 3", "account bank home=0"]
-        homes = {name: rng.randrange(3) for name in (*CUSTOMERS, *HOT_ACCOUNTS)}
+        groups = rng.sample(range(3), 3)  # Most hot accounts are not in their customers' group.
+        homes = {name: rng.choices(groups, (6, 1, 1))[0] for name in CUSTOMERS}
+        homes |= {name: rng.choices(groups, (1, 3, 3))[0] for name in HOT_ACCOUNTS}
         for name, home in homes.items():
             lines.append(f"account {name} home={home}" + " limit=debits" * (name in CUSTOMERS or rng.random() < 0.6))
-        lines += (f"post bank {name} 60 id=in-{name}" for name in CUSTOMERS)
+        lines += (f"post bank {name} {90 if name in CUSTOMERS else 7} id=in-{name}" for name in homes)
         changes = [f"split {name}" for name in HOT_ACCOUNTS]
         optional_changes = {"route-chains": 0.5, "split bob": 0.3, f"grow {homes['ann']}": 0.4}
         changes += [change for change, chance in optional_changes.items() if rng.random() < chance]
@@ -58,7 +60,7 @@ class _ScriptBuilder:
             lines.append(self._choose_router(self._take_change(changes)))
             for _ in range(rng.randrange(3)):
                 self._add_payment(changes)
-        for _ in range(7):
+        for _ in range(10):
             self._add_payment([])
         if rng.random() < 0.5:  # Before the splits, such a refusal would not be permanent.
             sale = self._draw_sale()
@@ -73,12 +75,18 @@ class _ScriptBuilder:
     def _add_payment(self, changes: list[str]) -> None:
         """Add a sale, a retry, or some dependents of an earlier chain. One of `changes` may interrupt it."""
         rng = self._rng
-        if not self._chains or rng.random() < 0.4:
+        originals = [chain for chain in self._chains if chain[0].kind not in ("reverse", "release")]
+        if not originals or rng.random() < 0.35:
             chain = self._draw_sale()
-        elif (chain := rng.choice(self._chains[-5:]))[0].kind not in ("reverse", "release") and rng.random() < 0.8:
+        elif rng.random() < 0.15:
+            chain = rng.choice(self._chains)
+        else:
+            chain = rng.choice((originals[-1], rng.choice(originals)))
             chain = self._draw_dependents(chain[rng.randrange(len(chain)) :])
         self._chains.append(chain)
-        if rng.random() < 0.5:
+        if not changes and chain[0].kind in ("post", "reserve", "commit") and rng.random() < 0.2:
+            self._lines.append(self._choose_router(f"{_format(chain)} ; {_format(self._draw_dependents(chain[-1:]))}"))
+        elif rng.random() < 0.5:
             self._lines.append(self._choose_router(_format(chain)))
         elif changes and rng.random() < 0.4:
             self._add_interrupted(chain, [self._take_change(changes)])
@@ -94,7 +102,7 @@ class _ScriptBuilder:
     def _draw_sale(self) -> list[_Leg]:
         rng = self._rng
         kind, (payer, friend) = rng.choice(("post", "post", "reserve")), rng.sample(CUSTOMERS, 2)
-        parts = [(f"{payer} shop", rng.choice((9, 9, 9, 70))), ("shop fees", rng.choice((3, 3, 3, 15)))]
+        parts = [(f"{payer} shop", 99 if rng.random() < 0.1 else 9), ("shop fees", 20 if rng.random() < 0.15 else 3)]
         parts += rng.choice(([], [], [("fees tax", 1)], [("fees tax", 1)], [(f"shop {friend}", 1)]))
         return [_Leg(kind, accounts, str(amount), next(self._ids)) for accounts, amount in parts]
 
@@ -106,7 +114,8 @@ class _ScriptBuilder:
             for original in originals[:: -1 if kind == "reverse" else 1]
         ]
         if rng.random() < 0.3:
-            chain.append(_Leg("post", rng.choice(("shop tax", "fees ann")), "2", next(self._ids)))
+            options = "flags=BALANCING_DEBIT" * (rng.random() < 0.2)
+            chain.append(_Leg("post", rng.choice(("shop tax", "fees ann")), "2", next(self._ids), options))
         return chain
 
     def _choose_router(self, line: str) -> str:

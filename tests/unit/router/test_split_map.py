@@ -28,10 +28,10 @@ HOMES = {name: number // 3 for number, name in enumerate(NAMES)}
 SLOTS = group_of_slot(3)
 
 
-def routed(split: list[str], *rows: bytes) -> tuple[list[list[int]], list[bool]]:
+def routed(split: list[str], *rows: bytes, routes_chains: bool = False) -> tuple[list[list[int]], list[bool]]:
     words = as_words(bytearray(b"".join(rows)))
     splits = SplitMap(SplitEntry(id_of(name), 100 + number) for number, name in enumerate(split))
-    found = splits.route_batch(words, locate_accounts(words, SLOTS, HASH_SEED))
+    found = splits.route_batch(words, locate_accounts(words, SLOTS, HASH_SEED), routes_chains=routes_chains)
     return found.sides.tolist(), ([False] * len(words) if found.routed_by_map is None else found.routed_by_map.tolist())
 
 
@@ -48,7 +48,20 @@ def test_vectorized_group_routing_of_a_batch_matches_routing_each_transfer_indiv
         assert placed == any(name in split for name in pair[:2])
 
 
-def test_multi_leg_chain_is_routed_to_the_home_groups_of_its_accounts() -> None:
+def test_chain_runs_in_the_shared_home_of_its_anchors() -> None:
+    rng = random.Random(1)
+    for split_count in range(len(NAMES) + 1):
+        split, rows, expected = rng.sample(NAMES, split_count), [], []
+        for _ in range(50):
+            pairs = [rng.sample(NAMES, 2) for _ in range(rng.randint(1, 3))]
+            names = {name for pair in pairs for name in pair}
+            groups = {HOMES[name] for name in names.difference(split) or [max(names, key=split.index)]}
+            rows.append(linked(*(row(debit=debit, credit=credit) for debit, credit in pairs)))
+            expected += [[*groups] * 2 if len(groups) == 1 else [HOMES[name] for name in pair] for pair in pairs]
+        assert routed(split, *rows, routes_chains=True)[0] == expected
+
+
+def test_chain_runs_in_its_home_groups_without_chain_routing() -> None:
     a, b = NAMES[0], NAMES[3]
     chain = linked(row("c1", debit=a, credit=b), row("c2", debit=b, credit=a))
     assert routed([a], chain, row("t", debit=a, credit=b)) == ([[0, 1], [1, 0], [1, 1]], [False, False, True])

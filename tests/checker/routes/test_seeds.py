@@ -1,0 +1,28 @@
+"""Runs the checker on fixed seeds in which chains change their routes."""
+
+from unittest import mock
+
+import pytest
+
+from tests.checker.modes import MODES
+from tests.support.seeds import seeds
+
+
+def find_violation(mode, seed):
+    return MODES[mode].check(MODES[mode].generate(seed), seed).violation
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["routes", "routes-lifecycle"])
+@pytest.mark.parametrize("seed", seeds(4, 8, first=1))
+def test_chains_and_their_refunds_respond_like_one_group_while_routes_change(mode, seed):
+    assert find_violation(mode, seed) is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "rule", ["engine.service.api.post_requests.find_items_to_search", "router.posting.planning.search_originals"]
+)
+def test_checker_finds_a_wrongly_refused_refund_if_originals_are_not_searched(rule):
+    with mock.patch(rule, return_value=None):
+        assert any("FOLLOWED_MISSING" in str(find_violation("routes", seed)) for seed in range(1, 20))
