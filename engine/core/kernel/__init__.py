@@ -11,7 +11,7 @@ leg:
 1. Look up the accounts (`tables`). Lookups are prefetched in blocks, so that cache misses overlap.
 2. Look up the ids in the preloaded rows and in this batch (`stored_records`). If any id is known, return the stored
    outcomes or a conflict (`chain`).
-3. Validate a leg without changing any state (`check_transfer`, `check_amount`, `controls`).
+3. Validate a leg without changing any state (`check_transfer`, `check_amount`, `controls`, `room`).
 4. Write the leg's journal row and execute it (`accounts`, `reservations`). In a longer chain, first log the old values
    (`undo`). Repeat from step 3 for the next leg.
 5. If a leg is refused, roll back the earlier legs and store all legs as refused. If it is only in doubt (`in_doubt`) or

@@ -217,21 +217,6 @@ def compute_spending_cap(accounts: Words, account_row: I64, opposite_word: I64, 
 
 
 @helper
-def compute_available(
-    accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite_word: I64, limit_flag: U64
-) -> tuple[U64, U64]:
-    """Return the amount still available for debits (or credits) on an account, or 0 if the account is overdrawn."""
-    if accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO:
-        _, low, high = _compute_bucket_available(accounts, account_row, posted, reserved, opposite_word, limit_flag)
-        return low, high
-    low, high = compute_spending_cap(accounts, account_row, opposite_word, limit_flag)
-    used_low, used_high = sum_used(accounts, account_row, posted, reserved)
-    if is_less(low, high, used_low, used_high):
-        return ZERO, ZERO
-    return subtract(low, high, used_low, used_high)
-
-
-@helper
 def exceeds_limit(
     accounts: Words,
     account_row: I64,
@@ -258,7 +243,7 @@ def exceeds_limit(
 
 
 @outlined
-def _compute_bucket_available(
+def compute_bucket_available(
     accounts: Words, account_row: I64, posted: I64, reserved: I64, opposite_word: I64, limit_flag: U64
 ) -> tuple[bool, U64, U64]:
     """Return the amount available in this group's bucket of a split account, as (is negative, low, high).
@@ -318,7 +303,7 @@ def _exceeds_bucket_limit(
     low: U64,
     high: U64,
 ) -> bool:
-    is_negative, available_low, available_high = _compute_bucket_available(
+    is_negative, available_low, available_high = compute_bucket_available(
         accounts, account_row, posted, reserved, opposite_word, limit_flag
     )
     return bool(is_negative or is_less(available_low, available_high, low, high))

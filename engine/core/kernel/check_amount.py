@@ -26,7 +26,6 @@ from engine.core.kernel.accounts import (
     CREDIT_LIMITED,
     DEBIT_LIMITED,
     TRANSIT,
-    compute_available,
     exceeds_limit,
     find_velocity_row,
     overflows,
@@ -55,16 +54,21 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED,
     OUTCOME_INSUFFICIENT_FUNDS,
 )
-from engine.core.kernel.controls import CONTROLLED, compute_room_below_max, has_balance_max
 from engine.core.kernel.in_doubt import (
     IN_DOUBT_BIT,
     build_limit_refusal,
     build_overflow_refusal,
-    check_balance_max,
     has_undecided,
     sum_overdue,
 )
 from engine.core.kernel.marks import UNDERFUNDED_BIT, cap_at_whole_available, check_marked_limit, compute_balancing_cap
+from engine.core.kernel.room import (
+    cap_at_available,
+    compute_room,
+    describe_side,
+    exceeds_room,
+    is_side_limited,
+)
 from engine.core.kernel.stored_records import REVERSE, extract_flag_bits, extract_kind
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, saturating_subtract, subtract
 from engine.core.velocity_limits import (
@@ -78,7 +82,6 @@ from engine.core.velocity_limits import (
 )
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
-_CREDIT_LIMITED_OR_CONTROLLED: Final = CREDIT_LIMITED | CONTROLLED
 _PREPARED_MAX_HIGH: Final = np.uint64(1 << 46)
 """The upper 64 bits of 2^110, the fallback amount that two-phase commit reserves on an account without a balance limit.
 
@@ -257,24 +260,17 @@ def _check_prepare_in_doubt(tables: LedgerTables, work: WorkArrays, record_index
 
     If they could, return a refusal reason marked with `IN_DOUBT_BIT`. Otherwise return `ACCEPTED`.
     """
-    accounts, debited_row, credited_row = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
+    debited_row, credited_row = work.debit_rows[record_index], work.credit_rows[record_index]
     if extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO:
         return ACCEPTED
     if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         debited_row, credited_row = credited_row, debited_row
-    if accounts[debited_row, FLAGS_WORD] & DEBIT_LIMITED != ZERO and has_undecided(tables, work, debited_row):
-        available_amount = compute_available(
-            accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
-        )
-        if is_less(available_amount[0], available_amount[1], low, high):
-            return OUTCOME_INSUFFICIENT_FUNDS | IN_DOUBT_BIT
-    limits_credits = accounts[credited_row, FLAGS_WORD] & CREDIT_LIMITED != ZERO or has_balance_max(
-        tables, credited_row
-    )
-    if limits_credits and has_undecided(tables, work, credited_row):
-        available_amount = cap_at_available(tables, credited_row, np.int64(1), low, high)
-        if is_less(available_amount[0], available_amount[1], low, high):
-            return OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT_BIT
+    for side in range(2):
+        account_row = credited_row if side else debited_row
+        if is_side_limited(tables, account_row, side) and has_undecided(tables, work, account_row):
+            _, room_low, room_high = compute_room(tables, account_row, side)
+            if is_less(room_low, room_high, low, high):
+                return (OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS) | IN_DOUBT_BIT
     return ACCEPTED
 
 
@@ -286,40 +282,24 @@ def _compute_preparable_amount(
 
     A balance limit caps the amount instead of refusing the transfer.
     """
-    accounts, debited_row, credited_row = tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
+    debited_row, credited_row = work.debit_rows[record_index], work.credit_rows[record_index]
     is_forced = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_FORCE != ZERO
     if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
         debited_row, credited_row = credited_row, debited_row
-    low, high = _compute_preparable_on_side(
-        accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, is_forced, low, high
-    )
-    if has_balance_max(tables, credited_row) and not is_forced:
-        low, high = cap_at_available(tables, credited_row, np.int64(1), low, high)
-        return _cap_at_overflow(accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, low, high)
-    return _compute_preparable_on_side(
-        accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, is_forced, low, high
-    )
+    low, high = _compute_preparable_on_side(tables, debited_row, np.int64(0), is_forced, low, high)
+    return _compute_preparable_on_side(tables, credited_row, np.int64(1), is_forced, low, high)
 
 
 @outlined
 def _compute_preparable_on_side(
-    accounts: Words,
-    account_row: I64,
-    posted: I64,
-    reserved: I64,
-    opposite_word: I64,
-    limit_flag: U64,
-    is_forced: bool,
-    low: U64,
-    high: U64,
+    tables: LedgerTables, account_row: I64, side: I64, is_forced: bool, low: U64, high: U64
 ) -> tuple[U64, U64]:
-    flags = accounts[account_row, FLAGS_WORD]
-    if flags & TRANSIT != ZERO:
+    accounts = tables.accounts
+    posted, reserved, _, _ = describe_side(side)
+    if accounts[account_row, FLAGS_WORD] & TRANSIT != ZERO:
         return low, high
-    if flags & limit_flag != ZERO and not is_forced:
-        available_amount = compute_available(accounts, account_row, posted, reserved, opposite_word, limit_flag)
-        if is_less(available_amount[0], available_amount[1], low, high):
-            low, high = available_amount
+    if is_side_limited(tables, account_row, side) and not is_forced:
+        low, high = cap_at_available(tables, account_row, side, low, high)
         return _cap_at_overflow(accounts, account_row, posted, reserved, low, high)
     capped_low, capped_high = _cap_at_overflow(accounts, account_row, posted, reserved, low, high)
     if (capped_low != low or capped_high != high) and capped_high >= _PREPARED_MAX_HIGH:
@@ -367,20 +347,15 @@ def check_balance_limits(tables: LedgerTables, work: WorkArrays, record_index: I
         refusal = check_marked_limit(tables, work, debited_row, np.int64(0), low, high)
         if refusal == ACCEPTED:
             refusal = check_marked_limit(tables, work, credited_row, np.int64(1), low, high)
-        return refusal if refusal != ACCEPTED else check_balance_max(tables, work, credited_row, low, high)
+        return refusal
+    # Most transfers debit a limited account, so this side uses the inlined check in place of `exceeds_room`.
     if exceeds_limit(accounts, debited_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED, low, high):
-        limit = DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
-        refusal = build_limit_refusal(tables, work, debited_row, *limit, low, high, OUTCOME_INSUFFICIENT_FUNDS)
+        refusal = build_limit_refusal(tables, work, debited_row, np.int64(0), low, high)
         return _mark_underfunded_if_bucket(accounts, debited_row, refusal)
-    if accounts[credited_row, FLAGS_WORD] & _CREDIT_LIMITED_OR_CONTROLLED == ZERO:
-        return ACCEPTED
-    if exceeds_limit(
-        accounts, credited_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED, low, high
-    ):
-        limit = CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
-        refusal = build_limit_refusal(tables, work, credited_row, *limit, low, high, OUTCOME_CREDIT_LIMIT_EXCEEDED)
+    if exceeds_room(tables, credited_row, np.int64(1), low, high):
+        refusal = build_limit_refusal(tables, work, credited_row, np.int64(1), low, high)
         return _mark_underfunded_if_bucket(accounts, credited_row, refusal)
-    return check_balance_max(tables, work, credited_row, low, high)
+    return ACCEPTED
 
 
 @outlined
@@ -484,23 +459,6 @@ def check_velocity_in_full(
                 tables, account_row, side, DAY_LIMIT_WORD, DAY_USAGE, low, high
             )
     return ACCEPTED
-
-
-@outlined
-def cap_at_available(tables: LedgerTables, account_row: I64, side: I64, low: U64, high: U64) -> tuple[U64, U64]:
-    """Cap an amount at what this group has available of an account's debits (side 0) or credits (side 1)."""
-    accounts = tables.accounts
-    if side and has_balance_max(tables, account_row):
-        available_amount = compute_room_below_max(tables, account_row)
-    elif side:
-        available_amount = compute_available(
-            accounts, account_row, CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, CREDIT_LIMITED
-        )
-    else:
-        available_amount = compute_available(
-            accounts, account_row, DEBITS_POSTED, DEBITS_RESERVED, CREDITS_POSTED, DEBIT_LIMITED
-        )
-    return available_amount if is_less(available_amount[0], available_amount[1], low, high) else (low, high)
 
 
 @helper

@@ -11,9 +11,6 @@ from engine.core import account_controls
 from engine.core.account_controls import BALANCE_MAX_WORD, CONTROL_WORDS, STATUS_WORD
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import (
-    CREDITS_POSTED,
-    CREDITS_RESERVED,
-    DEBITS_POSTED,
     EFFECTIVE_AT,
     FLAGS_WORD,
     LAST_WORD,
@@ -22,7 +19,7 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import SHIFT_16
 from engine.core.kernel.arrays import LedgerTables
-from engine.core.kernel.u128 import ALL_ONES, I64, U64, ZERO, add, saturating_subtract
+from engine.core.kernel.u128 import ALL_ONES, I64, U64, ZERO, add
 from engine.core.velocity_limits import NO_LIMIT_CODE, SETS_CONTROLS_BIT, SETS_LIMITS_FLAG, ZEROS_BITS, ZONE_BIT
 
 CONTROLLED: Final = np.uint64(account_controls.CONTROLLED_FLAG << 16)
@@ -61,29 +58,6 @@ def read_control_status(tables: LedgerTables, account_row: I64) -> U64:
 def has_balance_max(tables: LedgerTables, account_row: I64) -> bool:
     """Return whether an account has a maximum balance."""
     return bool(read_control_status(tables, account_row) & _HAS_BALANCE_MAX != ZERO)
-
-
-@helper
-def compare_with_max(tables: LedgerTables, account_row: I64) -> tuple[U64, U64, U64, U64]:
-    """Return the most that an account's credits may total under its maximum balance, and their total so far.
-
-    Both amounts are (low, high). The total includes reserved credits.
-    """
-    account, controls = tables.accounts[account_row], tables.controls[account_row]
-    cap_low, cap_high = add(
-        account[DEBITS_POSTED], account[DEBITS_POSTED + 1], controls[BALANCE_MAX_WORD], controls[BALANCE_MAX_WORD + 1]
-    )
-    used_low, used_high = add(
-        account[CREDITS_POSTED], account[CREDITS_POSTED + 1], account[CREDITS_RESERVED], account[CREDITS_RESERVED + 1]
-    )
-    return cap_low, cap_high, used_low, used_high
-
-
-@outlined
-def compute_room_below_max(tables: LedgerTables, account_row: I64) -> tuple[U64, U64]:
-    """Return the amount that an account with a maximum balance can still be credited, or 0 if it is above it."""
-    cap_low, cap_high, used_low, used_high = compare_with_max(tables, account_row)
-    return saturating_subtract(cap_low, cap_high, used_low, used_high)
 
 
 @helper

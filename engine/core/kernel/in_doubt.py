@@ -40,14 +40,12 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import (
-    ACCEPTED,
     BUCKET,
     CREDIT_LIMITED,
     DEBIT_LIMITED,
     HAS_CREDIT_VELOCITY,
     HAS_DEBIT_VELOCITY,
     SHARE,
-    compute_spending_cap,
     sum_used,
 )
 from engine.core.kernel.arrays import (
@@ -74,10 +72,15 @@ from engine.core.kernel.constants import (
     KIND_ADJUST,
     OUTCOME_ACCOUNT_NOT_EMPTY,
     OUTCOME_CREDIT_LIMIT_EXCEEDED,
+    OUTCOME_INSUFFICIENT_FUNDS,
     OUTCOME_LIMIT_BELOW_USE,
 )
-from engine.core.kernel.controls import compare_with_max, has_balance_max
 from engine.core.kernel.reservations import is_remote_entry_stale
+from engine.core.kernel.room import (
+    compute_side_cap,
+    describe_side,
+    is_side_limited,
+)
 from engine.core.kernel.stored_records import (
     RESERVE,
     extract_flag_bits,
@@ -215,27 +218,20 @@ def build_overflow_refusal(
 
 @outlined
 def build_limit_refusal(
-    tables: LedgerTables,
-    work: WorkArrays,
-    account_row: I64,
-    posted: I64,
-    reserved: I64,
-    opposite_word: I64,
-    limit_flag: U64,
-    low: U64,
-    high: U64,
-    reason: U64,
+    tables: LedgerTables, work: WorkArrays, account_row: I64, side: I64, low: U64, high: U64
 ) -> U64:
-    """Return the refusal reason for a transfer that would break an account's balance limit.
+    """Return the refusal reason for a transfer that exceeds the room of an account side.
 
     The reason carries `IN_DOUBT_BIT` if undecided cross-group transactions could still cover the shortfall.
     """
+    posted, reserved, _, _ = describe_side(side)
+    reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
     own_low, own_high, other_low, other_high = sum_undecided(tables, work, account_row)
     if own_low | own_high | other_low | other_high == ZERO:
         return reason
     if reserved != DEBITS_RESERVED:
         own_low, own_high, other_low, other_high = other_low, other_high, own_low, own_high
-    backing_low, backing_high = compute_spending_cap(tables.accounts, account_row, opposite_word, limit_flag)
+    backing_low, backing_high = compute_side_cap(tables, account_row, side)
     cap_low, cap_high = add(backing_low, backing_high, other_low, other_high)
     if is_less(cap_low, cap_high, backing_low, backing_high):
         cap_low, cap_high = ALL_ONES, ALL_ONES
@@ -243,26 +239,6 @@ def build_limit_refusal(
     needed_low, needed_high = subtract(needed_low, needed_high, own_low, own_high)
     needed_low, needed_high = add(needed_low, needed_high, low, high)
     return reason if is_less(cap_low, cap_high, needed_low, needed_high) else reason | IN_DOUBT_BIT
-
-
-@outlined
-def check_balance_max(tables: LedgerTables, work: WorkArrays, account_row: I64, low: U64, high: U64) -> U64:
-    """Check a credit against the account's maximum balance, if it has one. The amount must not overflow the account.
-
-    A refusal carries `IN_DOUBT_BIT` if the credit fits after undecided debits are posted and undecided credits are
-    returned.
-    """
-    if not has_balance_max(tables, account_row):
-        return ACCEPTED
-    cap_low, cap_high, used_low, used_high = compare_with_max(tables, account_row)
-    needed_low, needed_high = add(used_low, used_high, low, high)
-    if not is_less(cap_low, cap_high, needed_low, needed_high):
-        return ACCEPTED
-    debits_low, debits_high, credits_low, credits_high = sum_undecided(tables, work, account_row)
-    cap_low, cap_high = add(cap_low, cap_high, debits_low, debits_high)
-    needed_low, needed_high = subtract(needed_low, needed_high, credits_low, credits_high)
-    is_certain = is_less(cap_low, cap_high, needed_low, needed_high)
-    return OUTCOME_CREDIT_LIMIT_EXCEEDED if is_certain else OUTCOME_CREDIT_LIMIT_EXCEEDED | IN_DOUBT_BIT
 
 
 @outlined
@@ -378,7 +354,7 @@ def check_wait_table(
 @helper
 def _compute_sensitivity_mark(tables: LedgerTables, account_row: I64, is_order_sensitive: bool) -> U64:
     is_limited = account_row >= 0 and (
-        tables.accounts[account_row, FLAGS_WORD] & _LIMITED != ZERO or has_balance_max(tables, account_row)
+        tables.accounts[account_row, FLAGS_WORD] & _LIMITED != ZERO or is_side_limited(tables, account_row, np.int64(1))
     )
     return _ORDER_SENSITIVE if is_order_sensitive or is_limited else ZERO
 

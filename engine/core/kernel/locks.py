@@ -9,7 +9,6 @@ from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import AMOUNT, FLAGS_WORD, LAST_WORD, OVERDRAFT, VARIABLE_FLAGS
 from engine.core.kernel.accounts import ACCEPTED, SHARE
 from engine.core.kernel.arrays import BALANCE_LOCK_COUNT, CEILING, FLOOR, GROUP, SETTLING, LedgerTables, WorkArrays
-from engine.core.kernel.check_amount import cap_at_available
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
@@ -19,6 +18,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.controls import read_control_word
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.kernel.room import cap_at_available
 from engine.core.kernel.stored_records import (
     COMMIT,
     RELEASE,

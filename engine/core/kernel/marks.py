@@ -11,13 +11,9 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.compiler.jit import helper, outlined
+from engine.core.compiler.jit import outlined
 from engine.core.formats.records import (
     AMOUNT,
-    CREDITS_POSTED,
-    CREDITS_RESERVED,
-    DEBITS_POSTED,
-    DEBITS_RESERVED,
     FLAGS_WORD,
     LAST_WORD,
     OVERDRAFT,
@@ -28,12 +24,9 @@ from engine.core.kernel.accounts import (
     BUCKET,
     CLOSED,
     CREDIT_LIMITED,
-    DEBIT_LIMITED,
     add_signed,
     check_split_settings,
-    compute_available,
     compute_spending_cap,
-    exceeds_limit,
     sum_used,
 )
 from engine.core.kernel.arrays import (
@@ -52,8 +45,12 @@ from engine.core.kernel.constants import (
     OUTCOME_INSUFFICIENT_FUNDS,
     OUTCOME_LIMIT_BELOW_USE,
 )
-from engine.core.kernel.controls import compute_room_below_max, has_balance_max
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, build_limit_refusal, find_mark, sum_undecided
+from engine.core.kernel.room import (
+    compute_room,
+    describe_side,
+    exceeds_room,
+)
 from engine.core.kernel.u128 import I64, U64, ZERO, is_less, subtract
 
 UNDERFUNDED_BIT: Final = np.uint64(1 << 16)
@@ -61,14 +58,6 @@ UNDERFUNDED_BIT: Final = np.uint64(1 << 16)
 
 Nothing is stored, and the leader recalls the other buckets.
 """
-
-
-@helper
-def _describe_side(side: I64) -> tuple[I64, I64, I64, U64]:
-    """Return the counter offsets and the limit flag of a side, as `engine.core.kernel.accounts` expects them."""
-    if side:
-        return np.int64(CREDITS_POSTED), np.int64(CREDITS_RESERVED), np.int64(DEBITS_POSTED), CREDIT_LIMITED
-    return np.int64(DEBITS_POSTED), np.int64(DEBITS_RESERVED), np.int64(CREDITS_POSTED), DEBIT_LIMITED
 
 
 @outlined
@@ -79,7 +68,7 @@ def _compute_whole_available(
 
     The amount is 0 if it is negative.
     """
-    posted, reserved, opposite_word, limit_flag = _describe_side(side)
+    posted, reserved, opposite_word, limit_flag = describe_side(side)
     cap_low, cap_high = compute_spending_cap(tables.accounts, head, opposite_word, limit_flag)
     used_low, used_high = sum_used(tables.accounts, head, posted, reserved)
     is_head_negative = is_less(cap_low, cap_high, used_low, used_high)
@@ -112,7 +101,7 @@ def cap_at_whole_available(
 @outlined
 def check_marked_limit(tables: LedgerTables, work: WorkArrays, account_row: I64, side: I64, low: U64, high: U64) -> U64:
     """Check an amount against the balance limit of one account side, in a log record that has marks."""
-    posted, reserved, opposite_word, limit_flag = _describe_side(side)
+    _, _, _, limit_flag = describe_side(side)
     reason = OUTCOME_CREDIT_LIMIT_EXCEEDED if side else OUTCOME_INSUFFICIENT_FUNDS
     flags = tables.accounts[account_row, FLAGS_WORD]
     if flags & limit_flag != ZERO and find_mark(work, account_row) >= 0:
@@ -126,13 +115,11 @@ def check_marked_limit(tables: LedgerTables, work: WorkArrays, account_row: I64,
                 tables, work, account_row, side, undecided_low, undecided_high
             )
             return reason if is_less(available_low, available_high, low, high) else reason | IN_DOUBT_BIT
-    if not exceeds_limit(tables.accounts, account_row, posted, reserved, opposite_word, limit_flag, low, high):
+    if not exceeds_room(tables, account_row, side, low, high):
         return ACCEPTED
     if flags & BUCKET != ZERO:
         return reason | UNDERFUNDED_BIT
-    return build_limit_refusal(
-        tables, work, account_row, posted, reserved, opposite_word, limit_flag, low, high, reason
-    )
+    return build_limit_refusal(tables, work, account_row, side, low, high)
 
 
 @outlined
@@ -142,11 +129,8 @@ def compute_balancing_cap(tables: LedgerTables, work: WorkArrays, account_row: I
     An incomplete amount is only the part that a bucket is sure of. On a side without a limit, that part is 0, because
     the other buckets may be negative.
     """
-    if side and has_balance_max(tables, account_row):
-        room_low, room_high = compute_room_below_max(tables, account_row)
-        return True, room_low, room_high
-    posted, reserved, opposite_word, limit_flag = _describe_side(side)
-    low, high = compute_available(tables.accounts, account_row, posted, reserved, opposite_word, limit_flag)
+    _, low, high = compute_room(tables, account_row, side)
+    _, _, _, limit_flag = describe_side(side)
     flags = tables.accounts[account_row, FLAGS_WORD]
     if flags & BUCKET == ZERO or work.counts[RULES_VERSION] < MARK_RULES:
         return bool(flags & BUCKET == ZERO), low, high
@@ -202,7 +186,7 @@ def _is_empty(tables: LedgerTables, work: WorkArrays, head: I64) -> bool:
     That is the case if neither side can spend more or less than its overdraft.
     """
     for side in range(np.int64(0), np.int64(2)):
-        _, _, _, limit_flag = _describe_side(side)
+        _, _, _, limit_flag = describe_side(side)
         overdraft_low = overdraft_high = ZERO
         if tables.accounts[head, FLAGS_WORD] & limit_flag != ZERO:
             overdraft_low, overdraft_high = tables.accounts[head, OVERDRAFT], tables.accounts[head, OVERDRAFT + 1]

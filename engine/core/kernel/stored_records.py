@@ -53,6 +53,7 @@ from engine.core.kernel.constants import (
     STATE_NONE,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
+from engine.core.velocity_limits import SETS_LIMITS_FLAG
 
 POST: Final = np.uint64(Kind.POST)
 RESERVE: Final = np.uint64(Kind.RESERVE)
@@ -60,6 +61,7 @@ COMMIT: Final = np.uint64(Kind.COMMIT)
 RELEASE: Final = np.uint64(Kind.RELEASE)
 REVERSE: Final = np.uint64(Kind.REVERSE)
 UPDATE_ACCOUNT: Final = np.uint64(Kind.UPDATE_ACCOUNT)
+_SETS_LIMITS: Final = np.uint64(SETS_LIMITS_FLAG)
 
 
 @helper
@@ -332,6 +334,8 @@ def find_id_conflict(work: WorkArrays, record_index: I64, stored_index: I64) -> 
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_AMOUNT
     if record[FOLLOWED] != stored_record[FOLLOWED] or record[FOLLOWED + 1] != stored_record[FOLLOWED + 1]:
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_FOLLOWED_ID
+    if extract_kind(last_word) == KIND_CREATE_ACCOUNT and flags == _SETS_LIMITS:
+        return OUTCOME_ID_REUSED_WITH_DIFFERENT_AMOUNT  # Only one of the creations has limits. The flag is internal.
     is_transfer = extract_kind(last_word) < KIND_CREATE_ACCOUNT
     if flags & ~FLAG_LINKED != ZERO or (flags != ZERO and not is_transfer):
         return OUTCOME_ID_REUSED_WITH_DIFFERENT_FLAGS

@@ -502,6 +502,9 @@ def find_id_conflict(event: Event, stored: StoredRecord) -> Outcome | None:
     """Return the conflict outcome for the first field that differs from the stored record, or None if all match."""
     for field_name, outcome in CONFLICT_FIELDS:
         if getattr(event, field_name) != getattr(stored.event, field_name):
+            is_creation = event.kind == Kind.CREATE_ACCOUNT
+            if field_name == "own_flags" and is_creation and event.flags ^ stored.event.flags == SETS_LIMITS_FLAG:
+                return Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT  # Only one has limits. The flag is internal.
             return outcome
     return None
 

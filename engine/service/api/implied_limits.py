@@ -43,7 +43,6 @@ from engine.rpc.account_codec import AccountCommands
 from engine.rpc.faults import Reason, refused, with_item_index
 from engine.rpc.responses import BatchResponse
 from engine.service.api.account_commands import post_commands
-from engine.service.api.creation_conflicts import correct_flag_conflicts
 from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
@@ -80,7 +79,6 @@ async def post_with_implied_limits(
     limited_rows = rows.copy()
     limited_rows[implies_limit, LAST_WORD] |= _DEBIT_LIMIT
     response = await post_commands(replica, commands._replace(rows=limited_rows), caller, deadline_s)
-    response = await correct_flag_conflicts(replica, limited_rows, response, deadline_s)
     _warn_of_unenforced_overdrafts(replica, rows[response.results["outcome"] == Outcome.ACCOUNT_UPDATED], caller)
     items = np.flatnonzero(implies_limit & (response.results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_FLAGS))
     if not len(items):
