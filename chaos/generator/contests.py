@@ -66,17 +66,40 @@ class Contest(NamedTuple):
 class ContestGenerator:
     """Draws the contests of one history."""
 
-    def __init__(
-        self, rng: random.Random, features: FeatureSet, groups: int, ledger: LedgerEstimate, theme: Theme
-    ) -> None:
-        """Draw accounts that suit the most frequent theme. The checker must update `ledger` after each contest."""
+    def __init__(self, rng: random.Random, features: FeatureSet, groups: int, ledger: LedgerEstimate) -> None:
+        """Start a history. The checker must update `ledger` with each operation before it takes the next."""
         self._rng, self._groups, self._ledger, self._features = rng, groups, ledger, features.enabled
-        names = ["pool", "fund", "cy"]
-        self._split_names = rng.sample(names, rng.randint(1, 2)) if Feature.SPLITS in features.enabled else []
-        homes = [*rng.sample(range(groups), 2), rng.randrange(groups)]
-        wallets = tuple(self._draw_wallet(name, home, theme) for name, home in zip(names, homes, strict=True))
-        accounts = AccountSet(wallets, (Opening("al", 0), Opening("bob", 1 % groups)))
+        self._split_names: list[str] = []
+        self._wallet_set_count = self._guest_count = 0
+        accounts = AccountSet((), (Opening("al", 0), Opening("bob", 1 % groups)))
         self.transfers = TransferGenerator(rng, features, accounts, ledger)
+
+    def prepare_wallets(self, theme: Theme) -> Iterator[Act]:
+        """Yield the operations that provide the next contest with wallets that are empty, full or in between."""
+        rng = self._rng
+        if not self._wallet_set_count:
+            yield from self.transfers.accounts.values()
+        if not self._wallet_set_count or rng.random() < (0.7 if theme in PAYMENT_THEMES else 0.25):
+            yield from self._open_wallets(theme)
+        fills_up = rng.random() < (0.75 if theme in (Theme.PAYMENTS, Theme.FEES) else 0.1)
+        if refills := tuple(self._refill(fills_up=fills_up)):
+            yield Batch(refills)
+
+    def _open_wallets(self, theme: Theme) -> Iterator[Act]:
+        """Replace the three wallets. The first two are in different groups."""
+        rng, transfers = self._rng, self.transfers
+        self._wallet_set_count += 1
+        transfers.hot = [f"{name}{self._wallet_set_count}" for name in ("pool", "fund", "cy")]
+        self._split_names = (
+            rng.sample(transfers.hot, rng.randint(1, 2) + (theme is Theme.FLOODS))
+            if Feature.SPLITS in self._features
+            else []
+        )
+        homes = *rng.sample(range(self._groups), 2), rng.randrange(self._groups)
+        for name, home in zip(transfers.hot, homes, strict=True):
+            transfers.accounts[name] = self._draw_wallet(name, home, theme)
+            yield transfers.accounts[name]
+        yield from map(Split, self._split_names)
 
     def _draw_wallet(self, name: str, home: int, theme: Theme) -> Opening:
         rng = self._rng
@@ -86,19 +109,14 @@ class ContestGenerator:
             return wallet
         if limit != "credits" and rng.random() < (0.3 if theme is Theme.SWEEPS else 0.85):
             wallet = replace(wallet, balance_max=rng.choice(BALANCE_MAXIMA))
-        if Feature.VELOCITY_LIMITS in self._features:
+        if Feature.VELOCITY_LIMITS in self._features and rng.random() < 0.5:
             wallet = replace(
                 wallet, most=rng.choice(("", *VELOCITY_LIMITS)), most_in=rng.choice(("", *VELOCITY_LIMITS))
             )
         return wallet
 
-    def open_accounts(self) -> Iterator[Act]:
-        """Yield the operations that must precede the first contest."""
-        yield from self.transfers.accounts.values()
-        yield from (Split(name, "own") for name in self._split_names)
-
     def draw_contest(self, theme: Theme) -> Contest:
-        """Return a random contest, which starts from wallets that are empty, full or in between."""
+        """Return random writers of a theme, and readers that observe them."""
         rng = self._rng
         draw_writers = {
             Theme.SETTLEMENTS: self._settle,
@@ -108,10 +126,9 @@ class ContestGenerator:
             Theme.MIXED: self._mix,
         }
         preparation, writers = draw_writers[theme]() if theme in draw_writers else self._pay_each_other(theme)
-        refills = tuple(self._refill(fills_up=rng.random() < (0.6 if theme in (Theme.PAYMENTS, Theme.FEES) else 0.1)))
         writes = [write for writer in writers for write in writer]
-        readers = [self._observe(rng.choice(writes)) for _ in range(rng.randint(0, 2))]
-        return Contest([Batch(refills), *preparation] if refills else preparation, writers + readers)
+        readers = [self._observe(rng.choice(writes)) for _ in range(rng.choice((0, 1, 1, 2)))]
+        return Contest(preparation, writers + readers)
 
     def _refill(self, *, fills_up: bool) -> Iterator[Chain]:
         rng, transfers = self._rng, self.transfers
@@ -154,7 +171,8 @@ class ContestGenerator:
     def _settle(self) -> Contest:
         """Capture, release, adjust or refund one transfer, often with a fee and from several callers."""
         rng, transfers = self._rng, self.transfers
-        payer, payee, other = rng.sample(transfers.hot + transfers.plain, 3)
+        payer, payee = rng.sample(rng.choice((transfers.hot, transfers.plain)), 2)
+        other = rng.choice([name for name in transfers.hot + transfers.plain if name not in (payer, payee)])
         kind = rng.choice((Kind.RESERVE, Kind.RESERVE, Kind.POST))
         original = transfers.build_leg(kind, payer, payee, rng.randint(1, 4))
         writes: list[Act] = []
@@ -165,7 +183,7 @@ class ContestGenerator:
                 build_request(*([transfers.adjust(original)] if adjusts else [transfers.settle(original), *fees]))
             )
         lookups: list[Act] = [Transfer(legs_of(writes[0])[-1].id), Transfer(original.id)]
-        return Contest([build_request(original)], [*([write] for write in writes), lookups * 3])
+        return Contest([build_request(original)], [*([write] for write in writes), lookups * 4, lookups[::-1] * 4])
 
     def _update(self) -> Contest:
         """Change and lift a wallet's controls during its payments, and repeat the update's id with another name."""
@@ -175,7 +193,7 @@ class ContestGenerator:
         lifting = Update(name, transfers.new_id(), update.version + 1, update.overdraft)
         if name not in self._split_names:
             lifting = replace(lifting, debit_block="none", credit_block="none")
-        replay = rng.choice((update, replace(update, label="Wallets:replayed"), self._draw_update(name)))
+        replay = rng.choice((update, *[replace(update, label="Wallets:replayed")] * 2, self._draw_update(name)))
         callers: list[list[Act]] = (
             [[update, replay, Read(name), lifting]] if rng.random() < 0.5 else [[update, lifting], [replay]]
         )
@@ -203,7 +221,8 @@ class ContestGenerator:
     def _redact(self) -> Contest:
         """Close and redact a new account, possibly while a payment arrives."""
         rng, transfers = self._rng, self.transfers
-        name = f"guest{len(transfers.accounts)}"
+        self._guest_count += 1
+        name = f"guest{self._guest_count}"
         transfers.accounts[name] = Opening(name, rng.randrange(self._groups), label="Wallets:private", meta=METADATA[0])
         callers: list[list[Act]] = [
             [Update(name, transfers.new_id(), 1, closed=True, redact=True), Read(name), WALLET_TOTALS]
@@ -215,15 +234,18 @@ class ContestGenerator:
     def _flood(self) -> Contest:
         """Let many callers make unrelated payments, which share queues and requests with chains that need funds."""
         rng, transfers = self._rng, self.transfers
+        payer, payee = transfers.plain if rng.random() < 0.8 else transfers.plain[::-1]
 
-        def draw_write() -> Act:
-            debit, credit = rng.sample(transfers.plain, 2)
-            payment = transfers.build_leg(Kind.POST, debit, credit, 1)
-            if rng.random() < 0.6:
-                return build_request(payment)
-            return build_request(transfers.spend(rng.choice(self._split_names or transfers.hot)), payment)
+        def pay() -> Leg:
+            return transfers.build_leg(Kind.POST, payer, payee, 1)
 
-        return Contest([], [[draw_write() for _ in range(3)] for _ in range(6)])
+        def spend_and_pay() -> Act:
+            spending = transfers.spend(rng.choice(self._split_names or transfers.hot), other=payer)
+            chain = replace(spending, amount=spending.amount + rng.choice((0, 20))), pay()
+            return Batch(((pay(),), chain)) if rng.random() < 0.5 else build_request(*chain)
+
+        payers: list[list[Act]] = [[build_request(pay()) for _ in range(3)] for _ in range(4)]
+        return Contest([], payers + [[spend_and_pay(), spend_and_pay()] for _ in range(3)])
 
     def _mix(self) -> Contest:
         """Send any requests of the seed's features, with conflicting requests and early retries."""

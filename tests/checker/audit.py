@@ -16,6 +16,8 @@ from tests.checker.scenario import Command, Operation
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster
 
+SINGLE_READS_MAX: Final = 5
+"""The number of accounts that get a read of their own. Older accounts share one read."""
 SETTLE_S_MAX: Final = 8.0
 """The time within which every cross-group transaction must end after the last request."""
 
@@ -42,7 +44,9 @@ class Auditor:
             router = OTHER_ROUTER if request.operation.router == ROUTER else ROUTER
             for step in request.steps:
                 if step.start_s is not None and not isinstance(step.item, Opening):
-                    self._recorder.note_response(step, (await self._send(to_command(step.item), router)).response)
+                    resent = await self._send(to_command(step.item), router)
+                    self._recorder.note_response(step, resent.response)
+                    step.booked_s = resent.booked_s
                     self._history.requests.pop()
         self._audited_count, self._recorder.has_abandoned_calls = len(self._history.requests), False
 
@@ -55,7 +59,8 @@ class Auditor:
         ids = [leg.id for step in self._history.steps for leg in step.chain]
         last_ids = [leg.id for request in disturbed for step in request.steps for leg in step.chain[-1:]]
         reads: list[Command] = [Transfer(name) for name in last_ids if ids.count(name) == 1]
-        reads += [Read(command.name) for command in commands if isinstance(command, Opening)]
+        names = [command.name for command in commands if isinstance(command, Opening)]
+        reads += [*map(Read, names[-SINGLE_READS_MAX:]), *[Read(",".join(names))] * (len(names) > SINGLE_READS_MAX)]
         reads += [Statement(command.name) for command in commands if isinstance(command, Split)]
         reads += [WALLET_TOTALS] * any(getattr(command, "label", "") for command in commands)
         for read in reads:

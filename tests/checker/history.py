@@ -50,6 +50,8 @@ class Step:
     """The start of the first attempt that may have been logged, or None if all were reported as not logged."""
     end_s: float = 0.0
     response: str | None = None
+    booked_s: float | None = None
+    """The booking time of a write. The search for an order tries these times first, but does not rely on them."""
 
     @property
     def chain(self) -> Chain:

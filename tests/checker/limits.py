@@ -23,10 +23,10 @@ SHEDDING_LIMITS: Final = frozenset({"queue_age_ms_max", "calls_max"})
 """The limits with which a few callers can overload a server."""
 
 
-def draw_limits(seed: int, overload_chance: float = 0.3) -> tuple[tuple[str, int], ...]:
+def draw_limits(seed: int) -> tuple[tuple[str, int], ...]:
     """Return a seed's changed limits. They have their own random generator, so that they change no operation."""
     rng = random.Random(f"limits {seed}")
     names = {name for name in CHOICES if rng.random() < (0.1 if name in SHEDDING_LIMITS else 0.25)}
-    if rng.random() < overload_chance:  # A queue ages only while the log accepts no further record.
+    if rng.random() < 0.2:  # A queue ages only while the log accepts no further record.
         names |= {"queue_age_ms_max", "log_records_in_flight_max"}
     return tuple((name, rng.choice(CHOICES[name])) for name in sorted(names))

@@ -109,8 +109,6 @@ class LedgerModel:
         self.labels: dict[str, str] = {}
         self.updates: dict[str, Update] = {}
         """The updates that took effect, by id."""
-        self.first_updates: dict[str, Update] = {}
-        """The update that each id belongs to, even if that update was refused."""
 
     def take_snapshot(self) -> Snapshot:
         """Save the current state, which costs far less than a deep copy."""
@@ -120,7 +118,7 @@ class LedgerModel:
         fingerprint = (
             frozenset((key, account.counters, account.velocity_limits) for key, account in accounts.items()),
             frozenset((record.event, record.outcome, record.moved, record.remaining) for record in records.values()),
-            frozenset(self.first_updates.values()),
+            frozenset(self.updates.values()),
         )
         snapshot = Snapshot([(part, vars(part).copy()) for part in parts], hash(fingerprint))
         self._copy_containers()
@@ -161,8 +159,6 @@ class LedgerModel:
         outcomes = [
             result.outcome for result in self.ledger.apply_chains([events], self.time_ns, refused_chains).results
         ]
-        if isinstance(item, Update):
-            self.first_updates.setdefault(item.id, item)
         if not is_chain:
             if took_effect(outcomes[0]):
                 self._store_texts(item)

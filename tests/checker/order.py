@@ -16,10 +16,10 @@ from tests.checker.batch_contract import are_ordered, list_limited_resources
 from tests.checker.history import CheckedRead, History, Step, StepItem, to_command
 from tests.checker.known_differences import Mismatch, find_known_difference
 from tests.checker.model import INVALID, LedgerModel, Snapshot
-from tests.checker.responses import FAULT, ID_REUSED, POSTED, agrees, predict_response
+from tests.checker.responses import FAULT, ID_REUSED, NOT_FOUND, POSTED, agrees, predict_response
 from tests.checker.violations import Violation
 
-ATTEMPTS_MAX: Final = 100_000
+ATTEMPTS_MAX: Final = 20_000
 
 Predictor = Callable[[LedgerModel, StepItem], str]
 
@@ -104,7 +104,10 @@ def _build_spans(history: History) -> Iterator[Span[Step]]:
             is_read_only = isinstance(step.item, CheckedRead) or bool(step.chain and not is_posted and not sharing_ids)
             # In virtual time, a caller's next request starts at the very instant of the last response.
             start_s = max([math.nextafter(step.start_s, math.inf), *(span.start for span in earlier)])
-            spans.append(Span(step, start_s, end_s, is_read_only, keys=_list_keys(step), after=earlier))
+            # A lookup can show a refusal long before a retry gives that refusal its booking time.
+            shown_s = [other.end_s for other in sharing_ids if not other.chain and NOT_FOUND not in other.response]
+            rank = min([step.booked_s or end_s, *shown_s])
+            spans.append(Span(step, start_s, end_s, is_read_only, keys=_list_keys(step), after=earlier, rank=rank))
         yield from spans
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from contextlib import aclosing, suppress
+from itertools import islice
 from typing import Any, Final
 
 from chaos.generator.operations import Expire, Grow, Merge, Split, Wait
@@ -10,12 +11,13 @@ from engine.rpc.faults import Fault, Logged
 from postingengine.v1 import admin_service_pb2 as admin
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, send, send_until_final
 from tests.checker.history import History, Request, Step, items_of
-from tests.checker.limits import SHEDDING_LIMITS
+from tests.checker.model import NS
 from tests.checker.responses import build_message, describe_attempt, describe_fault
 from tests.checker.scenario import Operation, RouteChains, Until, format_command
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster
 from tests.equality.play import id_of, skip_periods
+from tests.simulation.groups.virtual_time import BEGIN_NS
 
 HEALTHY_S_MAX: Final = 1.5
 """The time within which a healthy cluster must respond. It is too short for the default grace period of recovery."""
@@ -32,7 +34,7 @@ class Recorder:
         """The time at which the last interruption ended, or infinity during an interruption."""
         self.has_abandoned_calls = False
         """Whether a caller has given up since the last audit, so that a transaction may wait for recovery."""
-        self._may_shed_load = not SHEDDING_LIMITS.isdisjoint(dict(history.scenario.limits))
+        self._may_shed_load = history.scenario.may_shed_load
 
     def begin(self, operation: Operation) -> Request:
         """Add a request to the history."""
@@ -86,7 +88,10 @@ class Recorder:
         request.end_s = self._loop.time()
         if not attempt.is_final:
             request.faults.append(attempt.fault)
+        results = iter(getattr(attempt.response, "results", ()))
         for step, result in zip(request.steps, describe_attempt(request.operation.command, attempt), strict=True):
+            if booked_ns := max((part.timestamp for part in islice(results, len(step.chain) or 1)), default=0):
+                step.booked_s = (booked_ns - BEGIN_NS) / NS
             is_retryable = isinstance(result, Fault) and result.code not in FINAL_CODES
             if step.start_s is None and not (is_retryable and result.logged is Logged.NO):
                 step.start_s = attempt.start_s

@@ -47,7 +47,6 @@ ID_REUSED: Final = "ID_REUSED"
 FAULT: Final = "no answer: "
 """Starts a response that is a fault instead of an outcome."""
 NOT_FOUND: Final = f"{FAULT}TRANSFER_NOT_FOUND"
-OR_CONFLICT: Final = " or a conflict"
 PAGE_SIZE: Final = 1000
 
 _REQUEST_BUILDERS: Final = {
@@ -79,8 +78,6 @@ def build_message(command: Command) -> Any:
 
 def agrees(response: str, expected: str) -> bool:
     """Return whether a response matches the model's."""
-    if expected.endswith(OR_CONFLICT):
-        return response.startswith((ID_REUSED, expected.removesuffix(OR_CONFLICT)))
     for name in re.findall(rf"(\w+) {REFUSED}", response):  # A read may report a refusal without its reason.
         expected = re.sub(rf"\b{name} (?!{POSTED})[A-Z_]+", f"{name} {REFUSED}", expected)
     return response.startswith(INVALID) if expected == INVALID else response == expected
@@ -164,9 +161,7 @@ def predict_response(model: LedgerModel, item: StepItem) -> str:
     if isinstance(item, Expire):
         model.predict(item)
         return ""
-    # The reference model stores no texts, so it takes an update that differs only in its texts for a retry.
-    is_changed = isinstance(item, Update) and model.first_updates.get(item.id, item) != item
-    return _format_result(item, model.apply(item)) + OR_CONFLICT * is_changed
+    return _format_result(item, model.apply(item))
 
 
 def _predict_read(model: LedgerModel, read: CheckedRead) -> Iterable[str]:

@@ -66,14 +66,18 @@ class _Run:
 
     def __init__(self, cluster: Cluster, history: History) -> None:
         self._loop, self._scenario = cluster.loop, history.scenario
-        self._scheduler, self._recorder = Scheduler(cluster), Recorder(cluster, history)
+        self._scheduler, self._recorder = (
+            Scheduler(cluster, history.scenario.jitter_ms / 1000),
+            Recorder(cluster, history),
+        )
         self._auditor = Auditor(cluster, history, self._recorder)
         cluster.wire.cancels_handlers = any(operation.cancel_ms for operation in self._scenario.operations)
 
     async def play(self) -> None:
         await self._scheduler.start_cluster()
         for callers in self._scenario.list_rounds():
-            await asyncio.gather(*map(self._play_caller, callers))
+            with self._scheduler.overload(self._scenario.overload_percent / 100 * (len(callers) > 1)):
+                await asyncio.gather(*map(self._play_caller, callers))
         await self._auditor.audit(is_last=True)
 
     async def _play_caller(self, operations: Sequence[Operation]) -> None:

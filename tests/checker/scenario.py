@@ -3,6 +3,8 @@
 groups 3                            # the number of groups at the start
 unique-ids                          # turns on the cluster setting `unique_ids`
 limit calls_max 2                   # sets a field of `limits` in cluster.yml
+jitter 20                           # some messages and log syncs take up to 20 ms longer
+overload 25                         # leaders reject 25% of new work, as if other callers had filled their queues
 account pool home=1 limit=debits
 post pool shop 5 id=t1 @other       # the first attempt goes to the other router; retries alternate
 merge pool
@@ -21,6 +23,7 @@ from enum import StrEnum
 from typing import Final, TypeAlias
 
 from engine.core.settings import ChainRouting
+from tests.checker.limits import SHEDDING_LIMITS
 from tests.equality.acts import Act, Grow, Opening, read_lines, text_of
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 
@@ -129,13 +132,24 @@ class Scenario:
     unique_ids: bool = False
     limits: tuple[tuple[str, int], ...] = ()
     """The changed fields of `LimitsConfig`."""
+    jitter_ms: int = 0
+    """The longest extra delay of a message or a log sync. It widens the periods in which requests can race."""
+    overload_percent: int = 0
+    """The share of new work that a leader's queues reject while several callers run."""
 
     def __str__(self) -> str:
         lines = [f"groups {self.groups}", *[UNIQUE_IDS] * self.unique_ids]
         lines += [f"limit {name} {value}" for name, value in self.limits]
+        lines += [f"jitter {self.jitter_ms}"] * bool(self.jitter_ms)
+        lines += [f"overload {self.overload_percent}"] * bool(self.overload_percent)
         for operation in self.operations:
             lines += [str(operation), *(f"& {rival}" for rival in operation.rivals)]
         return "\n".join(lines)
+
+    @property
+    def may_shed_load(self) -> bool:
+        """Whether servers may reject requests although no server or message fails."""
+        return bool(self.overload_percent or SHEDDING_LIMITS & dict(self.limits).keys())
 
     def list_rounds(self) -> list[list[list[Operation]]]:
         """Return the operations of each caller of each round."""
@@ -187,6 +201,7 @@ def format_command(command: Command) -> str:
 def parse_script(text: str) -> Scenario:
     """Parse a script. Raises ValueError with the offending line."""
     groups, operations, unique_ids, limits = 2, list[Operation](), False, list[tuple[str, int]]()
+    jitter_ms = overload_percent = 0
     for raw_line in text.splitlines():
         line = raw_line.partition("#")[0].strip()
         if line.startswith("groups "):
@@ -194,6 +209,10 @@ def parse_script(text: str) -> Scenario:
         elif line.startswith("limit "):
             _, name, value = line.split()
             limits.append((name, int(value)))
+        elif line.startswith("jitter "):
+            jitter_ms = int(line.removeprefix("jitter "))
+        elif line.startswith("overload "):
+            overload_percent = int(line.removeprefix("overload "))
         elif line == UNIQUE_IDS:
             unique_ids = True
         elif line.startswith("& "):
@@ -204,7 +223,7 @@ def parse_script(text: str) -> Scenario:
             operations[-1] = replace(operations[-1], interruption=replace(interruption, rivals=rivals))
         elif line:
             operations.append(_parse_operation(line))
-    return Scenario(groups, tuple(operations), unique_ids, tuple(limits))
+    return Scenario(groups, tuple(operations), unique_ids, tuple(limits), jitter_ms, overload_percent)
 
 
 def _parse_operation(line: str) -> Operation:

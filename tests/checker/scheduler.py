@@ -8,11 +8,14 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
+from unittest import mock
 
 import grpc
 
+from engine.rpc.faults import CallFailed, overloaded
 from engine.rpc.tcp_transport.frames import Metadata
+from engine.service.writing.request_queue import RequestQueue
 from tests.checker.scenario import Action
 from tests.equality.cluster import Cluster
 from tests.simulation.groups.node import RouterNode
@@ -20,6 +23,7 @@ from tests.simulation.groups.wire import CLIENTS, Weather, failed
 from tests.support.router.split_cluster import _start_background_work
 
 STORM: Final = Weather(lost=0.05, reset=0.15, twice=0.15)
+JITTER_CHANCE: Final = 0.1
 STORM_S_MIN: Final = 0.2
 POLLING_METHODS: Final = frozenset({"DescribeCluster"})
 """The calls that servers make at fixed intervals. They are not counted, because they belong to no operation."""
@@ -41,7 +45,10 @@ class Trap:
 class Scheduler:
     """Sits between the servers and the simulated network of a cluster."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, jitter_s: float) -> None:
+        self._usual_weather = cluster.wire.weather = Weather(late=JITTER_CHANCE * bool(jitter_s), late_s=jitter_s)
+        for log in cluster.logs:
+            log.commit_s_max += jitter_s / 2
         self._cluster, self._deliver = cluster, cluster.wire.call
         self._servers = {node.address: node for node in cluster.nodes} | {
             router.name: router for router in cluster.routers
@@ -55,6 +62,17 @@ class Scheduler:
         for router in self._cluster.routers:
             _start_background_work(router)
         await asyncio.sleep(0.05)
+
+    def overload(self, chance: float) -> contextlib.AbstractContextManager[object]:
+        """Let write queues reject new work at random inside the block, which real load would do at far more cost."""
+        admit, rng = RequestQueue.admit, self._cluster.rng
+
+        def admit_or_reject(queue: RequestQueue, request: Any) -> None:
+            if request.is_new_work and rng.random() < chance:
+                raise CallFailed(overloaded("the write queue is full"))
+            admit(queue, request)
+
+        return mock.patch.object(RequestQueue, "admit", admit_or_reject) if chance else contextlib.nullcontext()
 
     def arm(self, action: Action, call_number: int) -> Trap:
         """Begin to count calls. The returned trap springs at the call with this number."""
@@ -77,7 +95,7 @@ class Scheduler:
         if trap.action is Action.STORM and trap.sprung.is_set():
             await asyncio.sleep(STORM_S_MIN)
         self._trap = None
-        self._cluster.wire.heal()
+        self._cluster.wire.weather = self._usual_weather
         trap.released.set()
         late_call, trap.late_call = trap.late_call, None
         if late_call is not None:

@@ -81,13 +81,9 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.service.writing.transfer_queue.encode_log_record": _encode_without_bucket_rules
     },
     "chains-wait-for-each-other": {
-        "engine.service.recovery.deadlocks.DeadlockDetector.is_deadlock_victim": lambda *_: False,
+        "engine.service.recovery.deadlocks.must_step_back": lambda *_: False,
         "engine.core.cross_group.prepare_order.is_ordered": lambda _: False,
         "router.posting.coordinator_choice._rank_coordinators": lambda chain: [chain.coordinator],
-    },
-    "deadlock-hides-refusal": {
-        "engine.service.recovery.refusal_proofs.RefusalProver.request_proof": lambda *_: None,
-        **_NO_WITHDRAWALS,
     },
     "deadlock-aborts-chain": _NO_WITHDRAWALS,
     "changed-remainder-aborts-chain": _NO_WITHDRAWALS,

@@ -56,6 +56,7 @@ class SharedLog:
         """The replicas that are partitioned from the others."""
         self.format_level = FORMAT_LEVEL
         """The format level that the replicas report to each other. A lower level simulates an unfinished upgrade."""
+        self.commit_s_max = COMMIT_S_MAX
         self._electing = False
 
     @property
@@ -249,7 +250,7 @@ class ReplicaLog:
     def _commit_soon(self) -> None:
         if not self._committing:
             self._committing = True
-            self.loop.call_later(self.rng.uniform(0.0002, COMMIT_S_MAX), self._commit)
+            self.loop.call_later(self.rng.uniform(0.0002, self.shared.commit_s_max), self._commit)
 
     def _commit(self) -> None:
         """Commit a random prefix of the pending proposals, if there is a quorum."""
