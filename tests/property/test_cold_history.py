@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.step_record import decode_steps
-from engine.core.formats.log_record import WITHDRAWAL_RULES, RecordKind, decode_log_record
+from engine.core.formats.log_record import ISOLATION_RULES, WITHDRAWAL_RULES, RecordKind, decode_log_record
 from engine.core.formats.records import Words, as_records
 from engine.core.runs.request import decode_runs, is_run_payload
 from engine.storage.cold.needs import Request, find_chunks_to_thaw
@@ -216,12 +216,13 @@ def test_replica_applies_cross_group_transfers_without_reading_cold_storage(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(4))
-def test_replica_applies_prepare_rollbacks_without_reading_cold_storage(seed: int) -> None:
+@pytest.mark.parametrize(("seed", "rules"), [*((seed, WITHDRAWAL_RULES) for seed in range(4)), (0, ISOLATION_RULES)])
+def test_replica_applies_prepare_rollbacks_without_reading_cold_storage(seed: int, rules: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:
         twins = StoredTwins(folder / "source", ROOMY, Random(seed))
         stack.callback(twins.release)
-        run_step_history(Random(seed), 48, WithdrawalHistory, WITHDRAWAL_RULES, twins)
+        run_step_history(Random(seed), 48, WithdrawalHistory, rules, twins)
+        assert twins.events["RELEASE plain WITHDRAWN"] or rules < ISOLATION_RULES
         assert twins.events["RELEASE chain WITHDRAWN"] and twins.events["ABORT chain WITHDRAWN"]
         pair = ReplicaPair(stack, folder, OURS, seed)
         for record, _, _ in twins._log:

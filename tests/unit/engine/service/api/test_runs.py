@@ -12,12 +12,14 @@ import pytest
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
 from engine.core.formats.records import Flag
+from engine.core.outcomes import Outcome
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
 from engine.replication.interface import LEVEL_7, ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
-from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_steps
 from engine.service.api.runs import handle_runs
 from engine.service.replica import Replica
 from engine.service.upgrade_gate import UpgradeGate
@@ -214,3 +216,34 @@ async def test_run_skips_only_the_transfers_on_an_account_whose_waiting_steps_go
     assert (await cluster.reserve(*held_posts)).skipped.tolist() == [0, 1]
     gate.remove_waiter(bytes(16))
     assert (await cluster.reserve(*held_posts)).skipped.tolist() == []
+
+
+async def test_late_messages_of_a_withdrawn_post_change_nothing_and_its_next_attempt_posts(
+    cluster: RunningGroups,
+) -> None:
+    groups, post = cluster.groups, cluster.groups.chain(1)
+
+    async def send(step: Step, group: int, attempt_ns: int = 0) -> int:
+        reason = Outcome.CHAIN_ABORTED if step is Step.ABORT else 0
+        steps = build_steps([StepCommand(step, group, post, reason=reason, attempt_ns=attempt_ns)])
+        options, deadline_s = StepRequestOptions((), ANY_PLACEMENT), time.monotonic() + 30
+        replies = await send_steps(groups.clients[group], groups.config.cluster_id, steps, options, deadline_s)
+        return int(replies.answers.entries["timestamp"][0])
+
+    position, first_ns, _ = await cluster.reserve(post)
+    await send(Step.ABORT, 1, first_ns)
+    await send(Step.RELEASE, 0, first_ns)
+    assert (await cluster.reserve(post)).skipped.tolist() == [0]
+    assert await groups.states(post) == [State.NONE, State.NONE]
+
+    second_ns = await send(Step.RESERVE, 0)
+    await cluster.send(1, build_request(Run(Step.DECIDE, 0, 1, [post.rows], second_ns)))
+    await cluster.send(0, build_request(Settlement(position, first_ns, second_ns)))
+    await send(Step.DECIDE, 1)
+    await send(Step.DECIDE, 1, first_ns)
+    await send(Step.RELEASE, 0, first_ns)
+    assert await groups.states(post) == [State.RESERVED, State.NONE]
+
+    await send(Step.DECIDE, 1, second_ns)
+    await send(Step.COMMIT, 0)
+    assert await groups.states(post) == [State.COMMITTED, State.POSTED]
