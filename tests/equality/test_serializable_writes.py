@@ -10,6 +10,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.replication.interface import LEVEL_8
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
+from tests.equality.play import id_of
 from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 SWEEP = "flags=BALANCING_DEBIT"
@@ -144,3 +145,23 @@ def test_payment_from_sources_fits_a_maximum_balance_in_every_placement() -> Non
         return await read_available(running, *(f"payee{index}" for index in range(8)))
 
     assert run_scenario(homes, "\n".join(lines), scenario) == [100] * 8
+
+
+def test_sealed_bucket_lets_a_recovery_worker_finish_the_transaction_that_a_recall_waits_for() -> None:
+    homes, history = open_wallets((20, 20))
+
+    async def scenario(running: SplitCluster) -> str:
+        async def seal() -> None:
+            for node in running.simulated.nodes:
+                node.replica.recalls.turns.seals.renew([id_of("w1")], 0)
+
+        running.before(lambda call: call.has_step(Step.DECIDE, "a"), seal)
+        payment = asyncio.ensure_future(running.send("post w0 payer 1 id=a + post payer w1 1 id=b"))
+        await asyncio.sleep(0.5)
+        for _ in range(6):  # One sealed round follows another.
+            await seal()
+            await asyncio.sleep(0.5)
+        assert not running.simulated.nodes[0].replica.machine.ledger_state.open_transaction_count
+        return await payment
+
+    assert run_scenario(homes | {"payer": 1}, f"{history}\naccount payer\nsplit w1", scenario) == "POSTED, POSTED"

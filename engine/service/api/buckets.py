@@ -262,7 +262,11 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
     if recall.seals:
         turns.seals.renew(accounts, recall.group)
         unsettled = await replica.read(CURRENT_STATE, deadline_s, lambda: _find_unsettled(replica, ids))
-        await replica.transaction_waiter.wait_until_finished(unsettled, asyncio.get_running_loop().time() + TURN_S_MAX)
+        # The recall may serve a prepared transaction, which then waits for the open transactions of this bucket.
+        key, until_s = (recall.group, request.ids), asyncio.get_running_loop().time() + TURN_S_MAX
+        replica.prepare_gate.add_waiter(key, set(accounts), meets_lock=False, is_prepared=len(unsettled) > 0)
+        if not len(await replica.transaction_waiter.wait_until_finished(unsettled, until_s)):
+            replica.prepare_gate.remove_waiter(key)
 
     def read() -> ReadBucketsResponse:
         replica.recalls.record_reading(accounts)

@@ -39,7 +39,7 @@ from engine.core.formats.records import (
     as_words,
 )
 from engine.core.outcomes import BLOCK_OUTCOMES, Outcome
-from engine.replication.interface import LEVEL_8
+from engine.replication.interface import LEVEL_8, LEVEL_9
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.api.blocked_steps import handle_blocked_steps
 from engine.service.api.chain_routes import mask_outdated_chains
@@ -52,6 +52,7 @@ from engine.service.api.underfunded_steps import (
     recall_steps,
     screen_steps,
 )
+from engine.service.recovery.deadlocks import UNKNOWN_BLOCKER, BlockerReport, write_blocker_report
 from engine.service.replica import Replica
 from engine.service.writing.single_step import SingleStep
 from engine.service.writing.step_queue import select_callers_steps, slice_steps
@@ -233,7 +234,7 @@ async def _log_and_apply(
     ):
         return await _log_new_steps(replica, steps, caller, deadline_s)
     record = steps.record() if isinstance(steps, SingleStep) else steps
-    is_held, needs_recall, use = screen_steps(replica, record)
+    is_held, needs_recall, use = screen_steps(replica, record, caller)
     # A recovery worker must wait for its recall, so that it learns whether the transaction stays blocked.
     if caller.never_waits and (use.is_forced.any() or (caller.is_recovery_worker and needs_recall.any())):
         raise MustWait
@@ -294,6 +295,9 @@ async def _recall(replica: Replica, record: StepRecord, caller: Caller, deadline
         await replica.steps_in_doubt.remember(blocked_steps, answers.entries)
         await handle_blocked_steps(replica, blocked_steps, answers, caller)
         entries[is_in_doubt] = answers.entries
+    if caller.is_recovery_worker and replica.gate.allows(LEVEL_9):
+        for index in np.flatnonzero(entries["flags"] & SHORT).tolist():
+            write_blocker_report(entries[index], BlockerReport(UNKNOWN_BLOCKER, True))
     return outcomes
 
 

@@ -70,7 +70,7 @@ def classify_steps(replica: Replica, record: StepRecord) -> BucketUse:
     return replica.recalls.classify(record.rows, (record.sides == replica.identity.group) & is_validated[:, None])
 
 
-def screen_steps(replica: Replica, record: StepRecord) -> StepScreening:
+def screen_steps(replica: Replica, record: StepRecord, caller: Caller) -> StepScreening:
     """Find the steps that must be held back or recalled before they are logged."""
     recalls, use = replica.recalls, classify_steps(replica, record)
 
@@ -78,7 +78,8 @@ def screen_steps(replica: Replica, record: StepRecord) -> StepScreening:
         has_side: Mask = np.logical_or.reduceat(sides.any(axis=1), record.steps["first_row"])
         return has_side
 
-    is_held = select_any(use.is_bucket & use.select(recalls.turns.seals.accounts))
+    # A sealed round waits for open transactions, so a seal must not keep recovery workers from finishing them.
+    is_held = select_any(use.is_bucket & use.select(recalls.turns.seals.accounts)) & (not caller.is_recovery_worker)
     if recalls.is_taking_over:
         is_held |= select_any(use.is_spending)
     if not recalls.allows_marks():

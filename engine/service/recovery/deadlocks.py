@@ -18,7 +18,7 @@ group compares and reports only the priorities that it has stored itself, so the
 **Exceptions.** No transaction steps back while one of its blockers waits for an unavailable group, because that group
 may free enough money. If the blockers are unknown, as behind a recall or in a group of an earlier release, a
 transaction steps back after `UNKNOWN_WAIT_NS_MAX`. A single transfer cannot be withdrawn until its groups have finished
-upgrading, so it is aborted after that time instead.
+upgrading, so it is aborted after `ABORT_WAIT_NS` instead.
 
 **Example.** Two full wallets pay each other 50 times, and each payment waits for the room that the opposite payments
 would free. The 50 younger payments step back together. The older payments are refused, and then the younger ones.
@@ -34,13 +34,14 @@ from engine.core.cross_group.driver import UNEXPLAINED_ABORT, AbortReason
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_replies import StepReply
-from engine.core.cross_group.step_responses import SHORT
 from engine.service.writing.prepare_gate import PrepareGate
 from engine.storage.cross_group.open_transactions import POSITION_COLUMN, RESERVED_NS_COLUMN, OpenReferences
 
 AGE_UNIT_NS: Final = 1_000_000_000
 """The precision of ages. It is coarse so that concurrent payments in one direction all stay or all step back."""
-UNKNOWN_WAIT_NS_MAX: Final = 2_000_000_000
+UNKNOWN_WAIT_NS_MAX: Final = 400_000_000
+"""How long a transaction may wait for unknown blockers, in addition to the latency of its last step."""
+ABORT_WAIT_NS: Final = 2_000_000_000
 WAITS_MAX: Final = 1 << 16
 """The most transactions whose waits, or whose next early recovery, a leader remembers."""
 WAIT_TTL_NS: Final = 2_000_000_000
@@ -93,10 +94,8 @@ def write_blocker_report(response: np.void, report: BlockerReport) -> None:
     response["position"] = _WITHDRAWS_ALL if report.withdraws_single_transfers else _WITHDRAWS_CHAINS
 
 
-def read_blocker_report(reply: StepReply, transaction: PlannedTransaction) -> BlockerReport | None:
+def read_blocker_report(reply: StepReply) -> BlockerReport | None:
     """Return the report in the response to a blocked step, or None if the step must simply wait."""
-    if reply.flags & SHORT:
-        return BlockerReport(UNKNOWN_BLOCKER, False) if transaction.leg_count > 1 else None
     if not any(reply.digest):
         return None
     if reply.position in (_WITHDRAWS_CHAINS, _WITHDRAWS_ALL):
@@ -164,9 +163,10 @@ class DeadlockPreventer:
         since_ns = earlier.since_ns if (earlier := self._waits.pop(prepared.position, None)) else now_ns
         priority = compute_priority(transaction, deadline_ns)
         self._waits[prepared.position] = _Wait(priority, since_ns, now_ns + WAIT_TTL_NS + 3 * latency_ns)
-        has_waited_long = now_ns - since_ns >= UNKNOWN_WAIT_NS_MAX
+        has_waited_long = now_ns - since_ns >= UNKNOWN_WAIT_NS_MAX + latency_ns
         can_withdraw = transaction.leg_count > 1 or (report.withdraws_single_transfers and self._is_upgraded())
         is_due = has_waited_long if report.oldest == UNKNOWN_BLOCKER else must_step_back(priority, report.oldest)
-        if is_due and (can_withdraw or has_waited_long) and self._gate.favor_waiters(transaction, latency_ns):
+        is_due &= can_withdraw or now_ns - since_ns >= ABORT_WAIT_NS
+        if is_due and self._gate.favor_waiters(transaction, latency_ns):
             return Reaction.WITHDRAW if can_withdraw else Reaction.ABORT
         return Reaction.WAIT

@@ -335,7 +335,7 @@ class RecoveryWorker:
             attempt.facts = attempt.facts._replace(is_underfunded=True)
         if reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED:  # Only a router can check the plan.
             attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
-        elif is_blocked and (report := read_blocker_report(reply, command.transaction)) is not None:
+        elif is_blocked and (report := read_blocker_report(reply)) is not None:
             self._prevent_deadlock(attempt, report)
         attempt.waits_for.discard(command.group)
         if not has_plan_mismatch:

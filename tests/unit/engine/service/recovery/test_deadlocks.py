@@ -9,6 +9,7 @@ from engine.core.cross_group.step_responses import IN_DOUBT
 from engine.core.outcomes import Outcome
 from engine.service.recovery import deadlocks
 from engine.service.recovery.deadlocks import (
+    ABORT_WAIT_NS,
     AGE_UNIT_NS,
     NO_WAITING_BLOCKER,
     UNKNOWN_BLOCKER,
@@ -58,7 +59,7 @@ def test_transaction_steps_back_only_for_an_older_or_unknown_blocker(
 ) -> None:
     leader = Leader()
     assert leader.react(oldest, is_upgraded=is_upgraded) is at_first
-    leader.now_ns += UNKNOWN_WAIT_NS_MAX
+    leader.now_ns += UNKNOWN_WAIT_NS_MAX if is_upgraded else ABORT_WAIT_NS
     assert leader.react(oldest, is_upgraded=is_upgraded) is later
 
 
@@ -79,7 +80,7 @@ def test_leader_reports_only_a_bounded_number_of_recent_waits(monkeypatch: pytes
 
 def test_report_of_an_earlier_release_shows_whether_a_blocker_waits_and_any_proven_refusal() -> None:
     def read(key: bytes, position: int = 0) -> BlockerReport | None:
-        return read_blocker_report(StepReply(None, IN_DOUBT, Outcome.INSUFFICIENT_FUNDS, 0, position, 0, key), PAYMENT)
+        return read_blocker_report(StepReply(None, IN_DOUBT, Outcome.INSUFFICIENT_FUNDS, 0, position, 0, key))
 
     assert read(bytes(16)) is None
     assert read(bytes(range(16))) == BlockerReport(NO_WAITING_BLOCKER, False)
