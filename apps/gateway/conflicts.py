@@ -14,6 +14,7 @@ from typing import Final
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import problem_of_refusal
 from postingengine import (
+    CONTROLS,
     Account,
     AccountFlag,
     AccountState,
@@ -26,7 +27,6 @@ from postingengine import (
     Transfer,
     as_id,
 )
-from postingengine.account_settings import CONTROL_AMOUNTS, CONTROLS
 
 LOOKUP_TIMEOUT_S: Final = 1.0
 """Timeout for reading the stored records. It is short, because the outcome is already known."""
@@ -35,7 +35,7 @@ AMBIGUOUS_CONFLICTS: Final = frozenset(
 )
 """Conflicts that cover several fields of a request. Only a comparison with the stored record shows which differs."""
 _BLOCKS: Final = tuple(setting.name for setting in CONTROLS if not setting.is_amount)
-_AMOUNTS: Final = tuple(setting.name for setting in CONTROL_AMOUNTS)
+_AMOUNTS: Final = tuple(setting.name for setting in CONTROLS if setting.is_amount)
 _LIMITS: Final = ("overdraft_limit", *_AMOUNTS, *_BLOCKS, "debit_limits", "credit_limits", "limits_time_zone")
 _ACCOUNT_FIELDS: Final = {
     Outcome.ID_REUSED_WITH_DIFFERENT_REFERENCE: ("description", "metadata", "reference", *_BLOCKS),

@@ -12,6 +12,7 @@ never posts a transfer twice.
 """
 
 from postingengine.account_history import AccountRevision
+from postingengine.account_settings import CONTROLS, AccountSetting, list_all_controls, list_changed_controls
 from postingengine.accounts import (
     NO_LIMIT,
     Account,
@@ -69,11 +70,13 @@ from postingengine.v1.outcomes import Outcome
 
 __all__ = [
     "AMOUNT_ALL",
+    "CONTROLS",
     "NO_LIMIT",
     "Account",
     "AccountFlag",
     "AccountRevision",
     "AccountSearch",
+    "AccountSetting",
     "AccountState",
     "AccountStatus",
     "AccountTotal",
@@ -141,6 +144,8 @@ __all__ = [
     "is_second_part",
     "leg_id",
     "legs_from_sources",
+    "list_all_controls",
+    "list_changed_controls",
     "minor_units",
     "new_id",
     "original_of",

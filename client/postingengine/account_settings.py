@@ -13,7 +13,7 @@ from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX
 BLOCK_REASON_BYTES_MAX: Final = 256
 
 
-class Setting(NamedTuple):
+class AccountSetting(NamedTuple):
     """The declaration of one account setting."""
 
     name: str
@@ -41,17 +41,19 @@ class Setting(NamedTuple):
         return NO_LIMIT if self.is_amount else ""
 
 
-LABELS: Final = (Setting("name", NAME_BYTES_MAX), Setting("kept_by", KEPT_BY_BYTES_MAX))
+LABELS: Final = (AccountSetting("name", NAME_BYTES_MAX), AccountSetting("kept_by", KEPT_BY_BYTES_MAX))
 """The texts that no ledger rule reads. Events omit them, and a retry need not repeat them."""
 CONTROLS: Final = (
-    Setting("debit_block", BLOCK_REASON_BYTES_MAX),
-    Setting("credit_block", BLOCK_REASON_BYTES_MAX),
-    Setting("balance_max", title="maximum balance", summary="Maximum balance including incoming reservations"),
+    AccountSetting("debit_block", BLOCK_REASON_BYTES_MAX),
+    AccountSetting("credit_block", BLOCK_REASON_BYTES_MAX),
+    AccountSetting("balance_max", title="maximum balance", summary="Maximum balance including incoming reservations"),
 )
-"""The settings that restrict transfers, and that events report as `ControlChanges`."""
+"""One `AccountSetting` per block and for the maximum balance. Events report them as `ControlChanges`."""
 CONTROL_AMOUNTS: Final = tuple(setting for setting in CONTROLS if setting.is_amount)
 VELOCITY_LIMITS: Final = tuple(
-    Setting(f"{side}_limits.{period}_max") for side in ("debit", "credit") for period in ("payment", "day", "month")
+    AccountSetting(f"{side}_limits.{period}_max")
+    for side in ("debit", "credit")
+    for period in ("payment", "day", "month")
 )
 SETTINGS: Final = (*LABELS, *CONTROLS, *VELOCITY_LIMITS)
 

@@ -29,7 +29,7 @@ from engine.rpc.message_codec import (
     require_id,
 )
 from engine.rpc.texts import BLOCK_FIELDS, TextRefused, Texts, register_update_texts
-from postingengine.account_settings import LABELS, SETTINGS, Setting
+from postingengine.account_settings import LABELS, SETTINGS, AccountSetting
 from postingengine.amounts import uint128, unsigned
 from postingengine.texts import fault_in
 from postingengine.v1 import account_pb2
@@ -136,7 +136,7 @@ def _read_settings(message: Message, settings: _Settings, prefix: str = "", *, i
             _read_settings(field_value, settings, f"{name}.", is_creation=is_creation)
 
 
-def _parse_value(setting: Setting, field_value: Any) -> str | int:
+def _parse_value(setting: AccountSetting, field_value: Any) -> str | int:
     if setting.is_amount:
         if COUNTER_MODULUS // 2 <= (amount := unsigned(field_value)) < NO_LIMIT:
             message = f"{setting.name.rpartition('.')[2]} is {amount} minor units; a limit must be below 2^127"

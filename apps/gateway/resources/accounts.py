@@ -34,6 +34,7 @@ from apps.gateway.values import (
     parse_time,
 )
 from postingengine import (
+    CONTROLS,
     NO_LIMIT,
     Account,
     AccountFlag,
@@ -54,8 +55,8 @@ from postingengine import (
     Result,
     Side,
     as_id,
+    list_all_controls,
 )
-from postingengine.account_settings import CONTROLS, list_all_controls
 
 _FLAG_BY_LIMIT: Final[dict[BalanceLimit | None, AccountFlag]] = {
     None: AccountFlag.NONE,

@@ -48,8 +48,8 @@ from postingengine import (
     Fault,
     Limits,
     Outcome,
+    list_changed_controls,
 )
-from postingengine.account_settings import list_changed_controls
 
 LAST_EVENT_ID: Final = "Last-Event-ID"
 MEDIA_TYPE: Final = "text/event-stream"
