@@ -26,6 +26,7 @@ from chaos.generator.operations import (
     Totals,
     Transfer,
     Update,
+    Wait,
     build_request,
     legs_of,
 )
@@ -234,7 +235,7 @@ class ContestGenerator:
     def _flood(self) -> Contest:
         """Let many callers make unrelated payments, which share queues and requests with chains that need funds."""
         rng, transfers = self._rng, self.transfers
-        payer, payee = transfers.plain if rng.random() < 0.8 else transfers.plain[::-1]
+        payer, payee = transfers.plain
 
         def pay() -> Leg:
             return transfers.build_leg(Kind.POST, payer, payee, 1)
@@ -242,10 +243,12 @@ class ContestGenerator:
         def spend_and_pay() -> Act:
             spending = transfers.spend(rng.choice(self._split_names or transfers.hot), other=payer)
             chain = replace(spending, amount=spending.amount + rng.choice((0, 20))), pay()
-            return Batch(((pay(),), chain)) if rng.random() < 0.5 else build_request(*chain)
+            return build_request(*chain)
 
-        payers: list[list[Act]] = [[build_request(pay()) for _ in range(3)] for _ in range(4)]
-        return Contest([], payers + [[spend_and_pay(), spend_and_pay()] for _ in range(3)])
+        # Most payments have two legs, because a busy router sends plain posts apart from chains.
+        payments: list[Act] = [build_request(*(pay() for _ in range(rng.choice((1, 2, 2, 2))))) for _ in range(72)]
+        payers = [payments[first::12] for first in range(12)]
+        return Contest([], payers + [[Wait(rng.randint(1, 60) / 1000), spend_and_pay()] for _ in range(8)])
 
     def _mix(self) -> Contest:
         """Send any requests of the seed's features, with conflicting requests and early retries."""

@@ -8,8 +8,10 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
+from engine.core.outcomes import Outcome
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Logged, fault_from_rpc_error, fault_from_status
+from postingengine.v1.transfer_pb2 import TransferResult
 from tests.checker.violations import Violation
 from tests.equality.cluster import Cluster
 
@@ -18,6 +20,7 @@ RETRY_PAUSE_S: Final = 0.1
 GIVE_UP_S: Final = 40.0
 """The time within which every request must have a final response. Groups abort a stuck transaction sooner."""
 FINAL_CODES: Final = (faults.INVALID_ARGUMENT, faults.NOT_FOUND, faults.FAILED_PRECONDITION)
+AMOUNT_OMITTED: Final = faults.outcome_unknown("the result omits the moved amount, which a retry must return")
 
 
 class Rejected(Exception):
@@ -104,11 +107,18 @@ async def read_pages(cluster: Cluster, router: str, request: Any, field: str, pa
         request.page_token = page.next_page_token
 
 
+def omits_amount(result: Any) -> bool:
+    """Return whether a result omits its moved amount, as it may if a group stops responding after the outcome."""
+    return isinstance(result, TransferResult) and result.outcome == Outcome.POSTED and not result.HasField("moved")
+
+
 def _list_item_faults(response: Any) -> Iterator[Fault]:
     for field in ("results", "accounts", "transfers", "balances"):
         for item in getattr(response, field, ()):
             if hasattr(item, "fault") and item.HasField("fault"):
                 yield fault_from_status(item.fault)
+            elif omits_amount(item):
+                yield AMOUNT_OMITTED
 
 
 def _get_rpc(request: Any) -> str:

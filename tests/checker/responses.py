@@ -23,11 +23,12 @@ from chaos.generator.operations import (
     Update,
     parse_metadata,
 )
+from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import INVALID_ARGUMENT, Fault, fault_from_status
 from postingengine.v1 import finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api
-from tests.checker.caller import Attempt
+from tests.checker.caller import AMOUNT_OMITTED, Attempt, omits_amount
 from tests.checker.history import CheckedRead, StepItem, items_of
 from tests.checker.model import INVALID, REFUSED, Item, LedgerModel, Result, list_ids, read_account, summarize_results
 from tests.checker.scenario import Command
@@ -80,6 +81,8 @@ def agrees(response: str, expected: str) -> bool:
     """Return whether a response matches the model's."""
     for name in re.findall(rf"(\w+) {REFUSED}", response):  # A read may report a refusal without its reason.
         expected = re.sub(rf"\b{name} (?!{POSTED})[A-Z_]+", f"{name} {REFUSED}", expected)
+    for start in re.findall(r"(\w[\w ]*) reversed \?", response):  # The coordinator did not respond in time.
+        expected = re.sub(rf"\b{start}( reversed \d+)?", f"{start} reversed ?", expected)
     return response.startswith(INVALID) if expected == INVALID else response == expected
 
 
@@ -105,6 +108,8 @@ def describe_fault(fault: Fault) -> str:
 def _describe_write(item: Item, results: Sequence[Any]) -> str | Fault:
     if failed := [result for result in results if result.HasField("fault")]:
         return fault_from_status(failed[0].fault)
+    if any(map(omits_amount, results)):
+        return AMOUNT_OMITTED
     outcomes = [result.outcome for result in results]
     if Outcome.CHAIN_ABORTED in outcomes and Outcome.POSTED not in outcomes:
         return Outcome.CHAIN_ABORTED.name
@@ -146,7 +151,8 @@ def _describe_stored(stored: transfer_pb2.StoredTransfer) -> str:
     if not stored.transfer.id or stored.chain_state == transfer_pb2.CHAIN_STATE_OPEN:
         return NOT_FOUND  # An undecided transfer has not taken effect yet.
     is_linked = stored.leg or transfer_pb2.TRANSFER_FLAG_LINKED in stored.transfer.flags
-    amounts = map(number, (stored.moved, stored.remaining, stored.reversed))
+    is_omitted = stored.transfer.kind in (Kind.POST, Kind.COMMIT) and not stored.HasField("reversed")
+    amounts = number(stored.moved), number(stored.remaining), "?" if is_omitted else number(stored.reversed)
     is_open = stored.reservation_state == transfer_pb2.RESERVATION_STATE_OPEN
     return _format_transfer(name_of(stored.transfer.id), stored.outcome, amounts, is_linked=is_linked, is_open=is_open)
 
@@ -223,7 +229,7 @@ def _format_account(name: str, version: int, state: str, texts: Iterable[object]
     return ", ".join([f"{name} v{version} {state}", *map(str, filter(None, texts))])
 
 
-def _format_transfer(name: str, outcome: int, amounts: Iterable[int], *, is_linked: bool, is_open: bool) -> str:
+def _format_transfer(name: str, outcome: int, amounts: Iterable[object], *, is_linked: bool, is_open: bool) -> str:
     if outcome != Outcome.POSTED:
         return f"{name} {REFUSED if is_linked or not outcome else Outcome(outcome).name}"
     parts = (

@@ -4,7 +4,7 @@ groups 3                            # the number of groups at the start
 unique-ids                          # turns on the cluster setting `unique_ids`
 limit calls_max 2                   # sets a field of `limits` in cluster.yml
 jitter 20                           # some messages and log syncs take up to 20 ms longer
-overload 25                         # leaders reject 25% of new work, as if other callers had filled their queues
+overload 10                         # leaders reject 10% of new work, as if other callers had filled their queues
 account pool home=1 limit=debits
 post pool shop 5 id=t1 @other       # the first attempt goes to the other router; retries alternate
 merge pool

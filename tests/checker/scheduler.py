@@ -24,6 +24,8 @@ from tests.support.router.split_cluster import _start_background_work
 
 STORM: Final = Weather(lost=0.05, reset=0.15, twice=0.15)
 JITTER_CHANCE: Final = 0.1
+RESUBMISSION_REJECTION_CHANCE: Final = 0.6
+"""Overload prefers the work that a leader submits again after a recall, because its call has reached the log."""
 STORM_S_MIN: Final = 0.2
 POLLING_METHODS: Final = frozenset({"DescribeCluster"})
 """The calls that servers make at fixed intervals. They are not counted, because they belong to no operation."""
@@ -68,7 +70,8 @@ class Scheduler:
         admit, rng = RequestQueue.admit, self._cluster.rng
 
         def admit_or_reject(queue: RequestQueue, request: Any) -> None:
-            if request.is_new_work and rng.random() < chance:
+            is_resubmitted = bool(getattr(request, "marks", b""))
+            if request.is_new_work and rng.random() < (RESUBMISSION_REJECTION_CHANCE if is_resubmitted else chance):
                 raise CallFailed(overloaded("the write queue is full"))
             admit(queue, request)
 

@@ -28,7 +28,7 @@ FEATURES: Final = frozenset(
 )
 CONTESTS: Final = 5
 SMALL_THEMES: Final = [theme for theme in Theme if theme is not Theme.FLOODS]
-"""The themes that any seed may use. A flood costs twice as much as another contest."""
+"""The themes that any seed may use. A flood costs several times as much as another contest."""
 JITTERS_MS: Final = (0, 10, 30)
 SHORT_TIMES_MS: Final = (1, 2, 3, 4, 6, 8, 12, 16, 25, 60)
 """The times after which an impatient caller gives up. An undisturbed request takes 5 to 30 ms."""
@@ -47,9 +47,12 @@ def generate_scenario(seed: int) -> Scenario:
         features = features._replace(enabled=features.enabled | {Feature.SPLITS})
     contests = ContestGenerator(rng, features, groups, model)
     impatience, interruption_chance = rng.choice(((0, 0), (0, 0), (0, 0), (0.3, 0), (0.5, 0), (0.1, 0.5)))
-    overload_percent = 25 * (rng.random() < (0.9 if theme is Theme.FLOODS else 0.1))
+    if theme is Theme.FLOODS:  # Dozens of abandoned calls would be too many for the search for an order.
+        impatience /= 10
+    overload_percent = 10 * (rng.random() < (0.9 if theme is Theme.FLOODS else 0.1))
+    jitter_ms = rng.choice(JITTERS_MS[theme is Theme.FLOODS :])  # Only a slow group makes a router combine requests.
     unique_ids = Feature.UNIQUE_IDS in features.enabled
-    settings = Scenario(groups, (), unique_ids, draw_limits(seed), rng.choice(JITTERS_MS), overload_percent)
+    settings = Scenario(groups, (), unique_ids, draw_limits(seed), jitter_ms, overload_percent)
     may_fail = bool(impatience) or settings.may_shed_load
     operations: list[Operation] = []
 
@@ -58,7 +61,7 @@ def generate_scenario(seed: int) -> Scenario:
         model.predict(operation.command)
         contests.transfers.note_sent(operation.command)
 
-    for contest_index in range(3 if theme is Theme.FLOODS else CONTESTS):
+    for contest_index in range(1 if theme is Theme.FLOODS else CONTESTS):
         if may_fail and contest_index:
             add(Operation(Audit()))
         contest_theme = rng.choice(SMALL_THEMES) if contest_index and rng.random() < 0.2 else theme
