@@ -80,10 +80,15 @@ def test_payments_in_a_ring_of_full_wallets_are_all_refused(groups: int, count: 
 def test_stream_of_payments_between_full_wallets_starves_no_payment() -> None:
     async def scenario(running: SplitCluster) -> list[str]:
         await send_together(running, ())
-        calls = (running.send(f"post w{index % 2} w{1 - index % 2} 1 id=p{index}") for index in range(300))
-        return await asyncio.gather(*(send_after(index * 0.04, call) for index, call in enumerate(calls)))
+        calls = (running.send(f"post w{index % 2} w{1 - index % 2} 1 id=p{index}") for index in range(150))
+        payments = [asyncio.ensure_future(send_after(index * 0.008, call)) for index, call in enumerate(calls)]
+        await asyncio.sleep(len(payments) * 0.008)
+        first_have_ended = all(payment.done() for payment in payments[:20])
+        responses = await asyncio.gather(*payments)
+        assert first_have_ended
+        return responses
 
-    assert Counter(run_scenario(*open_wallets((5000, 5000), "balance_max=5000"), scenario)) == {FULL: 300}
+    assert Counter(run_scenario(*open_wallets((5000, 5000), "balance_max=5000"), scenario)) == {FULL: 150}
 
 
 @pytest.mark.parametrize("payer", ["bank", "w1"])
