@@ -41,7 +41,7 @@ def is_known_at_home(listed: StoredTransfer, query: ListTransfersRequest, snapsh
 def add_reversed_amounts(query: ListTransfersRequest, page: ListTransfersResponse) -> None:
     """Fill in the missing reversed amounts, if the page has every reversal of its transfers."""
     is_filtered = query.kinds or query.codes or query.side or query.open_holds or query.to_time
-    if is_filtered or query.HasField("amount_min") or query.HasField("amount_max"):
+    if is_filtered or unsigned(query.amount_min) or query.HasField("amount_max"):
         return
     if query.page_token if query.newest_first else page.next_page_token:
         return

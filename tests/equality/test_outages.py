@@ -8,6 +8,7 @@ import pytest
 
 from engine.rpc import outages
 from engine.rpc.faults import Fault, Logged, fault_from_rpc_error, fault_from_status
+from postingengine.finding import transfers_request
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from router.posting.dispatch import RUN_ROWS_MIN
@@ -178,7 +179,8 @@ def test_pages_equal_the_coordinators_records_and_the_newest_page_needs_no_coord
         lookups = record_calls(caller, "GetTransfers")
         filters = {"kinds": ["TRANSFER_KIND_POST"]}, {"side": "ENTRY_SIDE_DEBIT"}, {"amount_min": {"low": 7}}
         for options in ({}, {"page_size": 3}, *filters):
-            request = ListTransfersRequest(account=id_of("a"), newest_first=newest_first, **{"page_size": 99} | options)
+            request = transfers_request({"account": id_of("a"), "newest_first": newest_first}, 0)
+            request.MergeFrom(ListTransfersRequest(**options))
             listed = [
                 stored for page in await caller.pages(request, ListTransfersResponse, "") for stored in page.transfers
             ]

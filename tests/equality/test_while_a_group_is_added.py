@@ -177,6 +177,7 @@ def test_group_that_learns_late_of_a_cutover_aborts_the_chain_blocking_it() -> N
         one.wire.cut |= {(ROUTER, other), (late, other)}
         await Player(one).play_on(read_lines(first))
         one.wire.cut.remove((ROUTER, other))
+        await asyncio.sleep(1)  # The router needs a probe to notice that the group is back.
         await Player(one).play_on(read_lines(second))
         assert [node.replica.machine.ledger_state.open_transaction_count for node in one.nodes] == [0, 1, 1, 1]
         one.wire.heal()
