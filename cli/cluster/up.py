@@ -333,7 +333,10 @@ def _load_or_create_config(
     if config_path is not None:
         return config_path, load_config(config_path)
     requested_ledgers = parse_ledgers(ledgers)
+    is_new = not exists(folder / FILE_NAME)
     config = load_or_create_config(folder, requested_ledgers or DEFAULT_LEDGERS, shape)
+    if is_new:
+        _warn_about_reused_ids(config, folder / FILE_NAME)
     existing_ledgers = {(ledger.code, ledger.scale) for ledger in config.ledgers}
     if new_ledgers := [
         f"{ledger.code}:{ledger.scale}"
@@ -346,6 +349,17 @@ def _load_or_create_config(
             err=True,
         )
     return folder / FILE_NAME, config
+
+
+def _warn_about_reused_ids(config: ClusterConfig, path: Path) -> None:
+    """Print a note if a new cluster has several groups, because each group knows only its own transfers' ids."""
+    if len(config.groups) > 1:
+        _print_safely(
+            f"note: with {len(config.groups)} groups, two different transfers that share an id by mistake can both "
+            f"post. A retry never posts twice. To reject every reused id, set `unique_ids: true` in {path} and restart "
+            "any running nodes, or create a cluster with --groups 1.",
+            err=True,
+        )
 
 
 def _announce_ready(supervisor: Supervisor, path: Path) -> None:
@@ -408,9 +422,10 @@ def init(
     The file gets free ports, a new cluster id and the ledgers that you name. An existing file is never overwritten.
     Start the cluster with `posting-engine up --folder FOLDER`.
     """
-    write_new_cluster(
+    config = write_new_cluster(
         folder,
         parse_ledgers(ledgers) or DEFAULT_LEDGERS,
         ClusterShape(groups, replicas, routers, port, router_processes),
     )
+    _warn_about_reused_ids(config, folder / FILE_NAME)
     click.echo(f"Wrote {folder / FILE_NAME}. Start it with: posting-engine up --folder {folder}")
