@@ -30,7 +30,7 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - Start: [index.md, tutorial.md, clients.md, http.md, testing.md, glossary.md]
+  - Start: [index.md, choosing.md, tutorial.md, clients.md, http.md, testing.md, glossary.md]
   - Concepts:
       - concepts/guarantees.md
       - concepts/accounts.md
@@ -84,9 +84,11 @@ nav:
       - reference/outcomes.md
       - reference/python.md
       - reference/ids.md
+      - reference/limits.md
       - reference/cross-group-differences.md
       - reference/metrics.md
       - reference/alerts.md
+      - reference/older-releases.md
   - Internals:
       - internals/storage.md
       - internals/id-index.md
@@ -103,6 +105,8 @@ nav:
       - internals/split-accounts.md
       - internals/resharding.md
       - internals/matching.md
+      - internals/optimizations.md
+      - internals/releases.md
       - internals/testing.md
       - internals/conformance.md
       - internals/interleavings.md

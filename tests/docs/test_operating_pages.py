@@ -18,6 +18,7 @@ PAGES: Final = [
     *sorted(OPERATING.glob("*.md")),
     ROOT / "docs" / "security.md",
     ROOT / "docs" / "performance.md",
+    ROOT / "docs" / "reference" / "older-releases.md",
     ROOT / "UPGRADING.md",
 ]
 COMMAND: Final = re.compile(r"`posting-engine ([^`]+)`|^ *posting-engine (.+)$", re.MULTILINE)
