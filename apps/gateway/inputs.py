@@ -444,6 +444,13 @@ class HoldQuery(PageQuery, kw_only=True):
     """The account on either side of the holds."""
 
 
+class TransferLookup(ReadQuery, kw_only=True):
+    """Says where to look for a transfer first."""
+
+    account: Id | None = None
+    """An account of the transfer, with which the lookup usually needs only one group. It is no filter."""
+
+
 class BalanceQuery(ReadQuery, kw_only=True):
     """Selects a point in an account's history."""
 

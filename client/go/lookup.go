@@ -60,11 +60,18 @@ func (c *Client) GetTransfer(ctx context.Context, id ID) (*StoredTransfer, error
 
 // GetTransfers reads transfers in the order of ids. The entry of an unused id is nil.
 func (c *Client) GetTransfers(ctx context.Context, ids []ID) ([]*StoredTransfer, error) {
+	return c.GetTransfersNear(ctx, ID{}, ids)
+}
+
+// GetTransfersNear is like GetTransfers, but usually needs only one group if the transfers involve the account. It then
+// reports no duplicates. Transfers of other accounts are still found.
+func (c *Client) GetTransfersNear(ctx context.Context, account ID, ids []ID) ([]*StoredTransfer, error) {
+	request := &pb.GetTransfersRequest{Ids: encodeIDs(ids), Account: account.encodeOptional()}
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	var response *pb.GetTransfersResponse
 	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
-		if response, err = service.GetTransfers(ctx, &pb.GetTransfersRequest{Ids: encodeIDs(ids)}); err != nil {
+		if response, err = service.GetTransfers(ctx, request); err != nil {
 			return err
 		}
 		return checkLookups(response.Transfers, len(ids))

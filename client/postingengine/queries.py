@@ -258,18 +258,22 @@ class Queries(ABC):
         self,
         ids: Iterable[Id],
         *,
+        account: Id | None = None,
         consistency: Freshness = Consistency.LINEARIZABLE,
         timeout_s: float | None = None,
     ) -> Listed[StoredTransfer | None]:
         """Read up to 8190 transfers with their outcomes, in the order of `ids`. An unknown id is returned as None.
 
         Refused transfers are included. The `read_at` attribute of the list gives the read point of each group that
-        responded.
+        responded. If you name an `account` of the transfers, the lookup usually needs only that account's group, and
+        then reports no `duplicates`. Transfers of other accounts are still found.
         """
         reads = self._get_reader()
         request = api.GetTransfersRequest(
             ids=[as_id(transfer_id) for transfer_id in ids], consistency=reads.consistency(consistency)
         )
+        if account is not None:
+            request.account = as_id(account, "account")
         response = await reads.read(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
         transfers = [
             stored_transfer(item.stored, item.duplicates) if item.HasField("stored") else None

@@ -1,6 +1,7 @@
 """Serves the router's reads and account commands.
 
-A request about an account goes to the account's home group. A lookup by transfer id goes to all groups.
+A request about an account goes to the account's home group. A lookup by transfer id goes to all groups, unless it
+names an account.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ from router.reading.fan_out import (
     result_or_fault,
     separate_faults,
 )
+from router.reading.home_lookups import HomeLookups
 from router.reading.read_batches import BatchRouter, GroupRequest
 from router.reading.transfer_batches import GroupResults, TransferBatch, is_from_one_instant, merge_transfers
 from router.request_context import (
@@ -292,6 +294,9 @@ class ReadHandlers:
         return None
 
     def _route_transfers(self, reads: list[Read], queries: list[api.GetTransfersRequest]) -> None:
+        HomeLookups(self.batches, self._search_all_groups).start(reads, queries, self._buckets.map)
+
+    def _search_all_groups(self, reads: list[Read], queries: list[api.GetTransfersRequest]) -> None:
         TransferBatch(self.batches, self._directory.placement, self.get_transfers).start(reads, queries)
 
     async def get_transfers(

@@ -87,6 +87,12 @@ def test_every_client_derives_the_same_id_from_a_name(driver: Driver, accounts: 
         check(response, result(expected, replayed=replayed))
 
 
+def test_lookup_finds_a_transfer_whichever_account_it_names(driver: Driver, accounts: Accounts) -> None:
+    payment = post(driver, accounts.bank, accounts.shop, "1.00")
+    for account in (accounts.bank, accounts.shop, str(new_id())):
+        check(driver.call("lookup", id=payment["id"], account=account), {"transfer": {"credit": accounts.shop}})
+
+
 def test_every_client_derives_the_same_id_from_a_placement_key(driver: Driver, accounts: Accounts) -> None:
     name = f"savings~{accounts.bank}"
     payment = transfer(accounts.bank, accounts.shop, "1.00", id=f"key:Zoe\u0308~{name}")

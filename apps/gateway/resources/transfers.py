@@ -45,12 +45,13 @@ _HOLD_STATES: Final[dict[ReservationState, Literal["open", "committed", "release
 }
 
 
-async def get_transfer(call: Call, query: inputs.ReadQuery) -> outputs.Transfer:
+async def get_transfer(call: Call, query: inputs.TransferLookup) -> outputs.Transfer:
     """Read a transfer of any kind.
 
     A refused transfer is found too. Do not treat 404 as a failed payment, because the request may still be on its way.
     """
-    stored = await read_transfer(call.session, call.path_id, "transfer", Consistency(query.consistency))
+    account = None if query.account is None else parse_id(query.account, "account")
+    stored = await read_transfer(call.session, call.path_id, "transfer", Consistency(query.consistency), account)
     return await _render_transfer(call.session, stored)
 
 
@@ -136,10 +137,14 @@ async def list_holds(call: Call, query: inputs.HoldQuery) -> outputs.TransferLis
 
 
 async def read_transfer(
-    session: Session, id: bytes, noun: str, consistency: Consistency = Consistency.LINEARIZABLE
+    session: Session,
+    id: bytes,
+    noun: str,
+    consistency: Consistency = Consistency.LINEARIZABLE,
+    account: bytes | None = None,
 ) -> StoredTransfer:
     """Read one transfer. If it does not exist, raises `ProblemError`, which calls it `noun`."""
-    (stored,) = await session.client.transfers([id], consistency=consistency)
+    (stored,) = await session.client.transfers([id], account=account, consistency=consistency)
     if stored is None:
         raise request_error(404, f"{noun.upper()}_NOT_FOUND", f"there is no {noun} {format_id(id)}", noun)
     return stored
@@ -207,7 +212,7 @@ def _render_hold(stored: StoredTransfer, scale: int) -> outputs.HoldState | None
 
 OPERATIONS: Final = (
     Operation("GET", "/v1/transfers", list_transfers, inputs.TransferQuery, outputs.TransferList),
-    Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.ReadQuery, outputs.Transfer),
+    Operation("GET", "/v1/transfers/{transfer}", get_transfer, inputs.TransferLookup, outputs.Transfer),
     Operation("GET", "/v1/transfers/{transfer}/history", get_transfer_history, inputs.ReadQuery, outputs.History),
     Operation("GET", "/v1/transfers/{transfer}/chain", get_chain, inputs.ReadQuery, outputs.Chain),
     Operation("GET", "/v1/holds", list_holds, inputs.HoldQuery, outputs.TransferList),

@@ -177,8 +177,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SplitAccount(self, request, context):
-        """Permanently splits a hot account into one bucket per group, while the cluster serves traffic. An unlinked transfer
-        with this account then runs entirely in the group of its other account. A retry after a network failure is safe.
+        """Permanently splits a hot account into one bucket per group, while the cluster serves traffic. A transfer or chain
+        then runs entirely in one group if its unsplit accounts share that group. A retry after a network failure is safe.
         - NOT_FOUND (ACCOUNT_NOT_FOUND): the account does not exist.
         - INVALID_ARGUMENT (BUCKETS_INVALID): the number of buckets differs from the number of groups.
         - INVALID_ARGUMENT (ACCOUNT_IS_INTERNAL): the account belongs to the engine.

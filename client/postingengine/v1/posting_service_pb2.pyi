@@ -125,12 +125,14 @@ class GetAccountsResponse(_message.Message):
     def __init__(self, accounts: _Optional[_Iterable[_Union[_account_pb2.AccountAnswer, _Mapping]]] = ...) -> None: ...
 
 class GetTransfersRequest(_message.Message):
-    __slots__ = ("ids", "consistency")
+    __slots__ = ("ids", "consistency", "account")
     IDS_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    ACCOUNT_FIELD_NUMBER: _ClassVar[int]
     ids: _containers.RepeatedScalarFieldContainer[bytes]
     consistency: _types_pb2.Consistency
-    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ...) -> None: ...
+    account: bytes
+    def __init__(self, ids: _Optional[_Iterable[bytes]] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., account: _Optional[bytes] = ...) -> None: ...
 
 class TransferAnswer(_message.Message):
     __slots__ = ("stored", "fault", "duplicates")

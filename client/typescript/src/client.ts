@@ -338,9 +338,14 @@ export class PostingClient {
     });
   }
 
-  /** Reads up to 8190 transfers, including refused ones, in the order of `ids`. An unknown id is returned as undefined. */
-  async transfers(ids: readonly string[]): Promise<(Found | undefined)[]> {
-    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")) };
+  /**
+   * Reads up to 8190 transfers, including refused ones, in the order of `ids`. An unknown id is returned as undefined.
+   *
+   * With an `account` of the transfers, the lookup usually needs only that account's group. It is no filter.
+   */
+  async transfers(ids: readonly string[], options: { account?: string } = {}): Promise<(Found | undefined)[]> {
+    const account = options.account === undefined ? undefined : bytesOf(options.account, "account");
+    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")), account };
     return this.#connection.ask("GetTransfers", request, [], ({ transfers }: { transfers: TransferAnswer[] }) => {
       const faults = transfers.filter(({ stored }) => !stored).map(({ fault }) => toldBy(fault ?? MISSING_RESULT_STATUS));
       const failure = faults.find((fault) => fault.code !== status.NOT_FOUND);

@@ -243,6 +243,13 @@ func (c command) read(ctx context.Context) (object, error) {
 		}
 		return object{"balance": object{"posted": state.Balance, "available": state.Available}}, nil
 	case "lookup":
+		if !c.Account.IsZero() {
+			transfers, err := client.GetTransfersNear(ctx, c.Account, []pe.ID{c.ID})
+			if err != nil || transfers[0] == nil {
+				return object{"transfer": nil}, err
+			}
+			return object{"transfer": formatStored(transfers[0])}, nil
+		}
 		stored, err := client.GetTransfer(ctx, c.ID)
 		if err != nil {
 			return object{"transfer": nil}, ignoreNotFound(err)

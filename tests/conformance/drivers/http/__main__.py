@@ -182,8 +182,8 @@ class Commands:
         found = self._find(f"/v1/accounts/{quote(account, safe='')}")
         return {"balance": found and {"posted": found["balance"], "available": found["available"]}}
 
-    def lookup(self, id: str) -> Json:
-        found = self._find(f"/v1/transfers/{quote(id, safe='')}")
+    def lookup(self, id: str, account: str = "") -> Json:
+        found = self._find(f"/v1/transfers/{quote(id, safe='')}" + (account and f"?account={account}"))
         return {"transfer": found and format_stored(found)}
 
     def lookup_chain(self, id: str) -> Json:

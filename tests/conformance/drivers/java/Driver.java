@@ -131,7 +131,10 @@ public class Driver {
         case "refund" -> formatChain(this::refund);
         case "balance" -> object("balance", client.getAccount(Ids.parse(account))
             .map(state -> object("posted", state.balance(), "available", state.available())).orElse(null));
-        case "lookup" -> object("transfer", client.getTransfer(Ids.parse(id)).map(Driver::formatStored).orElse(null));
+        case "lookup" -> object("transfer", (account == null
+            ? client.getTransfer(Ids.parse(id))
+            : client.getTransfersNear(Ids.parse(account), List.of(Ids.parse(id))).get(0))
+            .map(Driver::formatStored).orElse(null));
         case "lookup_chain" -> lookUpChain();
         case "search" -> object("transfers", search().map(Driver::formatStored).toList());
         case "find_accounts" -> object("accounts", findAccounts().map(Driver::formatAccount).toList());

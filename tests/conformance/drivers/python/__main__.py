@@ -209,8 +209,8 @@ class Commands:
             return {"balance": None}
         return {"balance": {"posted": format_amount(balance.posted), "available": format_amount(balance.available)}}
 
-    def lookup(self, id: str) -> Json:
-        (stored,) = self.client.transfers([parse_id(id)])
+    def lookup(self, id: str, account: str = "") -> Json:
+        (stored,) = self.client.transfers([parse_id(id)], account=parse_id(account) if account else None)
         return {"transfer": stored and format_stored(stored)}
 
     def lookup_chain(self, id: str) -> Json:

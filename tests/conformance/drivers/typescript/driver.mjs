@@ -141,8 +141,8 @@ const commands = {
     const [balance] = await client.balances([parseId(account)]);
     return { balance: balance ? { posted: format(balance.posted), available: format(balance.available) } : null };
   },
-  async lookup({ id }) {
-    const [found] = await client.transfers([parseId(id)]);
+  async lookup({ id, account }) {
+    const [found] = await client.transfers([parseId(id)], { account });
     return { transfer: found ? formatStored(found) : null };
   },
   async lookup_chain({ id }) {

@@ -214,6 +214,14 @@ public final class PostingClient implements AutoCloseable {
   }
 
   /**
+   * Reads transfers like {@link #getTransfers}, but usually from only one group if they involve the account. That lookup
+   * reports no duplicates. Transfers of other accounts are still found.
+   */
+  public List<Optional<StoredTransfer>> getTransfersNear(UUID account, List<UUID> ids) {
+    return reads.getTransfersNear(account, ids, routers.newDeadline());
+  }
+
+  /**
    * Reads all legs of a chain in order, given the id of any leg. An unlinked transfer is returned alone.
    *
    * @throws NotFoundException if no transfer has this id

@@ -39,7 +39,15 @@ record Reads(Routers routers, LedgerCache ledgers) {
   }
 
   List<Optional<StoredTransfer>> getTransfers(List<UUID> ids, Deadline deadline) {
-    GetTransfersRequest.Builder request = GetTransfersRequest.newBuilder();
+    return getTransfers(GetTransfersRequest.newBuilder(), ids, deadline);
+  }
+
+  List<Optional<StoredTransfer>> getTransfersNear(UUID account, List<UUID> ids, Deadline deadline) {
+    return getTransfers(GetTransfersRequest.newBuilder().setAccount(Fields.id("account", account)), ids, deadline);
+  }
+
+  private List<Optional<StoredTransfer>> getTransfers(
+      GetTransfersRequest.Builder request, List<UUID> ids, Deadline deadline) {
     ids.forEach(id -> request.addIds(Fields.id("ids", id)));
     List<TransferAnswer> lookups = routers.read(deadline, attempt -> {
       List<TransferAnswer> response = attempt.call(Methods.GET_TRANSFERS, request.build()).getTransfersList();
