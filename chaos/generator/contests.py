@@ -192,8 +192,7 @@ class ContestGenerator:
         name = rng.choice(transfers.hot)
         update = self._draw_update(name)
         lifting = Update(name, transfers.new_id(), update.version + 1, update.overdraft)
-        if name not in self._split_names:
-            lifting = replace(lifting, debit_block="none", credit_block="none")
+        lifting = replace(lifting, debit_block="none", credit_block="none")
         replay = rng.choice((update, *[replace(update, label="Wallets:replayed")] * 2, self._draw_update(name)))
         callers: list[list[Act]] = (
             [[update, replay, Read(name), lifting]] if rng.random() < 0.5 else [[update, lifting], [replay]]
@@ -210,8 +209,8 @@ class ContestGenerator:
         choices = [replace(update, frozen=True), replace(update, meta=rng.choice(METADATA), description=update.id)]
         if wallet.limit:
             choices.append(replace(update, overdraft=0 if state.overdraft else 5))
+        choices += [replace(update, debit_block="fraud"), replace(update, credit_block="review")]
         if name not in self._split_names:
-            choices += [replace(update, debit_block="fraud"), replace(update, credit_block="review")]
             choices.append(replace(update, most=rng.choice(VELOCITY_LIMITS)))
             if not wallet.limit:
                 choices.append(replace(update, limit="debits"))

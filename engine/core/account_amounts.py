@@ -49,7 +49,7 @@ def write_tagged_amounts(ledger_state: LedgerState, rows: Words, settings_by_row
     indexes, amounts = find_limit_commands(rows), dict[tuple[bytes, str], str | int | None]()
     for index, command in zip(indexes.tolist(), unpack(rows[indexes].tobytes()), strict=True):
         tagged = decode_tagged_settings(settings_by_row.get(index))
-        if (amounts or has_amounts(tagged)) and command.kind != Kind.BUCKET and took_effect(command.outcome):
+        if (amounts or has_amounts(tagged)) and took_effect(command.outcome):
             account = command.id if command.kind == Kind.CREATE_ACCOUNT else command.debit
             # A later command of the block may replace a tagged amount with an amount that the kernel has written.
             amounts.update(((account, name), tagged.get(name)) for name in decode_amounts(command, tagged))

@@ -47,8 +47,14 @@ CONTROLLED_FLAG: Final = 128
 """The internal flag of an account that has a block or a maximum balance, unless the account is a bucket.
 
 All sixteen flags are taken, so this bit is shared with `engine.core.split.buckets.PAUSED_FLAG`. Only a bucket can be
-paused, and a bucket cannot have controls.
+paused, and a bucket has no row of controls.
 """
+BUCKET_BLOCK_SHIFT: Final = 14
+BUCKET_BLOCK_FLAGS: Final = 3 << BUCKET_BLOCK_SHIFT
+"""The flags that hold a bucket's blocks. Other accounts use these bits for the time zone of their velocity limits."""
+COPIED_BLOCK_SHIFT: Final = 6
+COPIED_BLOCK_FLAGS: Final = 3 << COPIED_BLOCK_SHIFT
+"""The flags with which a BUCKET record copies the blocks of a split account."""
 
 # The layout of a row of `LedgerTables.controls`, which is all zeros for an account without controls.
 BALANCE_MAX_WORD: Final = 0
@@ -117,6 +123,11 @@ def decode_control_row(words: Sequence[int]) -> Controls:
 def has_controls(flags: int) -> bool:
     """Return whether an account with these flags has a block or a maximum balance."""
     return flags & _CONTROLLED_OR_BUCKET == CONTROLLED_FLAG
+
+
+def extract_bucket_blocks(flags: int) -> int:
+    """Return the `Controls.blocks` of a bucket with these flags, or 0 if the account is not split."""
+    return int(flags) >> BUCKET_BLOCK_SHIFT if flags & AccountFlag.BUCKET else 0
 
 
 def find_controlled_accounts(accounts: Words) -> npt.NDArray[np.int64]:

@@ -4,6 +4,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.account_controls import COPIED_BLOCK_FLAGS
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_fields import (
@@ -52,6 +53,8 @@ def _read_row_features(rows: Words, row: int) -> int:
         is_leg = flags & _LINKED != 0 or (previous_flags & _LINKED != 0 and previous_kind < Kind.CREATE_ACCOUNT)
         if flags & _BALANCING and (kind == Kind.RESERVE or (kind == Kind.POST and is_leg)):
             features |= versions.VARIABLE_LEG
+    elif kind == Kind.BUCKET and flags & COPIED_BLOCK_FLAGS:
+        features |= versions.BUCKET_BLOCK
     elif flags & SETS_LIMITS_FLAG and rows[row, EFFECTIVE_AT] >= _SETS_CONTROLS:
         features |= versions.SETS_CONTROLS
     return features

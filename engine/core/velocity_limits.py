@@ -260,7 +260,8 @@ def find_limit_commands(rows: Words) -> npt.NDArray[np.int64]:
     """Return the indices of the rows, shape (n, 16), that are account commands with velocity limits or controls."""
     last_words = rows[:, LAST_WORD]
     flagged_indices = np.flatnonzero(extract_flags(last_words) >= SETS_LIMITS_FLAG)
-    return flagged_indices[extract_kinds(last_words[flagged_indices]) >= Kind.CREATE_ACCOUNT]
+    kinds = extract_kinds(last_words[flagged_indices])
+    return flagged_indices[np.flatnonzero((kinds >= Kind.CREATE_ACCOUNT) & (kinds != Kind.BUCKET))]
 
 
 def names_velocity_limits(rows: Words) -> bool:

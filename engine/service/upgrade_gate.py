@@ -9,8 +9,10 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from engine.core.account_controls import COPIED_BLOCK_FLAGS
 from engine.core.format_pin import NamedCursor, find_pinned_level
-from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, LEVEL_8, ReplicatedLog
+from engine.core.formats.records import LAST_WORD, Words, extract_flags
+from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, LEVEL_8, LEVEL_9, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Reason, refused
 from engine.rpc.texts import Texts, has_block_reasons, has_metadata
 
@@ -92,6 +94,11 @@ class UpgradeGate:
     def require_controls(self) -> None:
         """Raise `CallFailed` unless account controls (`engine.core.account_controls`) may be logged."""
         self.require("blocks, maximum balances, added balance limits and redaction", LEVEL_8)
+
+    def require_bucket_rows(self, rows: Words) -> None:
+        """Raise `CallFailed` if BUCKET rows, shape (n, 16), copy blocks that may not be logged yet."""
+        if (extract_flags(rows[:, LAST_WORD]) & COPIED_BLOCK_FLAGS).any():
+            self.require("blocks on split accounts", LEVEL_9)
 
     def note_backup(self, level: int) -> None:
         """Record that a backup process of a release with this format level is copying the journal."""

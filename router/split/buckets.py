@@ -311,7 +311,9 @@ class BucketManager:
     async def _read(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, waiter: bytes | None = None
     ) -> ReadBucketsResponse:
-        request = ReadBucketsRequest(ids=b"".join(accounts), whole=waiter is not None, asking=waiter)
+        request = ReadBucketsRequest(
+            ids=b"".join(accounts), whole=waiter is not None, asking=waiter, copies_blocks=True
+        )
         return await self._send_read(group, request, deadline_s)
 
     async def _send_read(self, group: int, request: ReadBucketsRequest, deadline_s: float) -> ReadBucketsResponse:

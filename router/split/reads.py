@@ -25,7 +25,6 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 from google.protobuf.message import Message
 
-from engine.core.split.buckets import BUCKET_COPIED_FLAGS
 from engine.core.split.pools import AccountCounters
 from engine.rpc.faults import CallFailed, Reason, refused, stale_placement, unavailable
 from engine.rpc.message_codec import encode_available
@@ -209,9 +208,9 @@ class SplitAccountReader:
         return page
 
     async def _sync_outdated_buckets(self, responses: _ResponsesByAccount, deadline_s: float) -> None:
-        """Copy a split account's newest flags to any bucket that has missed them, before the account is reported.
+        """Copy a split account's newest version to any bucket that has missed it, before the account is reported.
 
-        A caller who reads that an account is unfrozen may pay from any bucket immediately. Raises `CallFailed`.
+        A caller who reads that an account is unfrozen or unblocked may pay from any bucket. Raises `CallFailed`.
         """
         outdated_by_group = defaultdict[int, list[bytes]](list)
         for account, bucket_responses in responses.items():
@@ -220,10 +219,7 @@ class SplitAccountReader:
             buckets = {group: response.state for group, response in bucket_responses.items() if is_bucket(response)}
             newest_state = max(buckets.values(), key=lambda state: state.version, default=AccountState())
             for group, state in buckets.items():
-                if (
-                    state.version < newest_state.version
-                    and (sum(state.account.flags) ^ sum(newest_state.account.flags)) & BUCKET_COPIED_FLAGS
-                ):
+                if state.version < newest_state.version:
                     outdated_by_group[group].append(account)
         await asyncio.gather(
             *(self._buckets.sync_buckets(group, accounts, deadline_s) for group, accounts in outdated_by_group.items())

@@ -132,7 +132,7 @@ def test_a_page_token_from_before_a_redaction_does_not_find_the_removed_name() -
     lived(Layout(1), "", check)
 
 
-def test_a_split_account_and_controls_exclude_each_other() -> None:
+def test_account_with_controls_cannot_be_split_and_a_split_account_gets_no_new_limit() -> None:
     script = """
         account wallet balance_max=5
         split wallet => no answer: BUCKETS_INVALID
@@ -140,7 +140,6 @@ def test_a_split_account_and_controls_exclude_each_other() -> None:
         split wallet => no answer: BUCKETS_INVALID
         update wallet version=2 id=u2 credit_block=none => ACCOUNT_UPDATED
         split wallet
-        update wallet version=3 id=u3 debit_block=fraud => ACCOUNT_IS_SPLIT
         update wallet version=3 id=u4 balance_max=5 => ACCOUNT_IS_SPLIT
         update wallet version=3 id=u5 limit=debits => ACCOUNT_IS_SPLIT
         update wallet version=3 id=u6 debit_block=none balance_max=none => ACCOUNT_UPDATED

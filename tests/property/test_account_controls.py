@@ -7,13 +7,14 @@ from random import Random
 import pytest
 
 from engine.core.account_controls import decode_control_changes
-from engine.core.formats.log_record import CONTROL_RULES
+from engine.core.formats.log_record import CONTROL_RULES, ISOLATION_RULES
 from engine.core.formats.records import Flag, Kind
 from engine.core.model.state import ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.storage.verify.verify import verify
 from tests.support.core.control_histories import (
     AdjustingControlHistory,
+    BucketBlockHistory,
     ChainControlHistory,
     ControlHistory,
     ResolvedControlHistory,
@@ -65,6 +66,19 @@ def run_history(random: Random) -> Iterator[str]:
 
 def test_kernel_matches_the_model_on_every_outcome_of_account_controls() -> None:
     require_all(SITUATIONS, play(SEEDS, run_history))
+
+
+@pytest.mark.long
+def test_kernel_matches_the_model_on_blocked_split_accounts() -> None:
+    outcomes, blocking_outcomes = set(), set()
+    for seed in range(20):
+        for record in run_step_history(
+            Random(seed), RECORDS, BucketBlockHistory, ISOLATION_RULES
+        ).model.history.values():
+            is_block = record.event.is_account_command and True in decode_control_changes(record.event).blocks
+            (blocking_outcomes if is_block else outcomes).add(record.outcome)
+    assert {Outcome.DEBITS_BLOCKED, Outcome.CREDITS_BLOCKED} <= outcomes
+    assert Outcome.ACCOUNT_UPDATED in blocking_outcomes
 
 
 @pytest.mark.long

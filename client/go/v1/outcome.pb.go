@@ -155,7 +155,7 @@ const (
 	Outcome_OUTCOME_ACCOUNT_ID_RESERVED Outcome = 155
 	// The engine's internal accounts cannot be split.
 	Outcome_OUTCOME_ACCOUNT_IS_INTERNAL Outcome = 156
-	// A split account cannot get velocity limits, a block, a maximum balance or a new balance limit.
+	// A split account cannot get velocity limits, a maximum balance or a new balance limit.
 	Outcome_OUTCOME_ACCOUNT_IS_SPLIT Outcome = 157
 	// An account with velocity limits, a block or a maximum balance cannot be split: remove them first.
 	Outcome_OUTCOME_ACCOUNT_HAS_LIMITS Outcome = 158

@@ -134,7 +134,7 @@ class Outcome(IntEnum):
     ACCOUNT_IS_INTERNAL = 156
     """The engine's internal accounts cannot be split."""
     ACCOUNT_IS_SPLIT = 157
-    """A split account cannot get velocity limits, a block, a maximum balance or a new balance limit."""
+    """A split account cannot get velocity limits, a maximum balance or a new balance limit."""
     ACCOUNT_HAS_LIMITS = 158
     """An account with velocity limits, a block or a maximum balance cannot be split: remove them first."""
     ACCOUNT_LIMITS_CONFLICT = 159

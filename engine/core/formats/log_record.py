@@ -71,6 +71,7 @@ The format version also selects the rules, so that a record has the same outcome
     replaces that reason with its own refusal if that takes precedence.
 19. Used only for records with tagged account settings (`engine.core.formats.tagged_settings`), and for STEPS records
     that take locks (`engine.core.balance_locks`) or withdraw a single transfer. All versions obey the locks.
+    A split account can be blocked, and BUCKET rows copy its blocks.
 """
 
 import struct

@@ -18,6 +18,7 @@ ADJUSTMENT: Final = 1 << 3
 BUCKET_PAUSE: Final = 1 << 4
 SETS_CONTROLS: Final = 1 << 16
 TAGGED_SETTINGS: Final = 1 << 18
+BUCKET_BLOCK: Final = 1 << 19
 
 # Features of calls.
 CALL_ORDER: Final = 1 << 5
@@ -47,6 +48,8 @@ ISOLATING: Final = 1 << 21
 
 VERSION_TABLE: Final = (
     (log_record.ISOLATION_RULES, TAGGED_SETTINGS),
+    (log_record.ISOLATION_RULES, BUCKET_BLOCK),
+    (log_record.ISOLATION_RULES, SETS_CONTROLS | ISOLATING),
     (log_record.ISOLATION_RULES, ISOLATED_STEP | ISOLATING),
     (log_record.CONTROL_RULES, SETS_CONTROLS),
     (log_record.CONTROL_RULES, BLOCKED_ABORT),

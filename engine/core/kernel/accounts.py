@@ -37,8 +37,10 @@ from engine.core.kernel.arrays import (
     DEFAULT_ZONE,
     HASH_SEED,
     IN_DOUBT_RULES,
+    ISOLATION_RULES,
     MONTH_END_NS,
     NOW,
+    RULES_VERSION,
     VELOCITY_ROW_COUNT,
     LedgerTables,
     U64Array,
@@ -59,6 +61,7 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.controls import (
     REDACTS,
+    SETS_BLOCKS,
     SETS_LIMITS_BIT,
     adds_controls,
     decode_limit,
@@ -404,16 +407,19 @@ def check_account_update(tables: LedgerTables, work: WorkArrays, record_index: I
     if is_lowered and flags & CLOSED == ZERO and _is_limit_below_use(accounts, account_row, low, high):
         return OUTCOME_LIMIT_BELOW_USE
     if flags & BUCKET != ZERO:
-        return check_split_settings(accounts, work.batch, record_index, account_row)
+        return check_split_settings(accounts, work, record_index, account_row)
     if new_flags != flags and _breaks_new_limit(accounts, account_row, new_flags ^ flags, low, high):
         return OUTCOME_LIMIT_BELOW_USE
     return ACCEPTED
 
 
 @outlined
-def check_split_settings(accounts: Words, rows: Words, row_index: I64, head: I64) -> U64:
+def check_split_settings(accounts: Words, work: WorkArrays, row_index: I64, head: I64) -> U64:
     """Refuse an update that would give a split account a rule that a single group must enforce."""
-    if sets_velocity_limits(rows, row_index) or adds_controls(accounts, head, read_control_word(rows, row_index)):
+    control_word = read_control_word(work.batch, row_index)
+    if work.counts[RULES_VERSION] >= ISOLATION_RULES:
+        control_word &= ~SETS_BLOCKS
+    if sets_velocity_limits(work.batch, row_index) or adds_controls(accounts, head, control_word):
         return OUTCOME_ACCOUNT_IS_SPLIT
     return ACCEPTED
 

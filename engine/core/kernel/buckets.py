@@ -8,6 +8,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.account_controls import COPIED_BLOCK_SHIFT
 from engine.core.compiler.jit import outlined
 from engine.core.formats.records import DEBIT, FLAGS_WORD, LAST_WORD, LEDGER, LEDGER_WORD, TIMESTAMP, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
@@ -43,7 +44,7 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_LEDGER_UNKNOWN,
 )
-from engine.core.kernel.controls import has_controls, remove_controls
+from engine.core.kernel.controls import BUCKET_BLOCK_SHIFT, has_controls, remove_controls
 from engine.core.kernel.stored_records import extract_flag_bits, store_row, write_result, write_unstored_result
 from engine.core.kernel.tables import delete_entry, find_account_anywhere, insert_entry, is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
@@ -54,6 +55,7 @@ from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSING_FLAG, RESUMIN
 _SHARE_KIND: Final = np.uint64(2)
 _LIMITS: Final = DEBIT_LIMITED | CREDIT_LIMITED
 _COPIED_FLAGS: Final = np.uint64(BUCKET_COPIED_FLAGS)
+_COPIED_BLOCK_SHIFT: Final = np.uint64(COPIED_BLOCK_SHIFT)
 _PAUSE: Final = np.uint64(PAUSING_FLAG)
 _RESUME: Final = np.uint64(RESUMING_FLAG)
 _REPLAYED: Final = np.uint64(ResultFlag.REPLAYED << 16)
@@ -137,10 +139,11 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     ledger, code = rows[row_index, LEDGER] & LOW_32_MASK, rows[row_index, LAST_WORD] & LOW_16_MASK
     row_flags = extract_flag_bits(rows[row_index, LAST_WORD])
     flags = (row_flags & _COPIED_FLAGS) << SHIFT_16 | (PAUSED if row_flags & _PAUSE != ZERO else ZERO)
+    blocks = (row_flags >> _COPIED_BLOCK_SHIFT) << BUCKET_BLOCK_SHIFT
     head = find_account_anywhere(tables, low, high)
     if head >= 0 and tables.accounts[head, FLAGS_WORD] & BUCKET != ZERO:
         other_bits = tables.accounts[head, FLAGS_WORD] & ~(LOW_16_MASK << SHIFT_16)
-        tables.accounts[head, FLAGS_WORD] = other_bits | flags | BUCKET
+        tables.accounts[head, FLAGS_WORD] = other_bits | flags | blocks | BUCKET
         tables.accounts[head, LEDGER_WORD] = ledger | (rows[row_index, LEDGER] & ~LOW_32_MASK)
         mark_account_dirty(tables, head)
         return
@@ -160,7 +163,7 @@ def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U
     limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | LOW_16_MASK)
     tables.accounts[share, LEDGER_WORD] = (tables.accounts[head, LEDGER_WORD] & LOW_32_MASK) | (ONE << SHIFT_32)
     tables.accounts[share, FLAGS_WORD] = limits | SHARE | ((np.uint64(head) + ONE) << SHIFT_32)
-    tables.accounts[head, FLAGS_WORD] |= BUCKET | ((np.uint64(share) + ONE) << SHIFT_32)
+    tables.accounts[head, FLAGS_WORD] |= BUCKET | blocks | ((np.uint64(share) + ONE) << SHIFT_32)
     mark_account_dirty(tables, head)
 
 

@@ -90,7 +90,13 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
     STATE_RESERVED,
 )
-from engine.core.kernel.controls import CONTROLLED, CREDITS_BLOCKED, DEBITS_BLOCKED, read_control_status
+from engine.core.kernel.controls import (
+    BUCKET_BLOCKS,
+    CONTROLLED,
+    CREDITS_BLOCKED,
+    DEBITS_BLOCKED,
+    read_blocks,
+)
 from engine.core.kernel.in_doubt import IN_DOUBT_BIT, mark_update_in_doubt
 from engine.core.kernel.marks import UNDERFUNDED_BIT, check_split_update
 from engine.core.kernel.open_transactions import is_reservation_in_use
@@ -565,7 +571,7 @@ def _check_account_status(tables: LedgerTables, work: WorkArrays, record_index: 
     """Check that neither account is closed, frozen or blocked."""
     debit_flags = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
     credit_flags = tables.accounts[work.credit_rows[record_index], FLAGS_WORD]
-    if (debit_flags | credit_flags) & (CLOSED | FROZEN | PAUSED | CONTROLLED) == ZERO:
+    if (debit_flags | credit_flags) & (CLOSED | FROZEN | PAUSED | CONTROLLED | BUCKET_BLOCKS) == ZERO:
         return ACCEPTED
     return _check_flagged_accounts(tables, work, record_index, debit_flags, credit_flags)
 
@@ -591,6 +597,6 @@ def _check_flagged_accounts(
     debited_row, credited_row = work.debit_rows[record_index], work.credit_rows[record_index]
     if extract_kind(last_word) == REVERSE:
         debited_row, credited_row = credited_row, debited_row
-    if read_control_status(tables, debited_row) & DEBITS_BLOCKED != ZERO:
+    if read_blocks(tables, debited_row) & DEBITS_BLOCKED != ZERO:
         return OUTCOME_DEBITS_BLOCKED
-    return OUTCOME_CREDITS_BLOCKED if read_control_status(tables, credited_row) & CREDITS_BLOCKED != ZERO else ACCEPTED
+    return OUTCOME_CREDITS_BLOCKED if read_blocks(tables, credited_row) & CREDITS_BLOCKED != ZERO else ACCEPTED

@@ -29,8 +29,12 @@ CREDITS_BLOCKED: Final = np.uint64(account_controls.CREDITS_BLOCKED)
 SETS_LIMITS_BIT: Final = np.uint64(SETS_LIMITS_FLAG << 24)
 """The bit that marks an account command as carrying velocity limits or controls, within its final 64-bit word."""
 REDACTS: Final = np.uint64(account_controls.REDACT_BIT)
+BUCKET_BLOCKS: Final = np.uint64(account_controls.BUCKET_BLOCK_FLAGS << 16)
+BUCKET_BLOCK_SHIFT: Final = np.uint64(account_controls.BUCKET_BLOCK_SHIFT + 16)
+SETS_BLOCKS: Final = np.uint64(3 << account_controls.BLOCK_SHIFT)
 
-_CONTROLLED_OR_BUCKET: Final = CONTROLLED | np.uint64(AccountFlag.BUCKET << 16)
+_BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
+_CONTROLLED_OR_BUCKET: Final = CONTROLLED | _BUCKET
 _HAS_BALANCE_MAX: Final = np.uint64(account_controls.HAS_BALANCE_MAX)
 _SETS_CONTROLS: Final = np.uint64(SETS_CONTROLS_BIT)
 _BOTH_SIDES: Final = np.uint64(3)
@@ -52,6 +56,15 @@ def has_controls(accounts: Words, account_row: I64) -> bool:
 def read_control_status(tables: LedgerTables, account_row: I64) -> U64:
     """Return an account's blocks and whether it has a maximum balance, without reading `controls` for most accounts."""
     return tables.controls[account_row, STATUS_WORD] if has_controls(tables.accounts, account_row) else ZERO
+
+
+@helper
+def read_blocks(tables: LedgerTables, account_row: I64) -> U64:
+    """Return the blocks of an account or a bucket."""
+    flags: U64 = tables.accounts[account_row, FLAGS_WORD]
+    if flags & _BUCKET != ZERO:
+        return (flags & BUCKET_BLOCKS) >> BUCKET_BLOCK_SHIFT
+    return read_control_status(tables, account_row) & _BOTH_SIDES
 
 
 @helper
@@ -96,8 +109,12 @@ def adds_controls(accounts: Words, account_row: I64, control_word: U64) -> bool:
 
 @outlined
 def set_controls(tables: LedgerTables, account_row: I64, control_word: U64) -> None:
-    """Apply the controls of an accepted account command. A bucket is left alone, because it has none to remove."""
+    """Apply the controls of an accepted account command."""
     accounts, controls = tables.accounts, tables.controls
+    if accounts[account_row, FLAGS_WORD] & _BUCKET != ZERO:
+        blocks = _compute_new_status(read_blocks(tables, account_row), control_word) << BUCKET_BLOCK_SHIFT
+        accounts[account_row, FLAGS_WORD] = accounts[account_row, FLAGS_WORD] & ~BUCKET_BLOCKS | blocks
+        return
     accounts[account_row, FLAGS_WORD] |= extract_added_limit(control_word)
     status = _compute_new_status(read_control_status(tables, account_row), control_word)
     if status == ZERO:

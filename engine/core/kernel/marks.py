@@ -176,7 +176,7 @@ def check_split_update(tables: LedgerTables, work: WorkArrays, record_index: I64
         limit_refusal = check_marked_limit(tables, work, head, side, low, high)
         if limit_refusal != ACCEPTED:
             return OUTCOME_LIMIT_BELOW_USE | (limit_refusal & UNDERFUNDED_BIT)
-    return check_split_settings(accounts, work.batch, record_index, head)
+    return check_split_settings(accounts, work, record_index, head)
 
 
 @outlined

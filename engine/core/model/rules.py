@@ -8,9 +8,16 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.account_controls import CREDITS_BLOCKED, DEBITS_BLOCKED, NO_CONTROLS, decode_control_changes
+from engine.core.account_controls import (
+    BUCKET_BLOCK_SHIFT,
+    COPIED_BLOCK_SHIFT,
+    CREDITS_BLOCKED,
+    DEBITS_BLOCKED,
+    NO_CONTROLS,
+    decode_control_changes,
+)
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
-from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, MARK_RULES
+from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, ISOLATION_RULES, MARK_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import (
     AMOUNT_ALL,
@@ -383,9 +390,9 @@ class LedgerRules:
         if event.kind == Kind.COMMIT or event.flags & Flag.FORCE:
             return None
         debited, credited = (credit, debit) if event.kind == Kind.REVERSE else (debit, credit)
-        if debited.controls.blocks & DEBITS_BLOCKED:
+        if debited.blocks & DEBITS_BLOCKED:
             return Outcome.DEBITS_BLOCKED
-        return Outcome.CREDITS_BLOCKED if credited.controls.blocks & CREDITS_BLOCKED else None
+        return Outcome.CREDITS_BLOCKED if credited.blocks & CREDITS_BLOCKED else None
 
     def _check_balance_limits(self, event: Event) -> Refusal | None:
         """Check a transfer's amount against counter overflow and the accounts' balance limits.
@@ -802,7 +809,7 @@ class LedgerRules:
         """
         changes = decode_control_changes(command.event)
         account.flags |= changes.added_limit
-        account.set_controls(changes.apply_to(account.controls))
+        account.set_controls(changes.apply_to(account.controls._replace(blocks=account.blocks)))
         self._set_zone(account, command.event)
         command_limits = decode_limits(command.event)
         for side, velocity_limit in enumerate(account.velocity_limits):
@@ -893,6 +900,8 @@ class LedgerRules:
         if not is_closed and (refusal := self._check_closing_and_overdraft(event, account)) is not None:
             return refusal
         if account.is_head:
+            if self.rules >= ISOLATION_RULES:
+                changes = changes._replace(blocks=(None, None))
             adds_controls = new_flags != account.flags or changes.apply_to(NO_CONTROLS) != NO_CONTROLS
             return Outcome.ACCOUNT_IS_SPLIT if adds_controls or _has_limit(decode_limits(event)) else None
         if new_flags == account.flags:
@@ -975,8 +984,9 @@ class LedgerRules:
         event = record.event
         account = self.accounts.get(event.debit)
         head_flags = event.flags & int(BUCKET_COPIED_FLAGS) | (PAUSED_FLAG if event.flags & PAUSING_FLAG else 0)
+        blocks = int(event.flags) >> COPIED_BLOCK_SHIFT << BUCKET_BLOCK_SHIFT
         if account is not None and account.is_head:
-            account.flags, account.version = head_flags | AccountFlag.BUCKET, event.timeout_or_version
+            account.flags, account.version = head_flags | blocks | AccountFlag.BUCKET, event.timeout_or_version
             return
         if account is None:
             account = ModelAccount(event.ledger, event.code, head_flags, 0, record, event.timeout_or_version)
@@ -990,7 +1000,7 @@ class LedgerRules:
         flags = account.flags & LIMIT_FLAGS | AccountFlag.SHARE
         self.accounts[account_id] = ModelAccount(account.ledger, account.code, flags, 0, record, partner=event.debit)
         account.flags, account.partner = (
-            account.flags & ~(sum(VELOCITY_FLAGS) | ZONE_FLAGS) | AccountFlag.BUCKET,
+            account.flags & ~(sum(VELOCITY_FLAGS) | ZONE_FLAGS) | blocks | AccountFlag.BUCKET,
             account_id,
         )
         account.velocity_limits, account.velocity_pair_number = (None, None), 0

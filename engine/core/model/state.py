@@ -4,7 +4,14 @@ from dataclasses import dataclass, field
 from dataclasses import replace as replace_fields
 from typing import Final, NamedTuple
 
-from engine.core.account_controls import CONTROLLED_FLAG, NO_CONTROLS, Controls
+from engine.core.account_controls import (
+    BUCKET_BLOCK_FLAGS,
+    BUCKET_BLOCK_SHIFT,
+    CONTROLLED_FLAG,
+    NO_CONTROLS,
+    Controls,
+    extract_bucket_blocks,
+)
 from engine.core.cross_group import plan
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import COUNTER_MODULUS, SHARE_NETTING_THRESHOLD, AccountFlag, Kind
@@ -171,9 +178,16 @@ class ModelAccount:
             )
         return bool(self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 
+    @property
+    def blocks(self) -> int:
+        """The sum of `DEBITS_BLOCKED` and `CREDITS_BLOCKED`. A bucket keeps its blocks in its flags."""
+        return self.controls.blocks | extract_bucket_blocks(self.flags)
+
     def set_controls(self, controls: Controls) -> None:
         """Replace the blocks and the maximum balance, and the flag that shows whether there are any."""
-        if controls != self.controls:
+        if self.is_head:
+            self.flags = int(self.flags) & ~BUCKET_BLOCK_FLAGS | controls.blocks << BUCKET_BLOCK_SHIFT
+        elif controls != self.controls:
             self.flags = int(self.flags) & ~CONTROLLED_FLAG | (0 if controls == NO_CONTROLS else CONTROLLED_FLAG)
             self.controls = controls
 

@@ -15,7 +15,14 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import BALANCE_MAX_WORD, CONTROLLED_FLAG, HAS_BALANCE_MAX, STATUS_WORD
+from engine.core.account_controls import (
+    BALANCE_MAX_WORD,
+    CONTROLLED_FLAG,
+    COPIED_BLOCK_SHIFT,
+    HAS_BALANCE_MAX,
+    STATUS_WORD,
+    extract_bucket_blocks,
+)
 from engine.core.cross_group.plan import LegGroups
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import (
@@ -173,7 +180,7 @@ def build_bucket_row(account: bytes, *, ledger: int, code: int, flags: int, vers
             ledger=ledger,
             timeout_or_version=version,
             code=code,
-            flags=flags & int(BUCKET_COPIED_FLAGS) | command,
+            flags=flags & int(BUCKET_COPIED_FLAGS) | extract_bucket_blocks(flags) << COPIED_BLOCK_SHIFT | command,
         )
     )
 

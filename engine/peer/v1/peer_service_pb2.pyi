@@ -124,7 +124,7 @@ class MakeBucketsResponse(_message.Message):
     def __init__(self, results: _Optional[bytes] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class ReadBucketsRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "ids", "from_epoch", "page_size", "whole", "asking", "recall", "with_digests", "sections", "only_debts")
+    __slots__ = ("cluster_id", "group", "ids", "from_epoch", "page_size", "whole", "asking", "recall", "with_digests", "sections", "only_debts", "copies_blocks")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     IDS_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,7 @@ class ReadBucketsRequest(_message.Message):
     WITH_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     SECTIONS_FIELD_NUMBER: _ClassVar[int]
     ONLY_DEBTS_FIELD_NUMBER: _ClassVar[int]
+    COPIES_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     ids: bytes
@@ -147,7 +148,8 @@ class ReadBucketsRequest(_message.Message):
     with_digests: bool
     sections: bytes
     only_debts: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[bytes] = ..., from_epoch: _Optional[int] = ..., page_size: _Optional[int] = ..., whole: _Optional[bool] = ..., asking: _Optional[bytes] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ..., with_digests: _Optional[bool] = ..., sections: _Optional[bytes] = ..., only_debts: _Optional[bool] = ...) -> None: ...
+    copies_blocks: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[bytes] = ..., from_epoch: _Optional[int] = ..., page_size: _Optional[int] = ..., whole: _Optional[bool] = ..., asking: _Optional[bytes] = ..., recall: _Optional[_Union[Recall, _Mapping]] = ..., with_digests: _Optional[bool] = ..., sections: _Optional[bytes] = ..., only_debts: _Optional[bool] = ..., copies_blocks: _Optional[bool] = ...) -> None: ...
 
 class Recall(_message.Message):
     __slots__ = ("group", "ticket", "is_judging", "seals", "unseals", "owing_ids")

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import COPIED_BLOCK_FLAGS, extract_bucket_blocks
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
@@ -42,13 +43,23 @@ from engine.core.split.buckets import (
     add_balance_maxima,
     mask_debts,
     read_states_at,
+    view_bucket_states,
 )
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, after_unknown, invalid, with_item_index
+from engine.rpc.faults import (
+    FAILED_PRECONDITION,
+    CallFailed,
+    Fault,
+    Reason,
+    after_unknown,
+    invalid,
+    refused,
+    with_item_index,
+)
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.responses import BatchResponse
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
@@ -73,6 +84,11 @@ _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
 _ALL_64_BITS: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 _BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 _UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
+_STOP_FLAGS: Final = int(AccountFlag.FROZEN | AccountFlag.CLOSED) | COPIED_BLOCK_FLAGS
+_BLOCKS_UNKNOWN_FAULT: Final = refused(
+    Reason.CALL_UNKNOWN,
+    "a split account is blocked, which a server of an earlier release cannot handle: finish `posting-engine upgrade`",
+)
 _BUCKET_MISSING_FAULT: Final = Fault(
     FAILED_PRECONDITION,
     Reason.BUCKET_MISSING,
@@ -151,10 +167,11 @@ async def make_buckets(
 ) -> Submission:
     """Create or update this group's buckets of split accounts, by logging and applying BUCKET records.
 
-    The call then waits for the open cross-group transactions on any frozen buckets to finish. The group's time first
+    The call then waits for the open cross-group transactions on frozen or blocked buckets. The group's time first
     advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record gets a result.
     """
     words = _parse_bucket_rows(packed)
+    replica.gate.require_bucket_rows(words)
     if not_before_ns > replica.now_ns():
         await replica.batcher.advance_time(not_before_ns)
     # After a cutover, the first copy turns a leftover account row into a bucket and the second applies the home group's
@@ -166,7 +183,7 @@ async def make_buckets(
     submission = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
-    frozen_ids = words[(flags & (AccountFlag.FROZEN | AccountFlag.CLOSED) != 0) & ~is_pause, DEBIT:CREDIT]
+    frozen_ids = words[(flags & _STOP_FLAGS != 0) & ~is_pause, DEBIT:CREDIT]
     if len(frozen_ids):
         machine = replica.machine
         open_transactions = await replica.applier.run(
@@ -240,6 +257,11 @@ async def read_buckets(
             lambda: _find_unsettled(replica, ids, requester_ids, waits_for_moves=True),
             job,
         )
+    # An earlier release would copy this version without its blocks, and no later copy of that version would add them.
+    if not request.copies_blocks and any(
+        map(extract_bucket_blocks, view_bucket_states(response.buckets)["flags"].tolist())
+    ):
+        raise CallFailed(_BLOCKS_UNKNOWN_FAULT)
     response.allows_marks, response.is_busy = replica.recalls.allows_marks(), is_busy
     return response
 
@@ -469,7 +491,7 @@ def _parse_bucket_rows(packed: bytes) -> Words:
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
     rows = np.frombuffer(packed, RECORD_DTYPE)
     is_valid = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)
-    is_valid &= (rows["flags"] & ~np.uint8(int(BUCKET_COPIED_FLAGS) | PAUSING_FLAG)) == 0
+    is_valid &= (rows["flags"] & ~np.uint8(int(BUCKET_COPIED_FLAGS) | COPIED_BLOCK_FLAGS | PAUSING_FLAG)) == 0
     is_valid &= (rows["flags"] & np.uint8(_BALANCE_LIMIT_FLAGS)) != np.uint8(_BALANCE_LIMIT_FLAGS)
     for name in _UNUSED_FIELDS:
         is_valid &= rows[name] == 0

@@ -12,7 +12,13 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import CREDITS_BLOCKED, DEBITS_BLOCKED, STATUS_WORD, find_controlled_accounts
+from engine.core.account_controls import (
+    BUCKET_BLOCK_SHIFT,
+    CREDITS_BLOCKED,
+    DEBITS_BLOCKED,
+    STATUS_WORD,
+    find_controlled_accounts,
+)
 from engine.core.formats.records import ACCOUNT_DTYPE, CREDITS_POSTED, DEBITS_POSTED, AccountFlag
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.ledger_state import LedgerState
@@ -57,7 +63,8 @@ def _match_statuses(
     if not statuses:
         return np.ones(len(flags), np.bool_)
     is_frozen, is_closed = flags & int(AccountFlag.FROZEN) != 0, flags & int(AccountFlag.CLOSED) != 0
-    controlled, blocks = find_controlled_accounts(ledger_state.account_rows()[part]), np.zeros(len(flags), np.uint64)
+    controlled = find_controlled_accounts(ledger_state.account_rows()[part])
+    blocks = np.where(flags & int(AccountFlag.BUCKET), flags >> BUCKET_BLOCK_SHIFT, 0)
     blocks[controlled] = ledger_state.tables.controls[part][controlled, STATUS_WORD] & (
         DEBITS_BLOCKED | CREDITS_BLOCKED
     )

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.account_controls import BLOCK_BITS, BLOCK_SHIFT, LIFT_SHIFT
 from engine.core.bounds import RECALL_ACCOUNTS_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
@@ -17,6 +18,7 @@ from engine.core.formats.records import (
     AMOUNT,
     CREDIT,
     DEBIT,
+    EFFECTIVE_AT,
     FLAGS_WORD,
     LAST_WORD,
     LEDGER,
@@ -32,7 +34,9 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FROZEN, PAUSED
+from engine.core.kernel.controls import BUCKET_BLOCK_SHIFT, BUCKET_BLOCKS
 from engine.core.ledger_state import LedgerState
+from engine.core.velocity_limits import SETS_CONTROLS_BIT
 
 Mask = npt.NDArray[np.bool_]
 
@@ -138,8 +142,11 @@ class BucketUse:
         self._expected_versions = rows[:, LEDGER] >> SHIFT_32
         is_current = (self._expected_versions >= accounts[account_rows[:, 0], LEDGER_WORD] >> SHIFT_32)[:, None]
         is_toggled = (flags & np.uint64(AccountFlag.FROZEN) != 0) != (account_flags & FROZEN != 0)
+        blocks, controls = (account_flags & BUCKET_BLOCKS) >> BUCKET_BLOCK_SHIFT, rows[:, EFFECTIVE_AT, None]
+        changed_blocks = (controls >> BLOCK_SHIFT & ~blocks | controls >> LIFT_SHIFT & blocks) & sum(BLOCK_BITS)
+        is_toggled |= (controls >= SETS_CONTROLS_BIT) & (changed_blocks != 0)
         self.toggles_freeze: Mask = is_update & is_current & is_toggled & ~self._closes
-        """The updates that freeze or unfreeze a split account without closing it."""
+        """The updates that freeze, unfreeze, block or unblock a split account without closing it."""
         self._is_paused = is_bucket & (account_flags & PAUSED != 0)
 
     @property

@@ -1,4 +1,4 @@
-"""Pauses the other buckets of a split account while its home group freezes, unfreezes or closes the account.
+"""Pauses the other buckets of a split account while its home group changes its freeze or blocks, or closes it.
 
 **The problem.** The home group logs an update first, and the other buckets receive it later. In between, one bucket
 would refuse a payment and another would accept the next one. A bucket could also be paid after the home has closed the
@@ -151,6 +151,7 @@ class Pauses:
 
     async def _log(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
         """Queue BUCKET records without yielding first, so that they are logged in the order of the calls."""
+        self._replica.gate.require_bucket_rows(rows)
         submission = MarkedSubmission(rows, caller, b"", now_ns=self._replica.now_ns(), deadline_s=deadline_s)
         await self._replica.batcher.step(submission)
         return submission

@@ -191,6 +191,7 @@ class BucketPeers:
         self, group: int, request: ReadBucketsRequest, epoch: int, deadline_s: float
     ) -> ReadBucketsResponse:
         """Read one group's buckets. A group with a later placement fails the read, because a bucket is missing."""
+        request.copies_blocks = True
         if group == self._group:
             return await self._connections.read_local(request, deadline_s)
         addressed_request = ReadBucketsRequest(cluster_id=self._replica.identity.config.cluster_id, group=group)

@@ -124,7 +124,7 @@ class Recalls:
             await self.turns.seals.wait_until_ended(set(use.list_accounts(use.is_bucket)), timeout_s)
 
     def pause_for_freezes(self, use: BucketUse, deadline_s: float) -> AbstractAsyncContextManager[None]:
-        """Return a context that pauses the other buckets of the accounts that a call freezes or unfreezes."""
+        """Return a context that pauses the other buckets of the accounts whose freeze or blocks a call changes."""
         if self.rounds is None or not self._replica.is_leader or not use.toggles_freeze.any():
             return nullcontext()
         timeout_s = min(FREEZE_WAIT_S_MAX, 0.75 * (deadline_s - asyncio.get_running_loop().time()))

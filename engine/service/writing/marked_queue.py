@@ -77,7 +77,7 @@ class MarkedQueue(RequestQueue[MarkedSubmission, MarkedSubmission]):
             pieces.append(submission.rows_bytes(0, count))
             rows = as_words(pieces[-1])
             is_pause = extract_kinds(rows[:1, LAST_WORD])[0] == Kind.BUCKET
-            features |= versions.BUCKET_PAUSE if is_pause else scan_transfers(rows)
+            features |= scan_transfers(rows) | (versions.BUCKET_PAUSE if is_pause else 0)
         extra = b""
         if parts[-1].caller.settings is not None:
             extra = encode_record_settings([submission.caller.settings for submission in parts], pieces)

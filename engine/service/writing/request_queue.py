@@ -61,7 +61,7 @@ class QueueContext:
         """Return the format version for the next record, given the features of its contents."""
         if features & versions.CHAIN_STEP and self.is_upgraded():
             features |= versions.UPGRADED
-        if features & versions.ISOLATED_STEP and self.is_isolating():
+        if features & (versions.ISOLATED_STEP | versions.SETS_CONTROLS) and self.is_isolating():
             features |= versions.ISOLATING
         if features & _BUCKET_FEATURES and self.uses_bucket_rules():
             features |= versions.BUCKETS

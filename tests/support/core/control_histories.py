@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from engine.core.account_controls import ControlChanges, with_controls
+from engine.core.account_controls import COPIED_BLOCK_SHIFT, ControlChanges, with_controls
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AccountFlag, Kind
 from engine.core.velocity_limits import NO_LIMIT, with_limits
@@ -69,3 +69,21 @@ class ResolvedControlHistory(ControlHistory, WithdrawalHistory):
 
 class RunControlHistory(ControlHistory, RunHistory):
     """Runs plain cross-group posts on accounts with controls."""
+
+
+class BucketBlockHistory(ControlHistory):
+    """Blocks split accounts at their home, and copies blocks to buckets."""
+
+    def opening(self) -> list[Event]:
+        self.splits = True
+        return super().opening()
+
+    def bucket(self) -> Event:
+        command = super().bucket()
+        return command._replace(flags=int(command.flags) | self.random.randrange(4) << COPIED_BLOCK_SHIFT)
+
+    def _add_controls(self, command: Event, balance_max: int | None, added_limit: int = 0) -> Event:
+        account = self.model.accounts.get(command.debit)
+        if command.kind != Kind.UPDATE_ACCOUNT or account is None or not account.is_head:
+            return command
+        return with_controls(command, ControlChanges(tuple(self.random.choices((None, False, True), k=2))))
