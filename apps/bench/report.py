@@ -256,9 +256,10 @@ def build_scale_out_report(
 ) -> Report:
     """Build the report of a scale-out run."""
     rows = project_scale_out(measurements)
-    columns = ["shape", "batch", "cross-group", "routers", "leaders", "followers", "total", "range"]
+    load, unit, rate = ("mix", "flow", "flows/s") if any(row.mix for row in rows) else ("batch", "transfer", "posted/s")
+    columns = ["shape", load, "cross-group", "routers", "leaders", "followers", "total", "range"]
     table = Table(
-        "CPU microseconds per transfer", [*columns, "posted/s here", "projected scale-out"], [*map(_format_row, rows)]
+        f"CPU microseconds per {unit}", [*columns, f"{rate} here", "projected scale-out"], [*map(_format_row, rows)]
     )
     document = {
         "format": FORMAT,
@@ -275,7 +276,7 @@ def build_scale_out_report(
         [PROJECTION_NOTE],
         warnings,
         check,
-        list(_build_scale_out_charts(rows)),
+        list(_build_scale_out_charts(rows, unit)),
         {"Options": options, "Machine": machine},
         msgspec.to_builtins(document),
     )
@@ -284,7 +285,7 @@ def build_scale_out_report(
 def _format_row(row: ScaleOutRow) -> list[str]:
     return [
         str(Shape(row.groups, row.replicas)),
-        f"{row.batch:,}",
+        row.mix or f"{row.batch:,}",
         f"{row.cross_share:.0%}",
         *(f"{cpu_us:,.2f}" for cpu_us in (row.routers_us, row.leaders_us, row.followers_us, row.total_us)),
         "-".join(f"{cpu_us:,.1f}" for cpu_us in row.total_us_range),
@@ -293,10 +294,10 @@ def _format_row(row: ScaleOutRow) -> list[str]:
     ]
 
 
-def _build_scale_out_charts(rows: Sequence[ScaleOutRow]) -> Iterator[Chart]:
+def _build_scale_out_charts(rows: Sequence[ScaleOutRow], unit: str) -> Iterator[Chart]:
     rows_by_name: dict[str, list[ScaleOutRow]] = {}
     for row in rows:
-        rows_by_name.setdefault(f"Nx{row.replicas}, batch {row.batch}", []).append(row)
+        rows_by_name.setdefault(f"Nx{row.replicas}, " + (row.mix or f"batch {row.batch}"), []).append(row)
     projections = [
         PlotSeries(name, [(row.groups, row.projected_scale_out) for row in series if row.projected_scale_out])
         for name, series in rows_by_name.items()
@@ -304,4 +305,4 @@ def _build_scale_out_charts(rows: Sequence[ScaleOutRow]) -> Iterator[Chart]:
     linear = PlotSeries("linear", [(groups, groups) for groups in sorted({row.groups for row in rows})])
     yield Chart("Projected scale-out", [*projections, linear], Axes("groups", "throughput relative to one group"))
     costs = [PlotSeries(name, [(row.groups, row.total_us) for row in series]) for name, series in rows_by_name.items()]
-    yield Chart("CPU time per transfer", costs, Axes("groups", "µs of all servers"))
+    yield Chart(f"CPU time per {unit}", costs, Axes("groups", "µs of all servers"))

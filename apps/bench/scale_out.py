@@ -66,10 +66,12 @@ class Measurement(Struct):
     transfers_per_s: float
     """The throughput on this machine, where all processes share the cores."""
     cpu_s: CpuUse
+    mix: str = ""
+    """The mix of flows, if the load was one. The other fields then count flows instead of transfers."""
 
 
 class ScaleOutRow(Struct):
-    """The medians of all rounds with one shape and batch size. CPU times are microseconds per transfer."""
+    """The medians of all rounds with one shape and load. CPU times are microseconds per transfer or flow."""
 
     groups: int
     replicas: int
@@ -83,6 +85,7 @@ class ScaleOutRow(Struct):
     total_us_range: tuple[float, float]
     projected_scale_out: float | None
     """None if one group with the same replicas was not measured."""
+    mix: str = ""
 
 
 class CpuMeter:
@@ -163,13 +166,14 @@ def add_baselines(shapes: Sequence[Shape]) -> list[Shape]:
 
 
 def project_scale_out(measurements: Sequence[Measurement]) -> list[ScaleOutRow]:
-    """Return one row per batch size and shape. Every measurement must have posted at least one transfer."""
-    rounds_by_key: dict[tuple[int, int, int], list[Measurement]] = {}
+    """Return one row per load and shape. Every measurement must have posted at least one transfer."""
+    rounds_by_key: dict[tuple[str, int, int, int], list[Measurement]] = {}
     for measurement in measurements:
-        rounds_by_key.setdefault((-measurement.batch, measurement.replicas, measurement.groups), []).append(measurement)
+        key = measurement.mix, -measurement.batch, measurement.replicas, measurement.groups
+        rounds_by_key.setdefault(key, []).append(measurement)
     rows = {key: _summarize_rounds(rounds) for key, rounds in sorted(rounds_by_key.items())}
     for key, row in rows.items():
-        if (baseline := rows.get((key[0], key[1], 1))) is not None and row.total_us:
+        if (baseline := rows.get((*key[:3], 1))) is not None and row.total_us:
             row.projected_scale_out = round(row.groups * baseline.total_us / row.total_us, 2)
     return list(rows.values())
 
@@ -193,6 +197,7 @@ def _summarize_rounds(rounds: Sequence[Measurement]) -> ScaleOutRow:
         statistics.median(totals_us),
         (min(totals_us), max(totals_us)),
         None,
+        rounds[0].mix,
     )
 
 

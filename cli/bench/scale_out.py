@@ -7,9 +7,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
+from click.core import ParameterSource
 
+from apps.bench.flows.mix import Mix, parse_mix
+from apps.bench.flows.scale_out import FlowPlan, measure_flows
+from apps.bench.flows.wallet import CUSTOMERS_MAX, Wallet
 from apps.bench.generator import TargetCluster, run_generator
 from apps.bench.local_cluster import BenchCluster
+from apps.bench.machine import MachineConditions
 from apps.bench.plan import Plan, Stream, build_single_phase
 from apps.bench.report import build_scale_out_report
 from apps.bench.results import RunResult
@@ -27,6 +32,8 @@ from postingengine.transfers import BATCH_TRANSFERS_MAX
 LARGE_BATCH_MIN: Final = 1000
 LARGE_CALLS_PER_GROUP: Final = 4
 SMALL_CALLS_PER_GROUP: Final = 8
+FLOW_CALLERS_PER_GROUP: Final = 256
+FLOW_CROSS_SHARE_DEFAULT: Final = 0.1
 DEADLINE_S: Final = 60.0
 SHARED_MACHINE_CONFIG: Final = "\nlimits: {courier_grace_ms: 20000, queue_age_ms_max: 20000}\n"
 """Longer timeouts for groups that share a few cores.
@@ -66,6 +73,20 @@ class ScaleOutOptions(NamedTuple):
             phases=build_single_phase(duration_s),
         )
 
+    def build_flow_plan(self, shape: Shape, mixes: Sequence[Mix]) -> FlowPlan:
+        """Return the plan of a load of flows, whose callers grow with the groups."""
+        cross_share = FLOW_CROSS_SHARE_DEFAULT if self.cross_share is None else self.cross_share
+        return FlowPlan(
+            Wallet(options.create_run_name(), self.accounts, 0, self.seed, has_keys=True),
+            options.LEDGER_DEFAULT,
+            [mix.with_gifts(cross_share) for mix in mixes],
+            self.processes,
+            self.concurrency or max(1, shape.groups * FLOW_CALLERS_PER_GROUP // self.processes),
+            self.rate,
+            self.warm_up_s,
+            self.duration_s,
+        )
+
 
 def _parse_shapes(text: str) -> list[Shape]:
     shapes = []
@@ -100,6 +121,14 @@ def _parse_batches(text: str) -> list[int]:
     default=f"{BATCH_TRANSFERS_MAX},100",
     help="Transfers per call. Each size is measured separately.",
 )
+@option(
+    "--mix",
+    "mixes",
+    type=ParsedParamType("flow=weight,...", parse_mix),
+    multiple=True,
+    help="Measure a mix of `bench flows`, such as app, instead of batches. Repeat the option for more curves. "
+    f"--accounts then counts customers, --rate counts flows, and --cross-share defaults to {FLOW_CROSS_SHARE_DEFAULT}.",
+)
 @option("--rounds", type=click.IntRange(1, 100), default=1, help="Times to measure each shape, for a median.")
 @options.timing_options(5.0, 1.0)
 @option("--rate", type=options.RATE, help="Transfers per second. Without it, the load runs at full speed.")
@@ -115,6 +144,7 @@ def _parse_batches(text: str) -> list[int]:
 def scale_out(
     shapes: Sequence[Shape],
     batches: Sequence[int],
+    mixes: Sequence[Mix],
     rounds: int,
     as_json: bool,
     output: Path | None,
@@ -128,10 +158,14 @@ def scale_out(
     Starts a temporary cluster of each shape, and measures the CPU time per transfer of its routers, leaders and
     followers. The result is a projection of what N groups on N times the hardware would post, relative to one group.
 
-    Example: `posting-engine bench scale-out --shapes 1x3,2x3 --rounds 3 --report scale-out.html`
+    Example: `posting-engine bench scale-out --shapes 2x3,4x3 --mix app --mix fee --report scale-out.html`
     """
     load, outputs = ScaleOutOptions(**values), Outputs(as_json, output, report)
     outputs.require_distinct()
+    if mixes and click.get_current_context().get_parameter_source("batches") is not ParameterSource.DEFAULT:
+        raise click.UsageError("--mix and --batch choose different loads: pass only one of them")
+    if mixes and load.accounts > CUSTOMERS_MAX:
+        raise click.UsageError(f"with --mix, --accounts must be at most {CUSTOMERS_MAX}; got {load.accounts}")
     series = _Series(load)
     try:
         with interrupt_on_signals():
@@ -141,7 +175,9 @@ def scale_out(
                 with run_temporary_cluster(
                     cluster_shape, options.LEDGER_DEFAULT, temp_folder, DEADLINE_S, config=SHARED_MACHINE_CONFIG
                 ) as (cluster, local):
-                    for batch in batches:
+                    if mixes:
+                        series.measure_mixes(cluster, local, shape, mixes)
+                    for batch in () if mixes else batches:
                         series.measure(cluster, local, shape, batch)
     except (KeyboardInterrupt, EngineStopped) as error:
         if not series.measurements:
@@ -182,6 +218,15 @@ class _Series:
         self.measurements.append(measurement)
         warnings = (*find_measurement_warnings(measurement), *summary.warnings)
         self.warnings += [f"{shape}, batch {batch}: {warning}" for warning in warnings]
+
+    def measure_mixes(self, cluster: TargetCluster, local: BenchCluster, shape: Shape, mixes: Sequence[Mix]) -> None:
+        """Measure mixes of flows. Raises `EngineStopped` if a measurement is invalid."""
+        announce(f"Measuring {shape} with {' and '.join(mix.name for mix in mixes)}.")
+        conditions = MachineConditions()
+        for measurement in measure_flows(cluster, local, shape, self._load.build_flow_plan(shape, mixes)):
+            self.measurements.append(measurement)
+            self.warnings += [f"{shape}, {measurement.mix}: {text}" for text in find_measurement_warnings(measurement)]
+        self._machine = conditions.figures()
 
     def emit(self, outputs: Outputs, rounds: int) -> None:
         """Report the measurements so far."""

@@ -18,6 +18,8 @@ from apps.bench.flows.wallet import CASH_DEPOSIT, PRICE_COUNT, PRICE_MIN, SHOP_W
 from postingengine import Fault
 
 FEE_PERCENT: Final = 2
+GIFT_CANDIDATES: Final = 12
+"""How many customers are drawn to find one in another group. With two groups, this fails once in 4,096 gifts."""
 RESERVATION_TIMEOUT_S: Final = 7 * 86_400
 """Longer than any run, so that no reservation expires before the balance check."""
 _CUMULATIVE_SHOP_WEIGHTS: Final = tuple(itertools.accumulate(SHOP_WEIGHTS))
@@ -62,6 +64,13 @@ class Flows:
     async def post(self) -> None:
         """Pay a shop."""
         await self._write(self._post, self._draw_purchase())
+
+    async def send_gift(self) -> None:
+        """Add to the promotional credit of a customer in another group, or of any customer if there is one group."""
+        payer, *payees = self.random.choices(range(self._wallet.customers), k=1 + GIFT_CANDIDATES)
+        homes, first_promo = self._wallet.homes, self._wallet.customers
+        payee = next((payee for payee in payees if homes and homes[first_promo + payee] != homes[payer]), payees[0])
+        await self._write(self._post, Leg(next(self._ids), self._wallet.cash[payer], self._wallet.promo[payee], 1))
 
     async def post_described(self) -> None:
         """Pay with a reference, a description and metadata."""
@@ -234,6 +243,7 @@ READ_FLOWS: Final[dict[str, Callable[[Flows], Awaitable[None]]]] = {
 FLOWS: Final[dict[str, Callable[[Flows], Awaitable[float | None]]]] = {
     **READ_FLOWS,
     "post": Flows.post,
+    "gift": Flows.send_gift,
     "described": Flows.post_described,
     "receipt": Flows.post_with_receipt,
     "declined": Flows.post_declined,

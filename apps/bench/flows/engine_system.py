@@ -27,7 +27,7 @@ class EngineSystem(NamedTuple):
 
     def preload(self, wallet: Wallet) -> int:
         """Create the accounts and the preloaded transfers, and return the last booking time in nanoseconds."""
-        booked_at_ns = 0
+        booked_at_ns, wallet.homes = 0, []
         with self.connector.create_blocking_client() as client:
             if client.accounts([wallet.cash[0]]) != [None]:
                 message = f"the run {wallet.run} already has accounts in this cluster: use a new --run"
@@ -35,7 +35,8 @@ class EngineSystem(NamedTuple):
             with report_progress("creating", len(wallet.accounts), "accounts") as advance:
                 for ids in _split_accounts(wallet):
                     accounts = [self._build_account(wallet, account_id) for account_id in ids]
-                    _require_accepted(client.create_accounts(accounts, timeout_s=PRELOAD_TIMEOUT_S))
+                    _require_accepted(created := client.create_accounts(accounts, timeout_s=PRELOAD_TIMEOUT_S))
+                    wallet.homes += (result.group for result in created.results())
                     advance(len(ids))
             with report_progress("preloading", wallet.deposit_count + wallet.history) as advance:
                 for batch in wallet.generate_preload():

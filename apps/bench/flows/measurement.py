@@ -20,6 +20,8 @@ class FlowMetrics(Struct):
     per_s: float
     latency_ms: dict[str, float]
     """The latency at each of `PERCENTILES`. It is empty if no flow ended after the warm-up."""
+    ended: int = 0
+    """The flows that ended after the warm-up, including those that failed or outlasted the measured time."""
 
 
 class Measurement(Struct):
@@ -67,4 +69,5 @@ def _summarize(completed: int, latencies_us: Counter[int], measured_s: float) ->
     for latency_us, count in latencies_us.items():
         record_latency(histogram, latency_us / 1e6, count)
     latencies_ms = percentiles_ms(histogram, list(PERCENTILES.values()))
-    return FlowMetrics(completed, round(completed / measured_s, 1), dict(zip(PERCENTILES, latencies_ms, strict=True)))
+    percentiles = dict(zip(PERCENTILES, latencies_ms, strict=True))
+    return FlowMetrics(completed, round(completed / measured_s, 1), percentiles, latencies_us.total())

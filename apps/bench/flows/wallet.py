@@ -61,11 +61,14 @@ class PreloadBatch(NamedTuple):
 
 
 class Wallet:
-    """The ids and preloaded transfers of one run. `history` is the number of preloaded purchases."""
+    """The ids and preloaded transfers of one run. `history` is the number of preloaded purchases.
 
-    def __init__(self, run: str, customers: int, history: int, seed: int) -> None:
+    With `has_keys`, the two accounts of each customer share a placement key.
+    """
+
+    def __init__(self, run: str, customers: int, history: int, seed: int, *, has_keys: bool = False) -> None:
         self.run, self.customers, self.history, self.seed = run, customers, history, seed
-        self.cash, self.promo = self._name_accounts("cash", customers), self._name_accounts("promo", customers)
+        self.cash, self.promo = (self._name_accounts(kind, customers, has_keys=has_keys) for kind in ("cash", "promo"))
         self.shops, self.empty = self._name_accounts("shop", SHOPS), self._name_accounts("empty", SHOPS)
         self.fees, self.bank = self.derive_id("fees"), self.derive_id("bank")
         self.accounts = [*self.cash, *self.promo, *self.shops, *self.empty, self.fees, self.bank]
@@ -73,12 +76,14 @@ class Wallet:
         """The accounts that may be overdrawn."""
         self.sample_customers = min(customers, SAMPLE_CUSTOMERS_MAX)
         """The number of customers that start with an open reservation and a searchable purchase."""
+        self.homes: list[int] = []
+        """The group of each of `accounts` after a preload, or nothing if the system has no groups."""
         self.deposit_count = 2 * customers
         self._id_suffix = self.derive_id("history").bytes[8:]
 
-    def derive_id(self, name: str) -> UUID:
-        """Return the id of the name bench:RUN:NAME."""
-        return id_of_name(f"bench:{self.run}:{name}")
+    def derive_id(self, name: str, key: str | None = None) -> UUID:
+        """Return the id of the name bench:RUN:NAME, with an optional placement key."""
+        return id_of_name(f"bench:{self.run}:{name}", key=key)
 
     def derive_preloaded_id(self, number: int) -> UUID:
         """Return the id of a preloaded transfer."""
@@ -122,8 +127,8 @@ class Wallet:
             shops = 2 * self.customers + rng.choice(SHOPS, len(numbers), p=popularity)
             yield numbers, rng.integers(0, self.customers, len(numbers)), shops, PRICE_MIN + numbers % PRICE_COUNT
 
-    def _name_accounts(self, kind: str, count: int) -> list[UUID]:
-        return [self.derive_id(f"{kind}:{number}") for number in range(count)]
+    def _name_accounts(self, kind: str, count: int, *, has_keys: bool = False) -> list[UUID]:
+        return [self.derive_id(f"{kind}:{number}", str(number) if has_keys else None) for number in range(count)]
 
 
 def _split_range(start: int, stop: int) -> Iterator[npt.NDArray[np.int64]]:

@@ -196,6 +196,17 @@ def test_scale_out_benchmark_measures_cpu_per_process_type_and_projects_the_spee
     assert two_groups["projected_scale_out"] == round(2 * one_group["total_us"] / two_groups["total_us"], 2)
 
 
+def test_scale_out_benchmark_plots_a_curve_for_a_mix_of_flows(tmp_path: Path) -> None:
+    load = "--mix app --concurrency 64 --duration 1 --warm-up 0 --accounts 50 --cross-share 0.5 --json"
+    page = tmp_path / "curve.html"
+    done = run_bench("scale-out", "--shapes", "2x1", *load.split(), *temporary_cluster(tmp_path), "--report", page)
+    assert done.returncode == 0, done.stderr
+    one_group, two_groups = json.loads(done.stdout)["summary"]["rows"]
+    assert (one_group["mix"], one_group["cross_share"], one_group["projected_scale_out"]) == ("app", 0, 1)
+    assert 0 < two_groups["cross_share"] < 1
+    assert "Nx1, app" in page.read_text()
+
+
 def test_payment_flow_benchmark_requires_confirmation_then_reports_results_per_flow(engine: Engine) -> None:
     short = "--mix all --payer --concurrency 8 --duration 0.5 --warm-up 0 --customers 20 --history 50 --json"
     arguments = ("flows", *connect(engine), "--ledger", "WALLET", "--run", "wallet", *short.split())
