@@ -233,7 +233,10 @@ class ReadChecker:
             await self._look_up(ids[first : first + REQUEST_ITEMS_MAX])
 
     async def _look_up(self, ids: list[str]) -> None:
-        results = (await self._call(api.GetTransfersRequest(ids=map(id_of, ids)))).transfers
+        request, first = api.GetTransfersRequest(ids=map(id_of, ids)), self._model.transfers.get(ids[0])
+        if first is not None:
+            request.account = (b"", id_of(first.leg.debit), id_of(first.leg.credit))[len(self._model.transfers) % 3]
+        results = (await self._call(request)).transfers
         expected = [name if name in self._model.transfers else "" for name in ids]
         require_equal("lookup", [name_of(result.stored.transfer.id) for result in results], expected)
         for result in dict(zip(ids, results, strict=True)).values():
