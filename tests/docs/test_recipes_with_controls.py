@@ -58,7 +58,9 @@ def run_with_control(page: Path, control: str, cluster: ExampleCluster) -> list[
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(postingengine, "Account", build_account)
-        patch.setattr(postingengine, "id_of_name", lambda name: id_of_name(f"{page.stem}/{control}/{name}"))
+        patch.setattr(
+            postingengine, "id_of_name", lambda name, key=None: id_of_name(f"{page.stem}/{control}/{name}", key=key)
+        )
         if control in UNREACHED_CONTROLS:
             assert run_examples(read_examples(page), cluster, {}) == [], control
         else:
