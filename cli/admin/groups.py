@@ -29,6 +29,7 @@ from cli.cluster.kernels import compile_with_progress
 from cli.options import TIME, server_options, with_cluster, with_server
 from cli.security.certs import certify_new_groups
 from engine.config import DEFAULT_SHARE, ClusterConfig, group_config, parse_share
+from engine.core.settings import UNKEYED_HASH_VERSION
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, EventKind, Unavailable
 from postingengine.following import Wanted
@@ -193,6 +194,9 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None, share: F
         if share != DEFAULT_SHARE and find_cluster_pin(cluster.description) is not None:
             problem = "a reversible upgrade is open, and the previous release may reject `share` in cluster.yml"
             raise EngineStopped(ExitCode.REFUSED, f"{problem}: run `posting-engine upgrade --finalize` first")
+        misses_keys = len(config.groups) == 1 and cluster.description.placement_hash == UNKEYED_HASH_VERSION
+    if misses_keys:
+        print_line("run `posting-engine route-chains` before the reload, or this cluster will never use placement keys")
     replicas = replicas or len(group_config(config, source).replicas)
     group = add_group(target.folder / FILE_NAME, source, replicas, share)
     portion = "half" if share == DEFAULT_SHARE else share

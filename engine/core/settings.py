@@ -87,7 +87,7 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     version: int = SETTINGS_VERSION
     placement_epoch: int = 1
     placement_hash: Annotated[int, msgspec.Meta(ge=LEGACY_HASH_VERSION, le=NEWEST_HASH_VERSION)] = LEGACY_HASH_VERSION
-    """The version of the hash that assigns accounts to slots. It never changes."""
+    """The version of the hash that assigns accounts to slots. It changes only if `can_adopt_placement_keys`."""
     announced: tuple[int, ...] = ()
     """The numbers of the ledgers that are being added, in ascending order.
 
@@ -135,6 +135,11 @@ def owns_all_slots(settings: Settings, group: int) -> bool:
         if slot_range.group != group:
             return False
     return True
+
+
+def can_adopt_placement_keys(settings: Settings) -> bool:
+    """Return whether a change to `KEYED_HASH_VERSION` would move no account, and keep the slots of ids without keys."""
+    return settings.placement_hash == UNKEYED_HASH_VERSION and owns_all_slots(settings, settings.slots[0].group)
 
 
 def list_slot_owners(settings: Settings) -> list[int]:
@@ -189,7 +194,8 @@ def _check_permanent_fields(before: Settings, after: Settings) -> str | None:
     """
     if (before.cluster_id, before.hash_seed) != (after.cluster_id, after.hash_seed):
         return "the cluster id and the hash seed cannot be changed"
-    if before.placement_hash != after.placement_hash:
+    adopts_keys = after.placement_hash == KEYED_HASH_VERSION and can_adopt_placement_keys(before)
+    if before.placement_hash != after.placement_hash and not adopts_keys:
         return "the hash that places accounts cannot be changed"
     if before.unique_ids and not after.unique_ids:
         return "unique ids cannot be turned off"

@@ -17,7 +17,15 @@ from engine.core.account_metadata import SetAccountMetadata
 from engine.core.business_days import CloseDay, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.limit_zones import LimitZone
 from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
-from engine.core.settings import ChainRouting, Ledger, Settings, SlotCutover, check_change
+from engine.core.settings import (
+    KEYED_HASH_VERSION,
+    ChainRouting,
+    Ledger,
+    Settings,
+    SlotCutover,
+    can_adopt_placement_keys,
+    check_change,
+)
 from engine.exit_codes import EngineStopped, ExitCode
 
 # The cursors of named subscriptions.
@@ -119,7 +127,10 @@ class RequireUniqueIds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
 
 
 class AdvanceChainRouting(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="advance chain routing"):
-    """A logged change that advances `Settings.chain_routing`, unless it has reached `stage`."""
+    """A logged change that advances `Settings.chain_routing`, unless it has reached `stage`.
+
+    A cluster of one group also starts to place accounts by their keys, which needs the same release on every router.
+    """
 
     stage: ChainRouting
 
@@ -231,6 +242,8 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
         new_settings = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
     elif isinstance(change, AdvanceChainRouting):
         new_settings = msgspec.structs.replace(settings, chain_routing=change.stage)
+        if change.stage and can_adopt_placement_keys(settings):
+            new_settings = msgspec.structs.replace(new_settings, placement_hash=KEYED_HASH_VERSION)
     elif isinstance(change, RequireUniqueIds):
         new_settings = msgspec.structs.replace(settings, unique_ids=True)
     else:
