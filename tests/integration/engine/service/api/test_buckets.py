@@ -140,7 +140,7 @@ async def test_malformed_account_split_requests_are_rejected_without_a_log_write
         wrong = [
             event._replace(kind=Kind.POST, credit=groups.credit, amount=1),
             event._replace(timeout_or_version=0),
-            event._replace(flags=AccountFlag.SHARE),
+            event._replace(flags=32),
             event._replace(flags=3),
             event._replace(amount=1),
             event._replace(credit=groups.credit),
