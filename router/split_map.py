@@ -16,6 +16,7 @@ from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Words
 from engine.core.id_tables import hash_ids
+from engine.core.reshard_history import INTERNAL_ID_PREFIX
 from engine.core.split.buckets import AccountPlacement
 from engine.core.split.pools import AccountSide
 
@@ -122,8 +123,12 @@ class SplitMap:
             anchor_epochs = np.maximum.reduceat(np.maximum(debit, credit), starts).repeat(leg_counts)
             is_anchor = np.stack((debit, credit), axis=1) == anchor_epochs[:, None]
             group = np.maximum.reduceat(group * is_anchor.any(axis=1), starts).repeat(leg_counts)
-            must_cross = np.logical_or.reduceat((is_anchor & (homes != group[:, None])).any(axis=1), starts)
-            is_routed = np.logical_or.reduceat(by_map, starts) & ~must_cross & (routes_chains or leg_counts == 1)
+            # A chain that names a system-owned account is refused in a group that need not have its other accounts.
+            keeps_homes = (is_anchor & (homes != group[:, None])) | (
+                transfers[:, [DEBIT, CREDIT]] == INTERNAL_ID_PREFIX
+            )
+            may_move = routes_chains & ~np.logical_or.reduceat(keeps_homes.any(axis=1), starts)
+            is_routed = np.logical_or.reduceat(by_map, starts) & (may_move | (leg_counts == 1))
             if not is_routed.any():
                 return BatchRouting(homes, None)
             by_map = is_routed.repeat(leg_counts)

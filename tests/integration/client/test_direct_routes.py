@@ -176,7 +176,7 @@ async def test_direct_post_with_a_stale_placement_falls_back_to_the_router_and_p
         require_epoch = callers.require_epoch
         with monkeypatch.context() as outdated:  # The leader is one epoch ahead of the client, but not of the router.
             outdated.setattr(callers, "require_epoch", lambda epoch, replica: require_epoch(epoch - 1, replica))
-            outdated.setattr(callers, "require_placement", lambda *_: None)
+            outdated.setattr(callers, "require_current_router", lambda *_: None)
             result, is_direct = await current.post(bank, card, 5, id=new_id())
         assert result.posted and not result.replayed and not is_direct
         assert (await current.call("balance", card)).posted == 5

@@ -5,6 +5,7 @@ import struct
 import time
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
@@ -131,7 +132,7 @@ async def test_cluster_with_the_legacy_placement_hash_keeps_its_account_placemen
 async def test_router_waits_to_load_the_account_placement_from_a_node_before_routing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("router.directory.create_group_client", lambda *_: None)
+    monkeypatch.setattr("router.directory.create_group_client", mock.Mock())
     config = two_groups(tmp_path)
     directory = ClusterDirectory(config)
     await directory.wait_until_loaded(time.monotonic())  # nobody answers, and nobody waits any longer

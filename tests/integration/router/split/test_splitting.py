@@ -25,6 +25,7 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.split.buckets import AccountPresence
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
+from engine.rpc.group_client import SEARCHES_ORIGINALS
 from engine.rpc.steps import StepRequestOptions, send_steps
 from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
@@ -165,7 +166,13 @@ async def test_reconciliation_explains_in_flight_rebalancing_of_a_split_account_
             record = build_steps([order], [time.time_ns() + 10**12 if order.step is Step.RESERVE else 0])
             client, cluster_id = cluster.router._directory.client(order.group), cluster.config.cluster_id
             epoch = cluster.router._directory.placement.epoch
-            await send_steps(client, cluster_id, record, StepRequestOptions(CALLER, epoch), time.monotonic() + CALL_S)
+            await send_steps(
+                client,
+                cluster_id,
+                record,
+                StepRequestOptions((*CALLER, SEARCHES_ORIGINALS), epoch),
+                time.monotonic() + CALL_S,
+            )
             assert all(group["balanced"] for group in json.loads(await cluster.command("audit", "--json")))
             (pair,) = json.loads(await cluster.command("reconcile", "--json"))["pairs"]
             found.append((pair["difference"], pair["on_its_way"], pair["undecided"], pair["moves"]))

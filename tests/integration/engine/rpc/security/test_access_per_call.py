@@ -113,7 +113,7 @@ OF_THE_CLUSTER = {
     f"AdminService/{name}"
     for name in (
         *("TransferLeadership", "ChangeReplicas", "AddLedger", "ReportHeat", "ReadSettings", "ChangeRoles"),
-        *("CloseDay", "ReportDay", "ChangeCalendar"),
+        *("CloseDay", "ReportDay", "ChangeCalendar", "RouteChains"),
     )
 } | NODES_ONLY
 """One ledger is not enough."""
