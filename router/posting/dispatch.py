@@ -214,10 +214,9 @@ class BatchDispatcher:
         self._context = self._context._replace(is_shared=True)
         running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
         results = await self._run_parts(running_rows, on_partial, None)
-        is_clean = self._is_plain and (results.results["outcome"] == Outcome.POSTED.value).all()
-        self._state.clean_batches = (
-            self._state.clean_batches + 1 if is_clean and not results.results["flags"].any() else 0
-        )
+        between_groups = results.results[self.sides[:, 0] != self.sides[:, 1]]
+        has_skips = ((between_groups["outcome"] != Outcome.POSTED.value) | (between_groups["flags"] != 0)).any()
+        self._state.clean_batches = 0 if has_skips else self._state.clean_batches + 1
         return results
 
     async def _run_parts(
@@ -371,9 +370,11 @@ class BatchDispatcher:
         """Return the coroutines that post a batch: one per set of groups, and one per kind of array."""
         local_rows, unlinked_rows, chains = classified_batch
         work = [PostingWork(rows, {group}, self._post_local(group, rows)) for group, rows in local_rows.items()]
-        if self._prefers_runs(len(unlinked_rows)):
+        if self._prefers_runs(len(unlinked_rows), has_other_steps=bool(chains)):
             is_plain = mask_cross_group_posts(self._context)[unlinked_rows]
-            if self._prefers_runs(len(rows := unlinked_rows[is_plain])):
+            if self._prefers_runs(
+                len(rows := unlinked_rows[is_plain]), has_other_steps=bool(chains) or not is_plain.all()
+            ):
                 work.append(PostingWork(rows, set(_find_groups(self.sides[rows])), self._post_array(rows)))
                 unlinked_rows = unlinked_rows[~is_plain]
         context = self._context
@@ -389,13 +390,16 @@ class BatchDispatcher:
             work.append(PostingWork(_join_ranges(ranges), groups, self._post_transactions(ranges)))
         return work
 
-    def _prefers_runs(self, count: int) -> bool:
-        """Return whether this many cross-group plain posts should travel as runs, which never refuse a transfer."""
+    def _prefers_runs(self, count: int, *, has_other_steps: bool) -> bool:
+        """Return whether this many cross-group plain posts should travel as runs, which never refuse a transfer.
+
+        If the batch sends ordinary steps anyway, a few posts join their log records instead.
+        """
         context = self._context
         if context.is_tentative or context.expects_replays:
             return context.is_tentative and count > 0
-        expects_no_skips = self._is_plain and self._state.clean_batches >= CLEAN_BATCHES_MIN
-        return count >= RUN_ROWS_MIN or (count > FEW_ROWS_MAX and expects_no_skips)
+        is_cheaper = not has_other_steps and self._state.clean_batches >= CLEAN_BATCHES_MIN
+        return count >= RUN_ROWS_MIN or (count > FEW_ROWS_MAX and is_cheaper)
 
     async def _post_local(self, group: int, rows: RowIndexes) -> None:
         if len(self._variable_rows):

@@ -24,4 +24,4 @@ class PostingState:
     )
     """The drivers that `single_calls` has started and left to a batch, by digest and deadline."""
     clean_batches: int = 0
-    """How many shared batches in a row have had neither a refusal nor a retry, both of which a run would skip."""
+    """How many shared batches in a row have had no refusal or retry between groups, which a run would skip."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from unittest import mock
 
 import pytest
 
@@ -12,9 +13,10 @@ from engine.peer.v1.peer_service_pb2 import PART_KIND_RUNS
 from engine.rpc.driver.sender import UPGRADE_CHECK_S
 from engine.rpc.faults import Fault, Logged, Reason, outcome_unknown, overloaded, refused, stale_placement
 from engine.rpc.steps import StepRequestOptions
+from router.posting import dispatch
 from router.posting.batch_results import BatchResults
 from tests.model.group import freeze
-from tests.support.core.protocol_rows import row
+from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_network import Weather
 from tests.support.router.fake_router import STORM, run
 from tests.support.router.four_groups import (
@@ -299,3 +301,20 @@ def test_bulk_cross_group_balances_match_outcomes_despite_faults_mixed_versions_
         assert [outcome for outcome, _ in list_results(await post(cluster, rows))] == outcomes
 
     run(work())
+
+
+@pytest.mark.parametrize(("chain_payee", "array_count"), [(2, 1), (3, 0)])
+def test_posts_of_a_shared_batch_use_runs_if_its_chains_stay_in_their_groups(monkeypatch, chain_payee, array_count):
+    monkeypatch.setattr(dispatch, "RUN_ROWS_MIN", 256)
+    monkeypatch.setattr(dispatch, "ArrayCall", array_call := mock.Mock(wraps=dispatch.ArrayCall))
+
+    async def scenario() -> None:
+        cluster = FourGroups()
+        for batch in range(dispatch.CLEAN_BATCHES_MIN + 1):
+            chain = linked(*(transfer(f"leg{batch}-{leg}", 2, chain_payee, 1) for leg in range(2)))
+            posts = [transfer(f"post{batch}-{index}", 0, 1, 1) for index in range(dispatch.FEW_ROWS_MAX + 1)]
+            assert list_results(await cluster.dispatcher([chain, *posts]).run_shared())[2:] == [NEW] * len(posts)
+        await cluster.router.lanes.background.drain()
+
+    run(scenario())
+    assert array_call.call_count == array_count
