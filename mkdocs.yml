@@ -83,11 +83,17 @@ nav:
       - reference/grpc.md
       - reference/outcomes.md
       - reference/python.md
+      - reference/http.md
+      - reference/clients.md
       - reference/ids.md
       - reference/limits.md
+      - reference/edge-cases.md
       - reference/cross-group-differences.md
       - reference/metrics.md
       - reference/alerts.md
+      - reference/operations.md
+      - reference/benchmarks.md
+      - reference/chaos.md
       - reference/older-releases.md
   - Internals:
       - internals/storage.md

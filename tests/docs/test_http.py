@@ -14,6 +14,7 @@ from router.tokens import CLOCK_SKEW_S
 from tests.support.paths import ROOT
 
 PAGE: Final = (ROOT / "docs/http.md").read_text()
+DETAILS: Final = (ROOT / "docs/reference/http.md").read_text()
 REFERENCE: Final = render_reference_page(build_document(OPERATIONS, needs_tokens=False))
 
 
@@ -24,12 +25,12 @@ def test_every_code_that_the_gateway_reports_is_documented() -> None:
     assert {("413", "BODY_TOO_LARGE"), ("400", "AMOUNT_INEXACT")} <= with_status | of_fields
     assert with_status | of_fields <= {(str(code.status), name) for name, code in PROBLEM_CODES.items()}
     for name, (status, meaning) in PROBLEM_CODES.items():
-        assert f"| `{name}` | {status} | {meaning} |" in PAGE
+        assert f"| `{name}` | {status} | {meaning} |" in DETAILS
         assert name in REFERENCE
 
 
 def test_documented_gateway_timeouts_match_the_constants_in_the_code() -> None:
-    text = " ".join(PAGE.split())
+    text = " ".join(DETAILS.split())
     assert f"(`--deadline`) | {DEADLINE_S_DEFAULT:g} s |" in text
     assert f"accepts a token for {CLOCK_SKEW_S:g} s after" in text
     assert f"every {STREAM_RECHECK_INTERVAL_S:g} s" in text

@@ -18,7 +18,7 @@ PAGES: Final = [
     *sorted(OPERATING.glob("*.md")),
     ROOT / "docs" / "security.md",
     ROOT / "docs" / "performance.md",
-    ROOT / "docs" / "reference" / "older-releases.md",
+    *(ROOT / "docs" / "reference" / f"{name}.md" for name in ("benchmarks", "chaos", "older-releases", "operations")),
     ROOT / "UPGRADING.md",
 ]
 COMMAND: Final = re.compile(r"`posting-engine ([^`]+)`|^ *posting-engine (.+)$", re.MULTILINE)
@@ -59,7 +59,7 @@ def flags_by_command() -> dict[str, set[str]]:
     return found
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_command_and_flag_in_the_operations_docs_exists_in_the_cli(
     page: Path, flags_by_command: dict[str, set[str]]
 ) -> None:
