@@ -2,8 +2,7 @@
 
 1. Each distinct account is requested from every group. These requests share frames but stay separate, so that an
    account with an open transaction delays no other account.
-2. The accounts whose responses are complete in the same event loop iteration share the second step of
-   `router.split.reads`.
+2. The accounts share the second step of `router.split.reads`. They wait for each other for at most `GATHER_S_MAX`.
 
 No read joins a step that has started, so each read is linearizable. If a shared step fails or is slow, the read also
 runs alone, and takes the first result. It thereby keeps its own deadline and error.
@@ -24,6 +23,7 @@ from router.reading.fan_out import CallerContext, GroupFanOut
 from router.reading.read_batches import BatchRouter
 from router.split.reads import BucketReading, SplitAccountReader
 
+GATHER_S_MAX: Final = 0.005
 SHARED_S_MAX: Final = 1.0
 """The longest time for which a read relies on the shared steps. It also uses at most half of its timeout for them."""
 
@@ -80,8 +80,11 @@ class SplitBalanceBatch:
         elif len(buckets) == len(self._groups):
             shared.finish(b"")
             if not self._ready_accounts:
-                self._loop.call_soon(self._start_snapshot)
+                self._gather_timer = self._loop.call_later(GATHER_S_MAX, self._start_snapshot)
             self._ready_accounts.append(account)
+            if len(self._ready_accounts) == len(self._reads):
+                self._gather_timer.cancel()
+                self._start_snapshot()
 
     def _start_snapshot(self) -> None:
         accounts, self._ready_accounts = self._ready_accounts, []

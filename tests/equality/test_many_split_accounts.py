@@ -61,7 +61,7 @@ def test_concurrent_reads_share_their_calls_even_if_the_first_caller_leaves() ->
 
         cluster.before(lambda call: call.is_method("GetAccounts"), leave)
         assert await asyncio.gather(*reads) == BALANCES * 10
-        assert len(responses) <= 4 * len(SHOPS)
+        assert len(responses) == 2 * (len(SHOPS) + 1)  # Each group gets one request per account, and one snapshot.
 
     run_scenario(HOMES, HISTORY, scenario)
 

@@ -292,7 +292,10 @@ async def read_for_recall(replica: Replica, request: ReadBucketsRequest, deadlin
 
     def read() -> ReadBucketsResponse:
         replica.recalls.record_reading(accounts)
-        response = _build_response(replica, BucketPage(read_bucket_states(replica.machine.ledger_state, ids), 0))
+        states = read_bucket_states(replica.machine.ledger_state, ids)
+        if request.only_debts:
+            return _build_response(replica, BucketPage(states[mask_debts(states)], 0))
+        response = _build_response(replica, BucketPage(states, 0))
         response.supports_recall, response.is_busy = True, is_busy
         response.undecided = b"".join(
             min(amount, UNDECIDED_UNKNOWN).to_bytes(ID_BYTES, "little")
