@@ -248,3 +248,12 @@ def test_partial_read_reports_the_money_in_the_reachable_buckets(account):
         assert (result if isinstance(result, Fault) else fault_from_status(result.accounts[0].fault)).group == VICTIM
 
     lived(layout, history, scenario)
+
+
+def test_split_shop_is_paid_and_pays_out_while_its_home_group_is_down():
+    async def scenario(caller):
+        await take_down(caller)
+        lines = "post a b 9 id=sale", "reserve h b 5 id=hold", "commit h b 5 id=capture of=hold", "post b a 2 id=out"
+        return [outcome_of(*(await call(caller, post(line), 1)).results) for line in lines]
+
+    assert lived(LAYOUT, "split b", scenario) == ["POSTED"] * 4

@@ -74,7 +74,7 @@ async def test_account_search_finds_local_and_cross_group_transfers(cluster: Run
         newest = await find(cluster, size, account=alice, newest_first=True)
         assert [one.transfer.id for one in newest] == ours[::-1]
         assert {one.outcome for one in newest} == {1}
-        assert all(one.group == one.coordinator for one in newest), "told by the group that decides"
+        assert all(stored.HasField("reversed") for stored in newest), "a participant's record must be completed"
         assert [one.timestamp for one in newest] == sorted((one.timestamp for one in newest), reverse=True)
     debits = await find(cluster, account=alice, side=EntrySide.ENTRY_SIDE_DEBIT)
     assert [one.transfer.id for one in debits] == ours[:2]
