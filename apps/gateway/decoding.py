@@ -90,9 +90,13 @@ def decode_query(query_string: bytes, query_type: type[InputType]) -> InputType:
         else:
             parameters[name] = value
     try:
-        return msgspec.convert(parameters, query_type, strict=False)
+        query = msgspec.convert(parameters, query_type, strict=False)
     except msgspec.ValidationError as error:
         raise _explain(error, query_type) from None
+    for name, value in zip(query.__struct_encode_fields__, msgspec.structs.astuple(query), strict=True):
+        if value is None and name in parameters:  # msgspec converts the text "null" for booleans and numbers.
+            raise invalid_field(name, "must not be null: give it a value, or leave the parameter out")
+    return query
 
 
 @cache

@@ -68,3 +68,9 @@ def test_an_invalid_choice_in_a_query_lists_the_choices() -> None:
 def test_gateway_rejects_a_flags_list_longer_than_the_number_of_defined_flags() -> None:
     with pytest.raises(ProblemError, match=r"^flags .* length <= 6"):
         decode_body(b'{"flags": [%s]}' % b",".join([b'"late"'] * 7), inputs.NewCommit)
+
+
+def test_null_in_a_query_is_rejected_unless_the_parameter_is_a_text() -> None:
+    assert decode_query(b"reference=null", inputs.AccountQuery).reference == "null"
+    with pytest.raises(ProblemError, match=r"^overdrawn must not be null"):
+        decode_query(b"overdrawn=null", inputs.AccountQuery)
