@@ -10,13 +10,13 @@ from chaos.history import read_history
 from chaos.judge import Promise, judge
 from chaos.workload.runner import RunPlan, run
 from engine.rpc.driver.background import BackgroundCommits
-from engine.service.reading import atomic_reads
+from engine.service.reading import account_batches, atomic_reads
 from postingengine import AsyncClient
 from tests.support.clusters.running_cluster import running, two_groups
 
 LATE_S = 0.6
 """How long a payer's group learns later that a payment was decided: long enough for reads, however busy the machine."""
-PLAN = RunPlan(ledger=1, rate=150.0, seconds=4.0, settle_s=30.0, seed=1)
+PLAN = RunPlan(ledger=1, rate=50.0, seconds=4.0, settle_s=30.0, seed=1)
 SEEDS = range(1, 4)
 """The load is repeated with these seeds, because a busy machine may finish too few reads in one run to hit the bug."""
 
@@ -32,6 +32,7 @@ async def test_validator_detects_a_planted_stale_cross_group_read(
 
     monkeypatch.setattr(BackgroundCommits, "schedule", send_late)
     monkeypatch.setattr(atomic_reads, "find_undecided", lambda *_: np.zeros(0, np.int64))
+    monkeypatch.setattr(account_batches, "find_undecided_by_read", lambda *_: {})
     config = two_groups(tmp_path / "data")
     async with running(config), AsyncClient(config.routers[0].grpc) as client:
         for seed in SEEDS:
