@@ -106,7 +106,6 @@ def check_legs(
         read_coordinator(steps.steps, step_index),
         work.counts[RULES_VERSION] >= IN_DOUBT_RULES,
     )
-    uses_peak_need = work.counts[RULES_VERSION] >= PEAK_NEED_RULES
     work.counts[UNDO_COUNT] = ZERO
     refusal, failed_leg, listed_end = ACCEPTED, np.int64(0), first_record
     step, unpaid_low, unpaid_high = read_step_kind(steps.steps, step_index), ZERO, ZERO
@@ -145,13 +144,7 @@ def check_legs(
             if is_outdated and can_be_planned_again(tables, work, steps, first_record, leg_count):
                 refusal |= IN_DOUBT_BIT
         else:
-            refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
-            if refusal != ACCEPTED and is_share_transfer(work, record_index):
-                refusal = refusal & ~IN_DOUBT_BIT | UNDERFUNDED_BIT  # A move leg never refuses the caller's chain.
-            if refusal == ACCEPTED and uses_peak_need:
-                refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
-            if refusal == ACCEPTED and extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
-                work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
+            refusal, target = _check_fixed_leg(tables, work, steps, record_index, is_coordinator)
         if step != STEP_ABORT:
             low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
             refusal = check_locks(tables, work, record_index, refusal, low, high)
@@ -170,6 +163,21 @@ def check_legs(
     ):
         refusal = OUTCOME_CHAIN_ABORTED | IN_DOUBT_BIT
     return refusal, failed_leg if refusal != ACCEPTED else np.int64(0)
+
+
+@helper
+def _check_fixed_leg(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, record_index: I64, is_coordinator: bool
+) -> tuple[U64, I64]:
+    """Validate a leg that is neither variable nor resolved, and return the refusal and target of `check_transfer`."""
+    refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
+    if refusal != ACCEPTED and is_share_transfer(work, record_index):
+        refusal = refusal & ~IN_DOUBT_BIT | UNDERFUNDED_BIT  # A move leg never refuses the caller's chain.
+    if refusal == ACCEPTED and work.counts[RULES_VERSION] >= PEAK_NEED_RULES:
+        refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
+    if refusal == ACCEPTED and extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
+        work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
+    return refusal, target
 
 
 @helper
