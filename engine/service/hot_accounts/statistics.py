@@ -288,4 +288,5 @@ class HotAccountStatistics:
         ledger_state = self._ledger_state()
         ids = np.frombuffer(bytearray().join(activity.account for activity in window.accounts), np.uint64)
         rows = ledger_state.find_accounts(ids.reshape(-1, 2))
-        return dict(ledger_state.account_rows()[rows[rows >= 0]].view(ACCOUNT_DTYPE)[["id", "flags"]].ravel().tolist())
+        accounts = ledger_state.account_rows()[rows[rows >= 0]].view(ACCOUNT_DTYPE).ravel()
+        return dict(zip(accounts["id"].tolist(), accounts["flags"].tolist(), strict=True))
