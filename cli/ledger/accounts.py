@@ -613,7 +613,7 @@ def list_accounts(
                 print_line(
                     "No account was found in the groups that answered." if missing_groups else "No account was found."
                 )
-                if name:
+                if name and "*" not in name:
                     print_line(
                         "The whole name must match. End it with * to match a prefix, or start it with * for a word."
                     )
