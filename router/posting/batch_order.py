@@ -140,7 +140,7 @@ def _list_ordering_sides(context: BatchContext) -> Sides:
     A bucket's group cannot do so for a transfer that another group coordinated before the split. A router with an older
     map may have prepared the transfer on that route, and the group would then redirect it and go on with the later
     transfers. The attempt number does not rule this out, because a restarted caller counts from 1 again. The scripts
-    `tests/interleavings/regressions/*-old-route.txt` cover this race.
+    `tests/checker/interleavings/regressions/*-old-route.txt` cover this race.
     """
     if context.routed_by_map is None:
         return context.sides

@@ -99,7 +99,7 @@ class BatchResults:
         A second tentative attempt would arrive after the batch's cross-group credits, and could take the money that
         earlier transfers are waiting for. The returned transfers still need that attempt, because only their group can
         report that it redirects them. Otherwise they would share a request with the transfers that they fund, and the
-        group would refuse those (`tests/interleavings/regressions/large-batch-meets-an-old-route.txt`).
+        group would refuse those (`tests/checker/interleavings/regressions/large-batch-meets-an-old-route.txt`).
         """
         flags = self.results["flags"][rows]
         self.redirected += rows[(flags & ResultFlag.DECIDED_ELSEWHERE) != 0].tolist()

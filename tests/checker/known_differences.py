@@ -1,14 +1,14 @@
 """The known ways in which several groups respond unlike one group. The checker fails on every other difference.
 
-Each entry has a script of the same name in `tests/equality/scripts`. After a difference is fixed, the test of that
-script fails until the entry is deleted. The manual must state each difference too.
+Each entry has a script of the same name, either in `known/` or, if it compares placements, in `tests/equality/scripts`.
+After a difference is fixed, the test of that script fails until the entry is deleted.
 """
 
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from chaos.generator.operations import Split, legs_of
+from chaos.generator.operations import Reading, Split, Totals, Update, legs_of
 from postingengine import Flag
 from tests.checker.scenario import Command
 
@@ -16,11 +16,14 @@ from tests.checker.scenario import Command
 class Mismatch(NamedTuple):
     """A response that differs from the response of one group."""
 
-    command: Command
+    command: Command | None
+    """None if a violation has ended the run. `response` is then the text of that violation."""
     response: str
     expected: str
     commands: Sequence[Command] = ()
     """All commands of the scenario."""
+    races: Sequence[tuple[Command, Command]] = ()
+    """Pairs of concurrent commands. The first of each pair is `command`, or runs concurrently with it."""
 
 
 class KnownDifference(NamedTuple):
@@ -59,6 +62,37 @@ def _balances_inside_chain(mismatch: Mismatch) -> bool:
     return is_balancing and not legs[-1].flags & Flag.REMAINDER
 
 
+def _reads_overtaken_transfer(mismatch: Mismatch) -> bool:
+    """Return whether a read overlaps a transfer that races with an update or a forced payment of its account."""
+    for transfer, other in mismatch.races if isinstance(mismatch.command, Reading) else ():
+        names = {name for leg in legs_of(other) if leg.flags & Flag.FORCE for name in (leg.debit, leg.credit)}
+        if isinstance(other, Update) and not (other.closed or other.meta):
+            names.add(other.name)
+        if any(names & {leg.debit, leg.credit} for leg in legs_of(transfer)):
+            return True
+    return False
+
+
+def _list_concurrent_updates(mismatch: Mismatch) -> list[Update]:
+    return [other for own, other in mismatch.races if own == mismatch.command and isinstance(other, Update)]
+
+
+def _totals_race_with_renaming(mismatch: Mismatch) -> bool:
+    """Return whether totals differ only in the lines of accounts that are being renamed or redacted."""
+    renamed = {update.name for update in _list_concurrent_updates(mismatch) if update.label or update.redact}
+    lines = set(mismatch.response.split("; ")) ^ set(mismatch.expected.split("; "))
+    return isinstance(mismatch.command, Totals) and all(line.split()[0] in renamed for line in lines)
+
+
+def _payee_gets_maximum(mismatch: Mismatch) -> bool:
+    capped = {update.name for update in _list_concurrent_updates(mismatch) if isinstance(update.balance_max, int)}
+    return any(leg.flags & Flag.REMAINDER and leg.credit in capped for leg in legs_of(mismatch.command))
+
+
+def _has_split(mismatch: Mismatch) -> bool:
+    return any(isinstance(command, Split) for command in mismatch.commands)
+
+
 _ACCOUNT: Final = "(CREDIT|DEBIT)_ACCOUNT"
 
 KNOWN_DIFFERENCES: Final = (
@@ -77,6 +111,15 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("a-refusal-is-listed-where-it-follows", "", "", lambda _: False),
     KnownDifference("each-bucket-overflows-by-itself", "POSTED", f"{_ACCOUNT}_OVERFLOW", _uses_split_account),
     KnownDifference("two-groups-need-a-balanced-amount", ".*BALANCING_IN_CHAIN", ".*", _balances_inside_chain),
+    KnownDifference("totals-show-current-names", ".*", ".*", _totals_race_with_renaming),
+    KnownDifference("a-control-overtakes-prepared-transfers", ".*", ".*", _reads_overtaken_transfer),
+    KnownDifference("a-new-maximum-refuses-several-sources", "refused", "POSTED.*", _payee_gets_maximum),
+    KnownDifference(
+        "one-call-at-a-time-starves-split-accounts",
+        r"(request is late|\w+ fails): .*limit of 1 concurrent calls.*",
+        "",
+        _has_split,
+    ),
 )
 
 

@@ -11,6 +11,7 @@ from tests.checker.contention import schedules as contention
 from tests.checker.history import History
 from tests.checker.interleavings import planted_faults as interleaving_faults
 from tests.checker.interleavings import schedules as interleavings
+from tests.checker.known_differences import Mismatch, find_known_difference
 from tests.checker.lifecycle import histories as lifecycle
 from tests.checker.lifecycle import planted_faults as lifecycle_faults
 from tests.checker.lifecycle.runner import find_violation
@@ -31,6 +32,10 @@ class Mode(NamedTuple):
         """Return the first run with a violation, or else the last run, with the known differences of all runs."""
         known = set[str]()
         for history in self.run(scenario, seed):
+            mismatch = Mismatch(None, str(history.violation), "", list(scenario.commands()))
+            if history.violation and (difference := find_known_difference(mismatch)):
+                history.violation = None
+                known.add(difference.name)
             known = history.known = known | history.known
             if history.violation is not None:
                 break

@@ -7,6 +7,7 @@ difference cannot hide an unknown one later in the same run.
 
 import math
 from collections.abc import Callable, Iterator
+from functools import cache, partial
 from typing import Final, NamedTuple
 
 from chaos.generator import operations
@@ -17,6 +18,7 @@ from tests.checker.history import CheckedRead, History, Step, StepItem, to_comma
 from tests.checker.known_differences import Mismatch, find_known_difference
 from tests.checker.model import INVALID, LedgerModel, Snapshot
 from tests.checker.responses import FAULT, ID_REUSED, NOT_FOUND, POSTED, agrees, predict_response
+from tests.checker.scenario import Command
 from tests.checker.violations import Violation
 
 ATTEMPTS_MAX: Final = 20_000
@@ -26,14 +28,17 @@ Predictor = Callable[[LedgerModel, StepItem], str]
 
 def check_order(history: History, predict: Predictor = predict_response) -> None:
     """Raise `Violation` unless a valid order exists, and add the known differences that it uses to the history."""
-    rules = _Rules(history, predict)
-    result = find_serial_order(
-        list(_build_spans(history)),
-        rules.initial_state,
-        rules.apply,
-        fingerprint=lambda state: state.snapshot.fingerprint,
-        attempts_max=ATTEMPTS_MAX,
-    )
+    rules, spans = _Rules(history, predict), list(_build_spans(history))
+    for allows_known in (False, True):  # The first search keeps a valid history from reporting a known difference.
+        result = find_serial_order(
+            spans,
+            rules.initial_state,
+            partial(rules.apply, allows_known=allows_known),
+            fingerprint=lambda state: state.snapshot.fingerprint,
+            attempts_max=ATTEMPTS_MAX,
+        )
+        if result.conclusion is Conclusion.SERIALIZABLE:
+            break
     history.known |= result.state.known
     if result.conclusion is not Conclusion.SERIALIZABLE:
         step = result.blocked[0]
@@ -58,6 +63,7 @@ class _Rules:
         self._commands, self._predict, self._model = list(history.scenario.commands()), predict, LedgerModel()
         self.initial_state = _State(self._model.take_snapshot())
         self._current: Snapshot | None = None
+        self._list_races = cache(partial(_list_races, [step for step in history.steps if step.response is not None]))
 
     def predict(self, state: _State, step: Step) -> str:
         if state.snapshot is not self._current:
@@ -65,11 +71,13 @@ class _Rules:
         self._current = state.snapshot if isinstance(step.item, CheckedRead) else None
         return self._predict(self._model, step.item)
 
-    def apply(self, state: _State, step: Step) -> _State | None:
+    def apply(self, state: _State, step: Step, *, allows_known: bool) -> _State | None:
         expected = self.predict(state, step)
         if not agrees(step.response, expected):
-            known = find_known_difference(Mismatch(to_command(step.item), step.response, expected, self._commands))
-            if known is None:
+            if not allows_known:
+                return None
+            mismatch = Mismatch(to_command(step.item), step.response, expected, self._commands, self._list_races(step))
+            if (known := find_known_difference(mismatch)) is None:
                 return None
             state = state._replace(known=state.known | {known.name})
             if not step.chain or step.response.startswith((INVALID, FAULT)):
@@ -80,6 +88,13 @@ class _Rules:
         return state._replace(snapshot=self._current)
 
 
+def _list_races(steps: list[Step], step: Step) -> list[tuple[Command, Command]]:
+    """Return the value of `Mismatch.races` for a step, without the commands that started after it had ended."""
+    earlier = [other for other in steps if other.start_s < step.end_s]
+    pairs = ((first, second) for first in filter(step.overlaps, earlier) for second in filter(first.overlaps, earlier))
+    return [(to_command(first.item), to_command(second.item)) for first, second in pairs if first is not second]
+
+
 def _build_spans(history: History) -> Iterator[Span[Step]]:
     limited = list_limited_resources(history.scenario.commands())
     ids = {step: _list_ids(step) for step in history.steps if step.response is not None}
@@ -88,7 +103,7 @@ def _build_spans(history: History) -> Iterator[Span[Step]]:
         # A batch promises no order to a caller who has given up, and whose items the audit has resent one by one.
         is_ordered = not (request.operation.is_sent_once and request.faults)
         for step in filter(ids.__contains__, request.steps):
-            concurrent = (other for other in ids if other.start_s < step.end_s and step.start_s < other.end_s)
+            concurrent = filter(step.overlaps, ids)
             sharing_ids = [other for other in concurrent if other is not step and ids[other] & ids[step]]
             is_posted, end_s = step.response.startswith(POSTED), step.end_s
             if history.scenario.unique_ids and step.response.startswith(ID_REUSED):

@@ -28,4 +28,4 @@ BATCHES = {
 )
 def test_competing_transfers_of_an_interrupted_batch_apply_in_batch_order(name: str, action: str, split: str) -> None:
     for history in sweep(parse_script(ACCOUNTS + split + BATCHES[name].format(action=action)), seed=1):
-        assert history.violation is None, history.format()
+        assert not (history.violation or history.known), history.format()

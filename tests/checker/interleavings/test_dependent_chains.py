@@ -59,4 +59,4 @@ def test_interrupted_cross_group_chains_of_dependent_transfers_respond_like_a_si
 ) -> None:
     script = f"{ACCOUNTS}{split}{SCRIPTS[name].format(action=action)}read ann\nread bob"
     for history in sweep(parse_script(script), seed=1):
-        assert history.violation is None, history.format()
+        assert not (history.violation or history.known), history.format()

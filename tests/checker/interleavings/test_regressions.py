@@ -14,4 +14,4 @@ REGRESSIONS = Path(__file__).parent / "regressions"
 @pytest.mark.parametrize("path", sorted(REGRESSIONS.iterdir()), ids=lambda path: path.stem)
 def test_fixed_deviations_from_single_group_behavior_do_not_regress(path: Path) -> None:
     for history in sweep(parse_script(path.read_text()), seed=1):
-        assert history.violation is None, f"{history.violation}\n{history.format()}"
+        assert not (history.violation or history.known), f"{history.violation}\n{history.format()}"

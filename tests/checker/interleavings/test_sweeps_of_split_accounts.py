@@ -35,7 +35,7 @@ def check(amount, order=("seller", "escrow"), limit="limit=debits", seller_home=
     chain = CHAIN.format(amount=amount)
     script = SCRIPT.format(chain=chain, order=order, limit=limit, seller_home=seller_home, interruption=interruption)
     for history in sweep(parse_script(script), seed=1):
-        assert history.violation is None, history.format()
+        assert not (history.violation or history.known), history.format()
 
 
 @pytest.mark.quick_cases(1)

@@ -27,7 +27,7 @@ SCRIPTS = {
 def test_globally_unique_id_posts_only_once_if_reused_while_its_transfer_is_interrupted(name: str, action: str) -> None:
     script = f"unique-ids{ACCOUNTS}{SCRIPTS[name].format(action=action)}"
     for history in sweep(parse_script(script), seed=1):
-        assert history.violation is None, history.format()
+        assert not (history.violation or history.known), history.format()
 
 
 def test_checker_detects_a_double_posted_id_if_global_id_uniqueness_is_off() -> None:
