@@ -64,7 +64,10 @@ def _balances_inside_chain(mismatch: Mismatch) -> bool:
 
 def _reads_overtaken_transfer(mismatch: Mismatch) -> bool:
     """Return whether a read overlaps a transfer that races with an update or a forced payment of its account."""
-    for transfer, other in mismatch.races if isinstance(mismatch.command, Reading) else ():
+    versions_and_names = [re.findall(r"\bv\d+|\w+:\w+", text) for text in (mismatch.response, mismatch.expected)]
+    if not isinstance(mismatch.command, Reading) or versions_and_names[0] != versions_and_names[1]:
+        return False
+    for transfer, other in mismatch.races:
         names = {name for leg in legs_of(other) if leg.flags & Flag.FORCE for name in (leg.debit, leg.credit)}
         if isinstance(other, Update) and not (other.closed or other.meta):
             names.add(other.name)
@@ -78,10 +81,21 @@ def _list_concurrent_updates(mismatch: Mismatch) -> list[Update]:
 
 
 def _totals_race_with_renaming(mismatch: Mismatch) -> bool:
-    """Return whether totals differ only in the lines of accounts that are being renamed or redacted."""
-    renamed = {update.name for update in _list_concurrent_updates(mismatch) if update.label or update.redact}
-    lines = set(mismatch.response.split("; ")) ^ set(mismatch.expected.split("; "))
-    return isinstance(mismatch.command, Totals) and all(line.split()[0] in renamed for line in lines)
+    """Return whether totals differ only in that they already show a concurrent renaming or redaction."""
+    if not isinstance(mismatch.command, Totals):
+        return False
+    shown, expected = (
+        {line.split()[0]: line.split()[1:] for line in text.split("; ")}
+        for text in (mismatch.response, mismatch.expected)
+    )
+    for update in _list_concurrent_updates(mismatch):
+        if update.name not in expected:
+            continue
+        if update.redact and update.name not in shown:
+            del expected[update.name]
+        elif (update.redact or update.label) and shown.get(update.name, [])[1:] == update.label.split():
+            expected[update.name][1:] = update.label.split()
+    return shown == expected
 
 
 def _payee_gets_maximum(mismatch: Mismatch) -> bool:
