@@ -20,7 +20,7 @@ from engine.core.formats.log_record import (
     encode_single_step,
 )
 from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
-from engine.core.formats.versions import VERSION_TABLE
+from engine.core.formats.versions import ISOLATED_STEP, VERSION_TABLE
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.recall.needs import Need
 from engine.service.recall.peers import Reading
@@ -28,6 +28,8 @@ from engine.service.recall.rounds import Rounds
 from router.posting.batch_results import BatchResults
 
 _STEP_QUEUE: Final = "engine.service.writing.step_queue"
+_VERSIONS_WITHOUT_LOCKS: Final = [row for row in VERSION_TABLE if not row[1] & ISOLATED_STEP]
+"""A step that takes locks would get the newest format version, which includes the fixes of all older versions."""
 
 
 def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
@@ -49,7 +51,11 @@ def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, obje
     def encode_single(row: bytes, payload: bytes, sender: Any, time_ns: int, version: int, duplicates: bytes) -> bytes:
         return encode_single_step(row, payload, sender, time_ns, choose_version(version, row), duplicates)
 
-    return {f"{_STEP_QUEUE}.encode_log_record": encode, f"{_STEP_QUEUE}.encode_single_step": encode_single}
+    return {
+        "engine.core.formats.versions.VERSION_TABLE": _VERSIONS_WITHOUT_LOCKS,
+        f"{_STEP_QUEUE}.encode_log_record": encode,
+        f"{_STEP_QUEUE}.encode_single_step": encode_single,
+    }
 
 
 def _has_reversal(rows: Words) -> bool:
@@ -70,7 +76,8 @@ async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object
 
 _NO_WITHDRAWALS: Final = {
     "engine.core.formats.versions.VERSION_TABLE": [
-        (ADJUSTMENT_RULES if version == WITHDRAWAL_RULES else version, features) for version, features in VERSION_TABLE
+        (ADJUSTMENT_RULES if version == WITHDRAWAL_RULES else version, features)
+        for version, features in _VERSIONS_WITHOUT_LOCKS
     ]
 }
 
