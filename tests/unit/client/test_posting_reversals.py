@@ -4,11 +4,11 @@ from typing import Any
 
 import pytest
 
-from postingengine import AsyncClient, Fault
-from postingengine.ids import IdBytes
+from postingengine import AsyncClient, Fault, InvalidItem, second_source_id
+from postingengine.ids import IdBytes, as_id
 from postingengine.v1 import posting_service_pb2 as messages
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferKind
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag, TransferKind
 from tests.support.clients.fakes import FakePosting, serving
 
 PAYMENT, A, B, C, D = (IdBytes(bytes([byte]) * 16) for byte in range(1, 6))
@@ -38,3 +38,30 @@ async def test_reversal_of_an_id_shared_by_two_transfers_requires_an_account() -
         await client.reverse(PAYMENT, debit=C)
         await client.reverse(PAYMENT, credit=B)
     assert [(record[16:32], record[32:48]) for (record,) in fake.batches] == [(C, D), (A, B)]
+
+
+class TwoLegs(FakePosting):
+    """Stores a chain of two legs, and records the ids that are looked up."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.legs, self.requested_ids = [stored(A, B), stored(C, B)], set[bytes]()
+        self.legs[0].transfer.flags.append(TransferFlag.TRANSFER_FLAG_LINKED)
+        self.legs[1].transfer.id, self.legs[1].leg = D, 1
+
+    async def GetTransfers(self, request: Any, _: Any) -> messages.GetTransfersResponse:  # noqa: N802
+        self.requested_ids.update(request.ids)
+        return messages.GetTransfersResponse(transfers=[{"stored": self.legs[0]}])
+
+    async def GetChain(self, *_: Any) -> messages.GetChainResponse:  # noqa: N802
+        return messages.GetChainResponse(legs=self.legs)
+
+
+async def test_reversal_of_a_first_leg_looks_up_no_unused_id_because_that_needs_every_group() -> None:
+    fake = TwoLegs()
+    async with serving(fake) as address, AsyncClient(address) as client:
+        await client.reverse(PAYMENT)
+        fake.legs[1].transfer.id = as_id(second_source_id(PAYMENT))
+        with pytest.raises(InvalidItem, match="several sources"):
+            await client.reverse(PAYMENT)
+    assert (fake.requested_ids, len(fake.batches)) == ({PAYMENT}, 1)
