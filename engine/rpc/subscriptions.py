@@ -66,4 +66,6 @@ class Subscriptions:
             publisher_task.result()
         finally:
             publisher_task.cancel()
+            # If the subscriber has left, a pending write can fail before the cancellation reaches it.
+            publisher_task.add_done_callback(lambda task: task.cancelled() or task.exception())
             self._open.discard(publisher_task)
