@@ -30,6 +30,10 @@ PROBE_INTERVAL_S: Final = 0.2
 SHORT_PROBE_S: Final = 0.5
 """The timeout of the probes that are sent while a replica's long probe is pending, because that probe may be lost."""
 SHORT_DEADLINE_S_MAX: Final = 3.0
+BLOCKED_GRACE_S: Final = 0.2
+"""How long a transfer that an outage blocks still waits, because a healthy group's transaction may decide it too."""
+DOWN_GROUP_BASE: Final = 1 << 32
+"""A step that an outage blocks is in doubt, and its response has this number plus the group in `position`."""
 WAITING_CALLS_MAX: Final = 256
 """The most calls that wait for one group that is down. This is a quarter of a client's read stream."""
 
@@ -148,6 +152,21 @@ class OutageDetector:
     def _wake_calls(self) -> None:
         self._changed.set()
         self._changed.clear()
+
+
+def has_blocked_wait_ended(since_s: float, deadline_s: float) -> bool:
+    """Return whether a transfer must stop waiting for an open transaction with a group that is down."""
+    is_short = deadline_s - since_s <= SHORT_DEADLINE_S_MAX
+    return is_short and asyncio.get_running_loop().time() >= since_s + BLOCKED_GRACE_S
+
+
+def build_blocked_fault(group: int) -> Fault:
+    """Return the fault of a transfer whose outcome depends on an open transaction with a group that is down."""
+    message = (
+        f"this request depends on a transfer that group {group} has not decided yet, and that group is down; retry "
+        "with the same ids"
+    )
+    return Fault(UNAVAILABLE, Reason.GROUP_UNREACHABLE, message, retry_after_ms=OUTAGE_RETRY_MS, group=group)
 
 
 def is_outage(fault: Fault) -> bool:

@@ -33,7 +33,7 @@ from engine.rpc.faults import (
     stale_placement,
     unavailable,
 )
-from engine.rpc.outages import OutageDetector, is_outage
+from engine.rpc.outages import DOWN_GROUP_BASE, OutageDetector, build_blocked_fault, has_blocked_wait_ended, is_outage
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -115,6 +115,8 @@ class TransactionDriver:
     _errors: tuple[Exception, ...] = ()
     _asked_groups: tuple[int, ...] = ()
     _stuck_since_s: float | None = None
+    _down_group: int | None = None
+    """The group whose outage blocks a step of the latest round, through another open transaction."""
     _sent_s, _pending_steps = 0.0, 0
     _has_news = _has_made_way = _is_reported = False
 
@@ -285,7 +287,12 @@ class TransactionDriver:
             return False
         else:
             left_s -= max(STUCK_PAUSE_S, 2 * (now_s - self._sent_s))
-            if left_s < 1e-6 or self.origin.is_cancelled:  # A shorter pause may not advance the clock.
+            is_over = left_s < 1e-6 or self.origin.is_cancelled  # A shorter pause may not advance the clock.
+            if self._down_group is not None and (
+                is_over or has_blocked_wait_ended(self._stuck_since_s, self.origin.deadline_s)
+            ):
+                raise CallFailed(after_unknown(build_blocked_fault(self._down_group)))
+            if is_over:
                 raise CallFailed(self._build_timeout_fault())
             self.lanes.background.hurry()
             pause_s = min(left_s, max(STUCK_PAUSE_S, (now_s - self._stuck_since_s) / STUCK_PAUSE_DIVISOR))
@@ -317,7 +324,7 @@ class TransactionDriver:
 
     def _send_round(self, commands: Sequence[StepCommand]) -> None:
         """Queue steps. Raises `CallFailed` before it queues any if a group is unknown, or too busy for new work."""
-        lanes, self._has_news = self.lanes, False
+        lanes, self._has_news, self._down_group = self.lanes, False, None
         for group in () if self.states or self.is_begun else self.own.groups:
             if (fault := lanes[group].overload_fault) is not None and not is_outage(fault):  # See `_wait_for_group`.
                 raise CallFailed(fault)
@@ -383,6 +390,8 @@ class TransactionDriver:
             self.context, self._has_news = self.context._replace(must_withdraw=True), True
         elif reply.flags & IN_DOUBT and not reply.reason:  # A recall may log the step later.
             self.has_lost_response = True
+        elif reply.flags & IN_DOUBT and reply.position >= DOWN_GROUP_BASE:
+            self._down_group = reply.position - DOWN_GROUP_BASE
         if error is not None:
             self._errors += (error,)
         return error is None

@@ -11,6 +11,7 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, doubts_plan
 from engine.core.formats.records import FOLLOWED, Words
 from engine.core.kernel.open_transactions import POSITION
+from engine.rpc.outages import DOWN_GROUP_BASE
 from engine.service.recovery.deadlocks import BlockerReport, write_blocker_report
 from engine.service.replica import Replica
 from engine.service.writing.in_doubt import accounts_in_doubt
@@ -28,7 +29,8 @@ BLOCKERS_MAX: Final = 32
 async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: StepResponses, caller: Caller) -> None:
     """Register the steps that are in doubt as waiting, and start the recovery of their blockers.
 
-    If the sender is a recovery worker, this also writes a `BlockerReport` into each of those steps' responses.
+    If the sender is a recovery worker, this also writes a `BlockerReport` into each of those steps' responses. A
+    router learns instead which of the steps wait for a group that is down.
     """
     machine, entries, now_ns = replica.machine, responses.entries, replica.now_ns()
     indexes = np.flatnonzero((entries["flags"] & IN_DOUBT != 0) & ~doubts_plan(entries))
@@ -63,6 +65,27 @@ async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: 
     if caller.is_recovery_worker:
         legs = record.rows[record.steps["first_row"][indexes] + entries["leg"][indexes]]
         await _report_blockers(replica, np.hstack((account_pairs, legs[:, FOLLOWED : FOLLOWED + 2])), entries, indexes)
+    elif replica.transaction_waiter.list_outages():
+        await _report_outages(replica, account_pairs, entries, indexes)
+
+
+async def _report_outages(
+    replica: Replica, account_pairs: Words, entries: npt.NDArray[np.void], indexes: npt.NDArray[np.int64]
+) -> None:
+    """Name the group that is down in each response at `indexes` whose accounts, shape (n, 4), wait for that group."""
+    machine, now_ns = replica.machine, replica.now_ns()
+
+    def find_blockers(pairs: Words) -> list[OpenReferences]:
+        row_pairs = machine.ledger_state.find_accounts(pairs.reshape(-1, 2)).reshape(-1, 2)
+        return [machine.open_queries.find_unresolved_on(rows[rows >= 0], now_ns) for rows in row_pairs]
+
+    distinct_pairs, numbers = np.unique(account_pairs, axis=0, return_inverse=True)
+    positions = list[int]()
+    for start in range(0, len(distinct_pairs), ACCOUNT_PAIRS_PER_JOB_MAX):
+        job = partial(find_blockers, distinct_pairs[start : start + ACCOUNT_PAIRS_PER_JOB_MAX])
+        outages = map(replica.transaction_waiter.find_outage, await replica.applier.run(job))
+        positions += [DOWN_GROUP_BASE + outage.group if outage else 0 for outage in outages]
+    entries["position"][indexes] = np.take(positions, numbers.reshape(-1))
 
 
 def _mask_prepared_elsewhere(record: StepRecord, group: int) -> Mask:

@@ -32,6 +32,7 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.replication.interface import NEVER_HEARD_S, LogStatus
 from engine.rpc.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavailable
+from engine.rpc.outages import build_blocked_fault, has_blocked_wait_ended
 from engine.rpc.texts import Texts
 from engine.service.recall.recalls import EXTENSION_S, UPGRADE_FAULT, Recalls
 from engine.service.recall.waits import RecallWait
@@ -265,7 +266,7 @@ class InDoubtResolver:
     ) -> bool:
         """Wait until a cross-group transaction on these accounts finishes or a retry is due, and return True.
 
-        At the deadline, give the blocked transfers a fault and return False.
+        At the deadline, or earlier in an outage, give the blocked transfers a fault and return False.
         """
         blockers, locked_accounts = await self._applier.run(
             lambda: (self._find_blockers(accounts), find_briefly_locked(self._machine, accounts, self._now_ns()))
@@ -278,8 +279,10 @@ class InDoubtResolver:
             and len(still_open) == len(blockers)
             and not retry_at_s <= now_s() < deadline_s - RETRY_DELAY_S_MIN
         ):
-            if now_s() >= deadline_s:
-                submission.fail_rows(rows, _build_undecided_fault(still_open))
+            outage = self._waiter.find_outage(still_open)
+            if now_s() >= deadline_s or (outage and has_blocked_wait_ended(since_s, deadline_s)):
+                fault = build_blocked_fault(outage.group) if outage else _build_undecided_fault(still_open)
+                submission.fail_rows(rows, fault)
                 return False
             still_open = await self._waiter.wait_until_finished(
                 still_open, min(deadline_s, now_s() + PARTIAL_PROGRESS_RETRY_S)

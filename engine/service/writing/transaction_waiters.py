@@ -160,14 +160,19 @@ class TransactionWaiter:
             names = f"group {groups[0]} has" if len(groups) == 1 else f"groups {', '.join(map(str, groups))} have"
             raise CallFailed(deadline_passed(_STILL_OPEN_MESSAGE.format(names))._replace(group=groups[0]))
 
-    def _admit(self, chains: OpenReferences, deadline_s: float) -> AbstractContextManager[None]:
-        """Count a request as waiting for a group that is down, if its transactions need such a group."""
+    def find_outage(self, chains: OpenReferences) -> OutageDetector | None:
+        """Return the detector of a group that is down and that one of the transactions needs, or None."""
         if not (outages := self.list_outages()):
-            return nullcontext()
+            return None
         awaited = [outage for outage in outages if outage.group in chains[:, 2]]
         if not awaited and not ((chains[:, 0] >= 0) & (chains[:, 3] < self._now_ns() - STUCK_AGE_NS)).any():
+            return None
+        return (awaited or outages)[0]
+
+    def _admit(self, chains: OpenReferences, deadline_s: float) -> AbstractContextManager[None]:
+        """Count a request as waiting for a group that is down, if its transactions need such a group."""
+        if (outage := self.find_outage(chains)) is None:
             return nullcontext()
-        outage = (awaited or outages)[0]
         message = _STILL_OPEN_MESSAGE.format(f"group {outage.group} has")
         return outage.admit(deadline_s, outage.build_fault()._replace(message=message))
 
