@@ -50,7 +50,7 @@ from router.request_context import (
 )
 from router.split.balance_batches import SplitBalanceBatch, can_share_snapshot
 from router.split.buckets import BucketManager
-from router.split.partial_reads import PartialBucketReader
+from router.split.partial_reads import PartialBucketReader, suggest_partial_read
 from router.split.reads import (
     BucketReading,
     SplitAccountReader,
@@ -183,7 +183,7 @@ class ReadHandlers:
         _check_item_count(query.ids)
         if query.return_partial_success and query.consistency.HasField("stale"):
             return api.GetAccountsResponse(accounts=await self._read_reachable_buckets(query, caller))
-        early_read = None
+        early_read, is_stale = None, query.consistency.HasField("stale")
         if split_accounts := [account for account in query.ids if self.is_in_split_map(account)]:
             call_group, deadline_s = self.bind_caller(caller), caller.deadline_s
             early_read = asyncio.create_task(
@@ -191,9 +191,17 @@ class ReadHandlers:
             )
         try:
             responses = await self._read_accounts(query, caller, early_read)
+        except CallFailed as error:
+            if is_stale and split_accounts:
+                raise CallFailed(suggest_partial_read(error.fault)) from error
+            raise
         finally:
             if early_read is not None:
                 early_read.cancel()
+        for account, response in zip(query.ids, responses, strict=True) if is_stale else ():
+            is_failed_split = response.HasField("fault") and self.is_in_split_map(account)
+            if is_failed_split and (fault := faults.fault_from_status(response.fault)):
+                response.fault.CopyFrom(faults.fault_to_status(suggest_partial_read(fault)))
         return api.GetAccountsResponse(accounts=responses)
 
     async def _read_reachable_buckets(

@@ -1,19 +1,42 @@
-"""Serves a stale read of split accounts from the buckets that can be reached, and names the missing groups."""
+"""Serves a stale read of split accounts from the buckets that can be reached, and names the missing groups.
+
+Moves between buckets cancel out only in the sum of all buckets, so a partial sum must include the share accounts. The
+two groups of a move book it at different moments, and they are read at different moments too. The reader therefore
+takes the money that has moved in from one reading, and the money that has left or is prepared to leave from the next
+reading. Money in transit can be omitted, but is never counted twice.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from typing import Final
 
 from engine.rpc.faults import Fault, fault_to_status, with_item_index
-from postingengine.v1.account_pb2 import AccountAnswer, Balances
+from engine.rpc.message_codec import encode_available
+from engine.rpc.reads.near_replicas import reading_from_leaders
+from postingengine.amounts import int128, signed, unsigned
+from postingengine.v1.account_pb2 import ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS, AccountAnswer, Balances
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.types_pb2 import Consistency
-from router.reading.fan_out import SLOW_GROUP_WAIT_S, CallerContext, CallGroup, gather_responses, separate_faults
+from router.reading.fan_out import (
+    SLOW_GROUP_WAIT_S,
+    UNAVAILABLE_CODES,
+    CallerContext,
+    CallGroup,
+    gather_responses,
+    separate_faults,
+)
 from router.replicas import now_s
 from router.split.buckets import BucketManager
 from router.split.reads import is_bucket, set_staleness_to_oldest, sum_balances
 
+READINGS_MAX: Final = 4
+"""The buckets are read until two consecutive readings agree, or this many times."""
+_IDS_PER_REQUEST: Final = 4096
+"""This is even, so that one response has both rows of a bucket."""
 _STALE: Final = Consistency(stale=Consistency.Stale())
+
+_Reading = dict[int, list[AccountAnswer]]
+"""Each group's responses, in which every account's head is followed by its share account."""
 
 
 class PartialBucketReader:
@@ -28,11 +51,10 @@ class PartialBucketReader:
         """Return the response for each item of the request. Raises `CallFailed` if accounts have moved."""
         accounts, responses = list(account_by_item.values()), dict[int, AccountAnswer]()
         heads = await gather_responses({group: self._read_group(group, accounts) for group in groups})
-        moves = list[dict[bytes, Balances]]()
-        if missing := separate_faults(heads)[1]:  # The moves between buckets cancel out only in the sum of all buckets.
-            requests = {group: self._read_moves(group, accounts) for group in heads if group not in missing}
-            moves, later_faults = separate_faults(await gather_responses(requests))
-            missing |= later_faults
+        earlier, later = _Reading(), _Reading()
+        if missing := separate_faults(heads)[1]:
+            earlier, later = await self._read_with_shares(heads.keys() - missing.keys(), accounts, missing)
+            heads.update({group: rows[::2] for group, rows in later.items()})
         for index, (item, account) in enumerate(account_by_item.items()):
             buckets = {
                 group: results[index]
@@ -49,7 +71,10 @@ class PartialBucketReader:
                 )
                 continue
             response = responses[item] = deepcopy(buckets.get(home) or buckets[min(buckets)])
-            moved = [by_account[account] for by_account in moves]
+            moved = [
+                _compute_moved(response, earlier[group][2 * index + 1], later[group][2 * index + 1])
+                for group in buckets.keys() & later.keys()
+            ]
             response.state.balances.CopyFrom(sum_balances([head.state.balances for head in buckets.values()], moved))
             response.missing.extend(sorted(missing))
             set_staleness_to_oldest(response.read_at, buckets.values())
@@ -58,13 +83,59 @@ class PartialBucketReader:
     def _choose_deadline_s(self) -> float:
         return now_s() + min(SLOW_GROUP_WAIT_S, (self._caller.deadline_s - now_s()) / 2)
 
-    async def _read_group(self, group: int, ids: Iterable[bytes]) -> Sequence[AccountAnswer]:
+    async def _read_group(self, group: int, ids: Sequence[bytes]) -> list[AccountAnswer]:
         call_group = self._bind_caller(self._caller._replace(deadline_s=self._choose_deadline_s()))
-        request = GetAccountsRequest(ids=ids, consistency=_STALE, with_buckets=True)
-        return (await call_group("GetAccounts", group, request, GetAccountsResponse)).accounts
+        responses = list[AccountAnswer]()
+        for start in range(0, len(ids), _IDS_PER_REQUEST):
+            request = GetAccountsRequest(
+                ids=ids[start : start + _IDS_PER_REQUEST], consistency=_STALE, with_buckets=True
+            )
+            responses += (await call_group("GetAccounts", group, request, GetAccountsResponse)).accounts
+        return responses
 
-    async def _read_moves(self, group: int, accounts: Sequence[bytes]) -> dict[bytes, Balances]:
-        """Return the balances of the share accounts, which book the moves to and from a group's buckets."""
-        reports = await self._buckets.read_group(group, accounts, self._choose_deadline_s())
-        shares = await self._read_group(group, [report.share_id for report in reports])
-        return {account: share.state.balances for account, share in zip(accounts, shares, strict=True)}
+    async def _read_with_shares(
+        self, groups: set[int], accounts: Sequence[bytes], missing: dict[int, Fault]
+    ) -> tuple[_Reading, _Reading]:
+        """Return two consecutive readings, and add the groups that fail to `missing`."""
+        ids_by_group = dict[int, list[bytes]]()
+
+        async def read(group: int) -> list[AccountAnswer]:
+            if group not in ids_by_group:
+                reports = await self._buckets.read_group(group, accounts, self._choose_deadline_s())
+                ids_by_group[group] = [
+                    id for account, report in zip(accounts, reports, strict=True) for id in (account, report.share_id)
+                ]
+            with reading_from_leaders():  # A follower may not have applied the prepare of a move.
+                return await self._read_group(group, ids_by_group[group])
+
+        earlier, later = _Reading(), _Reading()
+        for _ in range(READINGS_MAX):
+            results = await gather_responses({group: read(group) for group in sorted(groups - missing.keys())})
+            missing.update(separate_faults(results)[1])
+            earlier, later = later, {group: rows for group, rows in results.items() if not isinstance(rows, Fault)}
+            if _list_balances(earlier) == _list_balances(later):
+                break
+        return earlier, later
+
+
+def suggest_partial_read(fault: Fault) -> Fault:
+    """Return the fault of a stale read of a split account, with advice if a group was unavailable."""
+    if fault.code not in UNAVAILABLE_CODES:
+        return fault
+    return fault._replace(message=f"{fault.message}; a partial read returns this split account's reachable buckets")
+
+
+def _list_balances(reading: _Reading) -> list[Balances]:
+    return [row.state.balances for group in sorted(reading) for row in reading[group]]
+
+
+def _compute_moved(head: AccountAnswer, earlier_share: AccountAnswer, later_share: AccountAnswer) -> Balances:
+    """Return the net amount that has moved into a bucket, without any money that another bucket may still report."""
+    limits_credits = ACCOUNT_FLAG_CREDITS_MUST_NOT_EXCEED_DEBITS in head.state.account.flags
+    earlier_inflow, later_inflow = (
+        unsigned(balances.debits_posted if limits_credits else balances.credits_posted)
+        for balances in (earlier_share.state.balances, later_share.state.balances)
+    )
+    # The available amount excludes the moves that are prepared to leave.
+    moved = signed(later_share.state.balances.available) - (later_inflow - earlier_inflow)
+    return Balances(balance=int128(-moved if limits_credits else moved), available=encode_available(moved))

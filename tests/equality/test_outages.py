@@ -8,10 +8,12 @@ import pytest
 
 from engine.rpc import outages
 from engine.rpc.faults import Fault, Logged, fault_from_rpc_error, fault_from_status
+from postingengine.amounts import signed
 from postingengine.finding import transfers_request
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from router.posting.dispatch import RUN_ROWS_MIN
+from router.split import partial_reads
 from tests.equality.acts import read_lines
 from tests.equality.cluster import ROUTER, Layout
 from tests.equality.play import id_of, outcome_of, transfers_of
@@ -164,6 +166,26 @@ def test_money_that_was_prepared_before_the_outage_stays_reserved_and_its_reads_
     assert lived(LAYOUT, "", scenario) == 5
 
 
+@pytest.mark.parametrize("payee", ["stays", "h"], ids=["in one group", "across groups"])
+def test_payment_that_depends_on_an_open_transaction_gets_the_outage_fault_unless_it_can_wait(payee):
+    async def scenario(caller):
+        await take_down(caller, "frozen", post("post wallet b 30 id=open"))
+        await asyncio.sleep(10)
+        request = post(f"post wallet {payee} 90 id=blocked")
+        for request.shared in (True, False):
+            result = await asyncio.wait_for(call(caller, request), ATTEMPT_S / 3)
+            fault = result if isinstance(result, Fault) else fault_from_status(result.results[0].fault)
+            assert (outages.is_outage(fault), fault.group) == (True, VICTIM)
+        assert outcome_of(*(await call(caller, post(f"post wallet {payee} 5 id=covered"))).results) == "POSTED"
+        waiting = asyncio.create_task(call(caller, request, 30))
+        await asyncio.sleep(6)
+        await bring_back(caller, "frozen")
+        return outcome_of(*(await waiting).results)
+
+    layout = LAYOUT._replace(homes=(*LAYOUT.homes, ("wallet", 1)))
+    assert lived(layout, "account wallet limit=debits\npost a wallet 100 id=funds", scenario) == "INSUFFICIENT_FUNDS"
+
+
 def test_ledgers_are_read_from_a_group_that_is_up():
     async def scenario(caller):
         await take_down(caller, "frozen")
@@ -242,12 +264,47 @@ def test_partial_read_reports_the_money_in_the_reachable_buckets(account):
         assert (shop.missing, shop.state.balances.balance.low) == ([VICTIM], sum(buckets[1:]))
         assert (payer.missing, payer.state.balances.debits_under_way.low) == ([], 5)
         assert shop.state.balances.HasField("credits_under_way")
-        request.consistency.Clear()
         del request.ids[1:]
-        result = await call(caller, request)
-        assert (result if isinstance(result, Fault) else fault_from_status(result.accounts[0].fault)).group == VICTIM
+        for is_stale in (True, False):
+            request.return_partial_success = not is_stale
+            result = await call(caller, request)
+            fault = result if isinstance(result, Fault) else fault_from_status(result.accounts[0].fault)
+            assert (fault.group, "partial read" in fault.message) == (VICTIM, is_stale)
+            request.consistency.Clear()
 
     lived(layout, history, scenario)
+
+
+@pytest.mark.parametrize(
+    ("slow_group", "readings_max"), [(1, partial_reads.READINGS_MAX), (2, 2)], ids=["late commit", "late read"]
+)
+@pytest.mark.parametrize(("limit", "sign"), [("debits", 1), ("credits", -1)])
+def test_partial_read_never_counts_a_move_between_buckets_twice(limit, sign, slow_group, readings_max, monkeypatch):
+    monkeypatch.setattr(partial_reads, "READINGS_MAX", readings_max)
+    sale, payout = (" ".join(accounts[::sign]) for accounts in (["a", "shop"], ["shop", "h"]))
+    request = api.GetAccountsRequest(ids=[id_of("shop")], consistency={"stale": {}}, return_partial_success=True)
+
+    async def scenario(caller):
+        async def call_after(delay_s, request):
+            await asyncio.sleep(delay_s)
+            return await call(caller, request, 30)
+
+        async def deliver_late(sender, address, *arguments, send=caller.cluster.wire.call):
+            if address == caller.cluster.nodes[slow_group].address and (sender == ROUTER) == (slow_group == 2):
+                await asyncio.sleep(0.05)  # The steps reach the source late, or the reads reach the destination late.
+            return await send(sender, address, *arguments)
+
+        await take_down(caller, "frozen")
+        caller.cluster.wire.call = deliver_late
+        reads = [call_after(index / 30, request) for index in range(50)]
+        payment, *responses = await asyncio.gather(call_after(0.2, post(f"post {payout} 10 id=out")), *reads)
+        assert outcome_of(*payment.results) == "POSTED"
+        return [response.accounts[0].state.balances for response in responses]
+
+    layout = LAYOUT._replace(homes=(*LAYOUT.homes, ("shop", 1)))
+    balances = lived(layout, f"account shop limit={limit}\nsplit shop\npost {sale} 100 id=sale\nwait 1", scenario)
+    for amounts in ([sign * signed(item.balance) for item in balances], [signed(item.available) for item in balances]):
+        assert (amounts[0], max(amounts), amounts[-1]) == (100, 100, 90)
 
 
 def test_split_shop_is_paid_and_pays_out_while_its_home_group_is_down():
