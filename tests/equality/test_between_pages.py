@@ -518,13 +518,19 @@ def test_cross_group_lookup_never_shows_a_commit_with_its_reservation_open() -> 
 
 def test_chunked_transfer_lookup_in_one_group_is_a_consistent_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
-        caller.interrupt(monkeypatch, transfers, "_read_chunk", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p")
-        chunk_readers = iter((read_chunk, transfers._read_chunk))  # Only the second chunk is interrupted.
-        monkeypatch.setattr(transfers, "_read_chunk", lambda *arguments: call(next(chunk_readers), *arguments))
+        caller.interrupt(
+            monkeypatch, transfers, "encode_current_transfers", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p"
+        )
+        chunk_readers = iter((read_chunk, transfers.encode_current_transfers))  # Interrupt the second.
+        monkeypatch.setattr(
+            transfers,
+            "encode_current_transfers",
+            lambda *arguments, **options: call(next(chunk_readers), *arguments, **options),
+        )
         request = GetTransfersRequest(ids=map(id_of, ("t", "p", "v", "r", "paid")))
         return [caller._stored(one.stored) for one in (await caller.ask(request, GetTransfersResponse)).transfers]
 
-    read_chunk = transfers._read_chunk
+    read_chunk = transfers.encode_current_transfers
     beginning = "reserve a h 5 id=t\npost a h 2 id=p\nreserve a h 3 id=t2\nrelease a h id=r of=t2"
     with mock.patch.object(transfers, "IDS_PER_JOB_MAX", 4), mock.patch.object(transfer_batches, "SHORT_IDS_MAX", 4):
         told = lived(Layout(1), beginning, live)

@@ -5,7 +5,7 @@ from pathlib import Path
 COMMANDS = (
     *("describe", "settings", "roles list", "groups list", "groups advise", "ledgers", "day list"),
     *("subscriptions list", "subscriptions forget nobody", "day report 2026-01-01", "day calendar", "day close"),
-    *("split 7", "merge 7", "ledgers rename USD USX", "roles revoke client/nobody post"),
+    *("split 7", "merge 7", "route-chains", "ledgers rename USD USX", "roles revoke client/nobody post"),
     *("audit", "reconcile", "open", "hot", "top --once", "targets FOLDER/targets.json", "certs --revoke client/nobody"),
     *("lead a", "lead b", "replicas a b", "replicas a", "ledgers add GBP:2", "roles grant me admin"),
     *("upgrade --check", "upgrade", "up --reload", "promote", "backup FOLDER/archive"),

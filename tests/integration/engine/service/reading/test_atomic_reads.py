@@ -14,6 +14,7 @@ from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.formats.records import Kind
 from engine.rpc.faults import fault_from_rpc_error
+from engine.service.reading import snapshot_reads
 from engine.service.recovery.worker import RecoveryWorker
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, TransferEvent
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest, ListEntriesRequest
@@ -69,11 +70,18 @@ def nobody_drives(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("nobody_drives")
-async def test_read_waits_for_in_flight_transfers_but_ignores_later_ones(
-    tmp_path: Path,
+async def test_read_waits_for_in_flight_transfers_at_most_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    is_snapshot_waiting, read_accounts = asyncio.Event(), snapshot_reads.read_accounts
+
+    def read_and_report(replica, *arguments):
+        replica.transaction_waiter.on_next_wait[is_snapshot_waiting.set] = None
+        return read_accounts(replica, *arguments)
+
+    monkeypatch.setattr(snapshot_reads, "read_accounts", read_and_report)
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
-        first, second = groups.chain(1), groups.chain(2)
+        first, second, third = map(groups.chain, (1, 2, 3))
         await groups.reserve(first)
         reads = [
             asyncio.create_task(groups.balance(0, groups.debit)),
@@ -85,9 +93,13 @@ async def test_read_waits_for_in_flight_transfers_but_ignores_later_ones(
         await groups.reserve(second)
         decided = await decide(groups, first)
         await groups.send(0, StepCommand(Step.COMMIT, 0, first, (5,)), record=told(first, decided))
+        await is_snapshot_waiting.wait()  # The second transfer may have been decided before the first one.
+        assert not reads[0].done()
+        await groups.reserve(third)
+        await groups.send(0, StepCommand(Step.RELEASE, 0, second))
         assert await reads[0] == (-5, 0)
         assert not reads[1].done() or reads[1].result() == -5
-        await groups.send(0, StepCommand(Step.RELEASE, 0, second))
+        await groups.send(0, StepCommand(Step.RELEASE, 0, third))
         assert await reads[1] == -5
 
 

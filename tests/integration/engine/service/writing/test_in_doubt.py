@@ -94,5 +94,5 @@ def test_ordered_log_record_is_needed_only_while_funds_may_await_a_cross_group_d
         story.wait(0.5)
     machine: Any = SimpleNamespace(ledger_state=story.twins.ledger_state, head=SimpleNamespace(term=1))
     status: Any = SimpleNamespace(term=1 + (reason == "term"), peers=())
-    in_doubt = InDoubtResolver(machine, machine, machine, machine, lambda: story.now, machine)
+    in_doubt = InDoubtResolver(machine, machine, machine, machine, lambda: story.now, machine, machine)
     assert in_doubt.needs_ordered_record(lambda: status, reason == "steps") == (reason != "none")
