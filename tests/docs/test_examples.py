@@ -71,8 +71,8 @@ def start_for(cluster: ExampleCluster, examples: list[Example]) -> None:
         cluster.start()
 
 
-def salted_id(salt: int, name: str) -> UUID:
-    return NameId(id_of_name(f"{salt}/{name}").bytes, name)
+def salted_id(salt: int, name: str, key: str | None = None) -> UUID:
+    return NameId(id_of_name(f"{salt}/{name}", key=key and f"{salt}/{key}").bytes, name)
 
 
 @pytest.mark.long
