@@ -150,7 +150,8 @@ class ContestGenerator:
         pairs = list(zip(ring, ring[1:] + ring[:1], strict=True)) * rng.choice((1, 1, 2))
         chains = [self._pay(*pair, theme if rng.random() < 0.85 else None) for pair in pairs]
         if Feature.BATCHES in self._features and rng.random() < 0.25:
-            return Contest([], [[Batch(tuple(chains[:2]))], *([build_request(*chain)] for chain in chains[2:])])
+            requests = [Batch(tuple(chains[:2])), *(build_request(*chain) for chain in chains[2:])]
+            return Contest([], [[request] for request in requests])
         return Contest([], [[build_request(*chain)] for chain in chains])
 
     def _pay(self, payer: str, payee: str, theme: Theme | None = None) -> Chain:
