@@ -390,7 +390,7 @@ class TransactionDriver:
             self.context, self._has_news = self.context._replace(must_withdraw=True), True
         elif reply.flags & IN_DOUBT and not reply.reason:  # A recall may log the step later.
             self.has_lost_response = True
-        elif reply.flags & IN_DOUBT and reply.position >= DOWN_GROUP_BASE:
+        elif reply.flags & IN_DOUBT and DOWN_GROUP_BASE <= reply.position < 2 * DOWN_GROUP_BASE:
             self._down_group = reply.position - DOWN_GROUP_BASE
         if error is not None:
             self._errors += (error,)
