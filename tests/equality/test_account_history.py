@@ -138,15 +138,12 @@ def test_only_declined_payments_are_listed(leaders, monkeypatch):
         list_transfers = search.list_transfers
 
         async def ignore_filter(*arguments):
-            with monkeypatch.context() as patch:
-                patch.setattr(
-                    search, "parse_transfer_criteria", lambda query: parse(query)._replace(only_refusals=False)
-                )
-                response = await list_transfers(*arguments)
+            response = await list_transfers(*arguments)
             response.has_only_refusals = False
             return response
 
         parse = search.parse_transfer_criteria
+        monkeypatch.setattr(search, "parse_transfer_criteria", lambda query: parse(query)._replace(only_refusals=False))
         monkeypatch.setattr("engine.service.reading.list_batches.list_transfers", ignore_filter)
 
     async def test(player: Player) -> None:
