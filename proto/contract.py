@@ -56,8 +56,8 @@ verifies this version.
 """
 GO_FOLDER: Final = ROOT / "client" / "go" / "v1"
 GO_PLUGINS: Final = ("protoc-gen-go", "protoc-gen-go-grpc")
-GO_SERVICE_FILE: Final = PACKAGE / "posting_service.proto"
-"""The Go module holds the code of this file and its imports, and leaves out the admin service."""
+GO_SERVICE_FILES: Final = (PACKAGE / "posting_service.proto", PACKAGE / "admin_service.proto")
+"""The Go module holds the code of these files and their imports."""
 GO_PROTOC_VERSION_PATTERN: Final = re.compile(r"^// (\t|- )protoc +\S+\n", re.MULTILINE)
 
 
@@ -163,9 +163,9 @@ def find_missing_go_plugins() -> list[str]:
 
 
 def generate_go(contract: Path) -> dict[str, str]:
-    """Return the Go code of the posting service and its messages, by file name."""
+    """Return the Go code of the services and their messages, by file name."""
     imports = {file.name: file.dependency for file in descriptors(contract)}
-    names = [GO_SERVICE_FILE.as_posix()]
+    names = [path.as_posix() for path in GO_SERVICE_FILES]
     for name in names:
         names.extend(imported for imported in imports[name] if imported in imports and imported not in names)
     with tempfile.TemporaryDirectory() as folder:

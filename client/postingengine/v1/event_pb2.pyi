@@ -58,7 +58,7 @@ class GroupPosition(_message.Message):
     def __init__(self, group: _Optional[int] = ..., position: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class SubscribeRequest(_message.Message):
-    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals")
+    __slots__ = ("groups", "begin", "from_time", "ledgers", "accounts", "kinds", "codes", "with_refusals", "entries")
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     FROM_TIME_FIELD_NUMBER: _ClassVar[int]
@@ -67,6 +67,7 @@ class SubscribeRequest(_message.Message):
     KINDS_FIELD_NUMBER: _ClassVar[int]
     CODES_FIELD_NUMBER: _ClassVar[int]
     WITH_REFUSALS_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
     groups: _containers.RepeatedScalarFieldContainer[int]
     begin: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     from_time: int
@@ -75,7 +76,8 @@ class SubscribeRequest(_message.Message):
     kinds: _containers.RepeatedScalarFieldContainer[EventKind]
     codes: _containers.RepeatedScalarFieldContainer[int]
     with_refusals: bool
-    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ...) -> None: ...
+    entries: bool
+    def __init__(self, groups: _Optional[_Iterable[int]] = ..., begin: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., from_time: _Optional[int] = ..., ledgers: _Optional[_Iterable[int]] = ..., accounts: _Optional[_Iterable[bytes]] = ..., kinds: _Optional[_Iterable[_Union[EventKind, str]]] = ..., codes: _Optional[_Iterable[int]] = ..., with_refusals: _Optional[bool] = ..., entries: _Optional[bool] = ...) -> None: ...
 
 class KeepPlaceRequest(_message.Message):
     __slots__ = ("subscription", "action", "instance", "places", "ledgers")
@@ -163,7 +165,7 @@ class EventControls(_message.Message):
     def __init__(self, event: _Optional[int] = ..., changes: _Optional[_Union[_account_pb2.ControlChanges, _Mapping]] = ...) -> None: ...
 
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -178,6 +180,8 @@ class SubscribeResponse(_message.Message):
     BOOKED_FIELD_NUMBER: _ClassVar[int]
     CUTOVERS_FIELD_NUMBER: _ClassVar[int]
     CONTROLS_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    SIDES_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -192,4 +196,6 @@ class SubscribeResponse(_message.Message):
     booked: _containers.RepeatedCompositeFieldContainer[BookingTime]
     cutovers: _containers.RepeatedCompositeFieldContainer[GroupPosition]
     controls: _containers.RepeatedCompositeFieldContainer[EventControls]
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ...) -> None: ...
+    entries: bool
+    sides: bytes
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ...) -> None: ...

@@ -49,20 +49,22 @@ class UpdateAccountsResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[_account_pb2.AccountResult, _Mapping]]] = ..., log_indexes: _Optional[_Iterable[_Union[_types_pb2.GroupLogIndex, _Mapping]]] = ...) -> None: ...
 
 class PostTransfersRequest(_message.Message):
-    __slots__ = ("transfers", "packed", "attempt", "shared", "texts", "with_balances")
+    __slots__ = ("transfers", "packed", "attempt", "shared", "texts", "with_balances", "strict_order")
     TRANSFERS_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     SHARED_FIELD_NUMBER: _ClassVar[int]
     TEXTS_FIELD_NUMBER: _ClassVar[int]
     WITH_BALANCES_FIELD_NUMBER: _ClassVar[int]
+    STRICT_ORDER_FIELD_NUMBER: _ClassVar[int]
     transfers: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.Transfer]
     packed: bytes
     attempt: int
     shared: bool
     texts: _containers.RepeatedCompositeFieldContainer[_transfer_pb2.PackedText]
     with_balances: bool
-    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.Transfer, _Mapping]]] = ..., packed: _Optional[bytes] = ..., attempt: _Optional[int] = ..., shared: _Optional[bool] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., with_balances: _Optional[bool] = ...) -> None: ...
+    strict_order: bool
+    def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.Transfer, _Mapping]]] = ..., packed: _Optional[bytes] = ..., attempt: _Optional[int] = ..., shared: _Optional[bool] = ..., texts: _Optional[_Iterable[_Union[_transfer_pb2.PackedText, _Mapping]]] = ..., with_balances: _Optional[bool] = ..., strict_order: _Optional[bool] = ...) -> None: ...
 
 class PostTransfersResponse(_message.Message):
     __slots__ = ("results", "packed_results", "faults", "log_indexes", "packed_moved")
