@@ -7,13 +7,14 @@ import json
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from enum import Enum
 from typing import Any, Final, TypeVar
 
 import click
 from rich.cells import cell_len
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
 from rich.table import Table
 from rich.text import Text
 
@@ -158,16 +159,18 @@ def progress_bar(label: str, unit: str = "transfers") -> Progress:
     """Return a progress bar on standard error that counts `unit`. The bar is shown only on a terminal."""
     columns = (TextColumn(label), BarColumn(), MofNCompleteColumn(), TextColumn(unit), TimeElapsedColumn())
     console = Console(stderr=True)
-    return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    time_left = (TextColumn("elapsed,"), TimeRemainingColumn(), TextColumn("left"))
+    return Progress(*columns, *time_left, console=console, transient=True, disable=not console.is_terminal)
 
 
 @contextmanager
 def report_progress(label: str, total: int | None, unit: str = "transfers") -> Iterator[Callable[[int], None]]:
-    """Show a progress bar, or periodic progress lines if standard error is not a terminal.
+    """Show a progress bar, or periodic progress lines if standard error is not a terminal, with the time left.
 
     Yields a function to call with the number of newly completed items. `total` is None if it is unknown.
     """
-    done_count, reported_s = 0, time.monotonic()
+    done_count = 0
+    began_s = reported_s = time.monotonic()
 
     def advance(more: int) -> None:
         nonlocal done_count, reported_s
@@ -175,11 +178,18 @@ def report_progress(label: str, total: int | None, unit: str = "transfers") -> I
         bar.advance(task, more)
         if bar.disable and time.monotonic() - reported_s >= PROGRESS_LINE_INTERVAL_S:
             reported_s = time.monotonic()
-            click.echo(f"{label}: {done_count}{'' if total is None else f' of {total}'} {unit}", err=True)
+            time_left = _format_time_left(done_count, total, reported_s - began_s)
+            click.echo(f"{label}: {done_count}{'' if total is None else f' of {total}'} {unit}{time_left}", err=True)
 
     with progress_bar(label, unit) as bar:
         task = bar.add_task("", total=total)
         yield advance
+
+
+def _format_time_left(done_count: int, total: int | None, elapsed_s: float) -> str:
+    """Format the time left at the average rate so far, as the end of a line. Empty if unknown or under a second."""
+    left_s = int(elapsed_s * (total - done_count) / done_count) if total and done_count else 0
+    return f", about {timedelta(seconds=left_s)} left" if left_s > 0 else ""
 
 
 # Descriptions of outcomes, faults and exit codes, which are read from their docstrings in the source.
