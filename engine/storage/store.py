@@ -41,6 +41,7 @@ from engine.storage.environment import (
 )
 from engine.storage.ids.run_store import IdRunStore
 from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA, decode_block
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import (
     Journal,
     JournalHead,
@@ -212,6 +213,13 @@ class Store:
     def note_applied_rows(self, rows: Words) -> None:
         """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
         self.account_metadata.texts.add_rows(rows, self.texts)
+
+    def append_spans(self, spans: Sequence[BlockSpan]) -> None:
+        """Write verified blocks that no state machine has applied to this store, in one synced transaction."""
+        if spans:
+            last = spans[-1].last_header
+            head = JournalHead(last.log_index, last.term, last.end_position, last.hash)
+            self.append_archived([block for span in spans for block in span.packed_blocks()], head)
 
     def append_archived(self, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
         """Write journal blocks that no state machine has applied to this store, and the journal's new end."""

@@ -24,6 +24,7 @@ from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.object_stores import MissingOrForbidden
 from engine.storage.cold.records import Boundary
 from engine.storage.files import sync_folder, write_durably
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import Journal
 
 PREFIX_FILE: Final = "cold-objects"
@@ -127,8 +128,8 @@ def read_cold_location(archive: Path) -> ColdHistoryConfig:
     return config if is_bucket else msgspec.structs.replace(config, location=str(archive / config.location))
 
 
-def fetch_cold_blocks(archive: Path, group: ArchivedGroup, after_log_index: int = 0) -> Iterator[tuple[str, bytes]]:
-    """Yield each block of a group's cold prefix after a log index, with its object's name.
+def fetch_cold_spans(archive: Path, group: ArchivedGroup, after_log_index: int = 0) -> Iterator[tuple[str, BlockSpan]]:
+    """Yield the blocks of a group's cold prefix after a log index, with their object's name.
 
     The caller must verify the hash chain. Raises `EngineStopped`.
     """
@@ -153,4 +154,4 @@ def fetch_cold_blocks(archive: Path, group: ArchivedGroup, after_log_index: int 
             data = b""
         problem = f"the archive needs the object {name} in {storage.config.location}, which is missing or damaged"
         require(matches_name(name, data), ExitCode.DATA_DAMAGED, f"{problem}: {advice}")
-        yield from ((name, block) for header, block in unpack_object(data) if header.log_index > after_log_index)
+        yield from ((name, later) for span in unpack_object(data) if (later := span.after(after_log_index)))

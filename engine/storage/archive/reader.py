@@ -1,9 +1,8 @@
 """Reads an archive, verifying each block against the previous block and the last block against the manifest."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -11,25 +10,23 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.log_record import read_encoded_marks, read_record_kind
+from engine.core.formats.log_record import RecordKind, read_encoded_marks, read_record_kind
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import NS_PER_US, format_timestamp
-from engine.storage.archive.cold_prefix import fetch_cold_blocks, read_prefix
+from engine.storage.archive.block_files import read_file_span
+from engine.storage.archive.cold_prefix import fetch_cold_spans, read_prefix
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
 from engine.storage.archive.partial_commits import OpenPartialCommits, mask_partial_commits
 from engine.storage.archive.tail import TailRecord, Tails, decode_cutover, decode_tail_record, read_tail
 from engine.storage.journal.block import (
-    HEADER_BYTES,
     BlockDamaged,
     BlockHeader,
     check_block,
     decode_block,
-    peek_header,
-    peek_length,
-    view_block_rows,
 )
+from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.step_rows import carries_remote_time, decode_block_steps, read_remote_times
 
@@ -38,40 +35,56 @@ _USE_ANOTHER_COPY: Final = "use another copy of the archive"
 
 
 def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
+    """Yield the blocks of `read_spans` one by one."""
+    return _split_spans(read_spans(archive, group, until_ns))
+
+
+def read_held_blocks(archive: Path, group: ArchivedGroup) -> BlockIterator:
+    """Yield the blocks of `read_held_spans` one by one."""
+    return _split_spans(read_held_spans(archive, group))
+
+
+def _split_spans(spans: Iterable[BlockSpan]) -> BlockIterator:
+    return ((span.header(index), bytes(span.encoded(index))) for span in spans for index in range(len(span)))
+
+
+def read_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
     """Yield a group's archived journal blocks up to `until_ns`, or all if it is None, verifying each block.
 
     Any cold prefix is fetched from cold storage. Raises `EngineStopped`.
     """
     previous_head = JournalHead()
-    for name, data in fetch_cold_blocks(archive, group):
-        header = verify_next_block(data, previous_head, f"the cold object {name}")
-        if until_ns is not None:
-            if header.timestamp_ns > until_ns:
+    for name, fetched in fetch_cold_spans(archive, group):
+        for span in verify_next_span(fetched, previous_head, f"the cold object {name}"):
+            if wanted := span.until(until_ns):
+                if until_ns is not None:
+                    _require_consistent_at(wanted, until_ns)
+                yield wanted
+            if len(wanted) < len(span):
                 return
-            _require_consistent_at(data, header, until_ns)
-        previous_head = head_after_block(header)
-        yield header, data
+            previous_head = head_after_block(span.last_header)
     require(
         previous_head.hash == _head_before_files(group).hash,
         ExitCode.DATA_DAMAGED,
         f"the cold objects of group {group.group} do not match the history in the archive: {_USE_ANOTHER_COPY}",
     )
-    yield from read_held_blocks(archive, group, until_ns)
+    yield from read_held_spans(archive, group, until_ns)
 
 
-def read_held_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
-    """Yield the blocks of `read_blocks` that follow any cold prefix. Raises `EngineStopped(DATA_DAMAGED)`."""
+def read_held_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
+    """Yield the blocks of `read_spans` that follow any cold prefix. Raises `EngineStopped(DATA_DAMAGED)`."""
     previous_head, previous_ns = _head_before_files(group), 0
     for block_file in group.parts:
-        path = group_folder(archive, group.group) / block_file.name
+        path, offset = group_folder(archive, group.group) / block_file.name, 0
         try:
-            for data in _read_file_blocks(path, block_file, previous_head):
-                header = verify_next_block(data, previous_head, path)
-                if until_ns is not None and header.timestamp_ns > until_ns:
-                    return
-                previous_head = head_after_block(header)
-                previous_ns = header.timestamp_ns
-                yield header, data
+            while offset < block_file.bytes:
+                unverified, offset = _read_span(path, offset, block_file, previous_head)
+                for span in verify_next_span(unverified, previous_head, path):
+                    if wanted := span.until(until_ns):
+                        yield wanted
+                    if len(wanted) < len(span):
+                        return
+                    previous_head, previous_ns = head_after_block(span.last_header), span.timestamps_ns.item(-1)
         except EngineStopped as error:
             raise add_restore_hint(error, previous_ns) from error
     expected_head = JournalHead(group.log_index, group.term, group.position, bytes.fromhex(group.hash))
@@ -99,15 +112,37 @@ def find_inconsistent_span(data: bytes | memoryview, header: BlockHeader) -> tup
     return (header.timestamp_ns, remote_ns) if remote_ns > header.timestamp_ns else None
 
 
-def _require_consistent_at(data: bytes, header: BlockHeader, time_ns: int) -> None:
-    """Refuse a time within a cold block's inconsistent span, which the manifest cannot list."""
-    span = find_inconsistent_span(data, header)
-    if span is not None and span[0] <= time_ns < span[1]:
-        raise EngineStopped(
-            ExitCode.REFUSED,
-            f"the groups' clocks were too far apart at {format_timestamp(time_ns)} to restore that time: "
-            f"use `restore --at {format_timestamp(span[0] - NS_PER_US)}` or earlier",
-        )
+def list_inconsistent_periods(span: BlockSpan) -> list[tuple[int, int]]:
+    """Return the results of `find_inconsistent_span` for many blocks."""
+    indexes = np.flatnonzero(span.kinds == RecordKind.STEPS).tolist()
+    periods = (find_inconsistent_span(bytes(span.encoded(index)), span.header(index)) for index in indexes)
+    return [period for period in periods if period is not None]
+
+
+def _require_consistent_at(span: BlockSpan, time_ns: int) -> None:
+    """Refuse a time within a cold block's inconsistent period, which the manifest cannot list."""
+    for period in list_inconsistent_periods(span):
+        if period[0] <= time_ns < period[1]:
+            raise EngineStopped(
+                ExitCode.REFUSED,
+                f"the groups' clocks were too far apart at {format_timestamp(time_ns)} to restore that time: "
+                f"use `restore --at {format_timestamp(period[0] - NS_PER_US)}` or earlier",
+            )
+
+
+def verify_next_span(span: BlockSpan, previous_head: JournalHead, location: object) -> Iterator[BlockSpan]:
+    """Yield the intact blocks that start a span and directly follow `previous_head`.
+
+    If other blocks remain, this then raises `EngineStopped(DATA_DAMAGED)`, whose message names `location`.
+    """
+    try:
+        for intact in verify_span(span, previous_head.hash):
+            if span.first_position != previous_head.next_position or span.log_indexes[0] <= previous_head.log_index:
+                raise BlockDamaged("a block's position or log index does not follow the previous block")
+            previous_head = head_after_block(intact.last_header)
+            yield intact
+    except BlockDamaged as error:
+        raise _build_damaged_error(location, previous_head, str(error)) from error
 
 
 def verify_next_block(data: bytes | memoryview, previous_head: JournalHead, location: object) -> BlockHeader:
@@ -129,32 +164,14 @@ def head_after_block(header: BlockHeader) -> JournalHead:
     return JournalHead(header.log_index, header.term, header.end_position, header.hash)
 
 
-def _read_file_blocks(path: Path, part: BlockFile, previous_head: JournalHead) -> Iterator[bytes]:
-    """Yield the encoded blocks of one archive file, without verifying their hashes."""
-    bytes_left = part.bytes
+def _read_span(path: Path, offset: int, part: BlockFile, previous_head: JournalHead) -> tuple[BlockSpan, int]:
     try:
-        with path.open("rb") as file:
-            while bytes_left:
-                data = _read_next_block(file, bytes_left)
-                bytes_left -= len(data)
-                yield data
+        return read_file_span(path, offset, part.bytes)
     except OSError as error:
         raise _build_damaged_error(path, previous_head, f"it cannot be read: {error.strerror or error}") from error
     except BlockDamaged as error:
-        raise _build_damaged_error(
-            path, previous_head, f"{part.bytes - bytes_left} bytes are intact, and the next block is invalid: {error}"
-        ) from error
-
-
-def _read_next_block(file: IO[bytes], bytes_left: int) -> bytes:
-    header_bytes = file.read(HEADER_BYTES)
-    size = peek_header(header_bytes).block_bytes
-    if size > bytes_left:
-        raise BlockDamaged(f"a block's header specifies {size} bytes, but only {bytes_left} are left in the file")
-    data = header_bytes + file.read(size - HEADER_BYTES)
-    if len(data) < size:
-        raise BlockDamaged("the file ends within a block")
-    return data
+        reason = f"{offset} bytes are intact, and the next block is invalid: {error}"
+        raise _build_damaged_error(path, previous_head, reason) from error
 
 
 def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped:
@@ -189,84 +206,59 @@ class ArchivedJournalReader:
         self._folder, self._log_index = group_folder(archive, group), log_index
         self._file_index = self._offset = 0
         self._archive = archive
-        self._cold_blocks: Iterator[tuple[str, bytes]] | None = None
+        self._cold_spans: Iterator[tuple[str, BlockSpan]] | None = None
+        self._unread = scan_blocks(b"")
+        """The blocks that were loaded but not yet returned."""
 
     def next_blocks(self, archived_group: ArchivedGroup, until_ns: int) -> list[bytes]:
-        """Return the next few megabytes of blocks up to `until_ns`, or an empty list at the end.
-
-        Raises `EngineStopped`.
-        """
-        blocks: list[bytes] = []
-        size = 0
-        if archived_group.cold is not None and self._log_index < archived_group.cold.log_index:
-            blocks, size = self._next_cold_blocks(archived_group, until_ns)
-            if self._log_index < archived_group.cold.log_index:
-                return blocks
-        while size < READ_BATCH_BYTES and self._file_index < len(archived_group.parts):
-            block_file = archived_group.parts[self._file_index]
-            if self._offset >= block_file.bytes:
-                if self._file_index + 1 == len(archived_group.parts):
-                    break
-                self._file_index, self._offset = self._file_index + 1, 0
-                continue
-            if not self._offset and self._can_skip_file(archived_group, self._file_index):
-                self._file_index += 1
-                continue
-            data = self._read_unread_block(block_file, until_ns)
-            if data is None:
-                break
-            if data:
-                blocks.append(data)
-                size += len(data)
+        """Return the blocks of the next few spans one by one."""
+        blocks, size = list[bytes](), 0
+        while size < READ_BATCH_BYTES and (span := self.next_span(archived_group, until_ns)):
+            blocks += (bytes(block.data) for block in span.packed_blocks())
+            size += len(span.data)
         return blocks
 
-    def _next_cold_blocks(self, archived_group: ArchivedGroup, until_ns: int) -> tuple[list[bytes], int]:
-        """Return the next few megabytes of the cold prefix up to `until_ns`, and their size."""
-        cold_blocks = self._cold_blocks or fetch_cold_blocks(self._archive, archived_group, self._log_index)
-        blocks, size, self._cold_blocks = list[bytes](), 0, None
-        for _, data in cold_blocks:
-            if (header := peek_header(data)).timestamp_ns > until_ns:
-                break
-            _require_consistent_at(data, header, until_ns)
-            blocks.append(data)
-            size, self._log_index = size + len(data), header.log_index
-            if size >= READ_BATCH_BYTES:
-                self._cold_blocks = cold_blocks
-                break
-        return blocks, size
+    def next_span(self, archived_group: ArchivedGroup, until_ns: int) -> BlockSpan | None:
+        """Return the next blocks up to `until_ns`, or None if there are none yet. Raises `EngineStopped`."""
+        is_cold = archived_group.cold is not None and self._log_index < archived_group.cold.log_index
+        while not self._unread:
+            if (loaded := self._load_cold(archived_group) if is_cold else self._load_held(archived_group)) is None:
+                return None
+            self._unread = loaded.after(self._log_index)
+        if not (span := self._unread.until(until_ns)):
+            return None
+        if is_cold:
+            _require_consistent_at(span, until_ns)
+        self._unread, self._log_index = self._unread.slice(len(span), len(self._unread)), span.log_indexes.item(-1)
+        return span
 
-    def _can_skip_file(self, archived_group: ArchivedGroup, file_index: int) -> bool:
-        """Return whether a whole file can be skipped, because the next file starts with a block that was
-        already read.
-        """
-        if file_index + 1 == len(archived_group.parts) or not archived_group.parts[file_index + 1].bytes:
-            return False
-        with self._open_file(archived_group.parts[file_index + 1]) as file:
-            return peek_header(file.read(HEADER_BYTES)).log_index <= self._log_index
+    def _load_cold(self, archived_group: ArchivedGroup) -> BlockSpan | None:
+        spans = self._cold_spans or fetch_cold_spans(self._archive, archived_group, self._log_index)
+        self._cold_spans = None  # A generator that has raised cannot continue.
+        for _, span in spans:
+            self._cold_spans = spans
+            return span
+        return None
 
-    def _read_unread_block(self, part: BlockFile, until_ns: int) -> bytes | None:
-        """Return the next unread block of a file, b"" at the end of the file, or None if the block is later than
-        `until_ns`.
-        """
-        with self._open_file(part) as file:
-            while self._offset < part.bytes:
-                file.seek(self._offset)
-                header = peek_header(header_bytes := file.read(HEADER_BYTES))
-                if header.timestamp_ns > until_ns:
-                    return None
-                length = peek_length(header_bytes)
-                self._offset += length
-                if header.log_index > self._log_index:
-                    self._log_index = header.log_index
-                    return header_bytes + file.read(length - HEADER_BYTES)
-        return b""
+    def _load_held(self, archived_group: ArchivedGroup) -> BlockSpan | None:
+        parts, self._cold_spans = archived_group.parts, None
+        while self._file_index + 1 < len(parts) and self._can_leave(*parts[self._file_index : self._file_index + 2]):
+            self._file_index, self._offset = self._file_index + 1, 0
+        if self._file_index >= len(parts) or self._offset >= parts[self._file_index].bytes:
+            return None
+        span, self._offset = self._read(parts[self._file_index], self._offset, SPAN_BYTES)
+        return span
 
-    @contextmanager
-    def _open_file(self, part: BlockFile) -> Iterator[IO[bytes]]:
+    def _can_leave(self, part: BlockFile, next_part: BlockFile) -> bool:
+        """Return whether the current file is exhausted, or the next file starts with a block that was already read."""
+        if self._offset or not part.bytes or not next_part.bytes:
+            return self._offset >= part.bytes
+        return self._read(next_part, 0, 1)[0].log_indexes.item(0) <= self._log_index
+
+    def _read(self, part: BlockFile, offset: int, bytes_max: int) -> tuple[BlockSpan, int]:
         path = self._folder / part.name
         try:
-            with path.open("rb", buffering=0) as file:
-                yield file
+            return read_file_span(path, offset, part.bytes, bytes_max)
         except (OSError, BlockDamaged) as error:
             message = f"{path} cannot be read after log index {self._log_index} ({error})"
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: use another copy of the archive") from error
@@ -276,14 +268,14 @@ class ArchivedJournalReader:
 
 
 def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
-    """Verify all journal blocks and unapplied log records in an archive, yielding each block's size.
+    """Verify all journal blocks and unapplied log records in an archive, yielding each span's size.
 
     Cold objects are not read, because the replicas check them. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     for group in manifest.groups:
         read_prefix(archive, group)
-        for _, data in read_held_blocks(archive, group):
-            yield len(data)
+        for span in read_held_spans(archive, group):
+            yield len(span.data)
         read_tail(archive, group)
 
 
@@ -379,18 +371,17 @@ def _scan_records(
             dependencies = np.vstack((dependencies, [(coordinator, time_ns) for coordinator in coordinators]))
         return time_ns, len(rows), dependencies
 
-    for header, data in read_blocks(archive, group):
-        if header.timestamp_ns > moment_ns:
-            block = decode_block(data)
-            yield describe_record(
-                header.timestamp_ns, block.preamble, block.extra, block.rows, decode_block_steps(block)
-            )
-            continue
-        if group.cold is not None and header.log_index <= group.cold.log_index:
-            _require_consistent_at(data, header, moment_ns)
-        has_partial_commit = header.extra_bytes and mask_partial_commits(view_block_rows(data, header)).any()
-        if has_partial_commit and (steps := decode_block_steps(decode_block(data))) is not None:
-            open_commits.add_record(steps)
+    for span in read_spans(archive, group):
+        earlier = span.until(moment_ns)
+        if group.cold is not None and span.log_indexes[0] <= group.cold.log_index:
+            _require_consistent_at(earlier, moment_ns)
+        partial_rows = np.flatnonzero(mask_partial_commits(earlier.rows))
+        for index in np.unique(earlier.row_starts.searchsorted(partial_rows, "right") - 1).tolist():
+            if (steps := decode_block_steps(earlier.block(index))) is not None:
+                open_commits.add_record(steps)
+        for block in map(span.block, range(len(earlier), len(span))):
+            steps = decode_block_steps(block)
+            yield describe_record(block.header.timestamp_ns, block.preamble, block.extra, block.rows, steps)
     for tail_record in tail:
         record, steps = decode_tail_record(tail_record)
         if record.timestamp_ns > moment_ns:

@@ -1,7 +1,7 @@
 """Packs journal blocks into the compressed chunks of an object, and unpacks a chunk."""
 
-from bisect import bisect_right
 from collections.abc import Iterable, Iterator
+from functools import cached_property
 from typing import Final
 
 import msgspec
@@ -19,6 +19,7 @@ from engine.storage.journal.block import (
     peek_header,
     view_block_rows,
 )
+from engine.storage.journal.block_span import BlockSpan, scan_blocks
 
 CHUNK_BYTES: Final = 256 << 10
 """Uncompressed size at which a chunk ends. Reading one cold row fetches its whole chunk."""
@@ -32,14 +33,21 @@ class UnpackedChunk:
 
     def __init__(self, compressed: bytes) -> None:
         """Decompress a chunk whose digest the caller has verified."""
-        self.headers, self.blocks = list[BlockHeader](), list[memoryview]()
-        for header, block in _split_blocks(zstandard.decompress(compressed)):
-            self.headers.append(header)
-            self.blocks.append(block)
+        self.span = scan_blocks(zstandard.decompress(compressed))
+
+    @cached_property
+    def blocks(self) -> list[memoryview]:
+        """The bytes of each block."""
+        return list(map(self.span.encoded, range(len(self.span))))
+
+    @cached_property
+    def headers(self) -> list[BlockHeader]:
+        """The header of each block."""
+        return list(map(peek_header, self.blocks))
 
     def block_at(self, position: int) -> memoryview:
         """Return the block that holds `position`, which must be in the chunk."""
-        return self.blocks[bisect_right(self.headers, position, key=lambda header: header.first_position) - 1]
+        return self.span.encoded(int(self.span.first_positions.searchsorted(position, "right")) - 1)
 
 
 def pack_object(
@@ -65,23 +73,15 @@ def matches_name(name: str, data: bytes) -> bool:
     return name.endswith(format_name_suffix(data))
 
 
-def unpack_object(data: bytes) -> Iterator[tuple[BlockHeader, bytes]]:
+def unpack_object(data: bytes) -> Iterator[BlockSpan]:
     """Yield the blocks of a whole object whose digest the caller has verified."""
     content = zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True).readall()
-    return ((header, bytes(block)) for header, block in _split_blocks(content))
+    return scan_blocks(content).split()
 
 
 def format_name_suffix(data: bytes | bytearray) -> str:
     """Return the end of an object's name, which holds a digest of the object's bytes."""
     return f"-{blake3(data).hexdigest(8)}.zst"
-
-
-def _split_blocks(content: bytes) -> Iterator[tuple[BlockHeader, memoryview]]:
-    data = memoryview(content)
-    while data:
-        header = peek_header(data)
-        yield header, data[: header.block_bytes]
-        data = data[header.block_bytes :]
 
 
 def _group_blocks(

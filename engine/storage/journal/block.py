@@ -46,6 +46,7 @@ HEADER: Final = struct.Struct("<8sHHIQQQQIIII32s32s")
 _HEADER_PREFIX: Final = struct.Struct(HEADER.format.removesuffix("32s"))
 """The header without the block's own hash."""
 HEADER_BYTES: Final = 128
+PREVIOUS_HASH_OFFSET: Final = 64
 HASH_OFFSET: Final = 96
 HASH_BYTES: Final = 32
 EXTRA_SIZE_BYTES: Final = slice(56, 60)

@@ -32,6 +32,7 @@ from engine.storage.journal.block import (
     decode_block,
     decode_header,
 )
+from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, join_blocks, verify_span
 from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.row_reader import BOOKED_NS, RECORD_VERSION, RowBuffers, RowReader, allocate_row_buffers
 from engine.storage.journal.rows import (
@@ -56,6 +57,7 @@ BLOCKS_PER_READ_TRANSACTION: Final = 1024
 
 RawBlocks: TypeAlias = Generator[tuple[tuple[int, int], memoryview], None, None]
 """A generator of encoded blocks, as ((first position, log index), bytes)."""
+Spans: TypeAlias = Generator[BlockSpan, None, None]
 
 
 class Journal:
@@ -101,6 +103,79 @@ class Journal:
         A block with `settled_ranges` is stored in compact form (`engine.storage.journal.compact_block`).
         """
         self._saved.append(transaction, blocks, self.recent.cached)
+
+    def spans_after(
+        self,
+        position: int,
+        log_index: int,
+        *,
+        applied: bool = False,
+        previous_hash: bytes | None = None,
+        bytes_max: int = SPAN_BYTES,
+    ) -> Spans:
+        """Yield the verified saved blocks after `log_index`, and with `applied` the unsaved blocks too.
+
+        `position` is the end of the journal as of that log index, and `previous_hash` is its hash if that is known. A
+        span is valid only until the next is requested. Close the generator if you stop early. Raises `JournalDamaged`
+        after yielding all blocks before the damage.
+        """
+        log_index = max(log_index, 0)
+        list_cached = self.recent.blocks_after if applied else self.recent.saved_blocks_after
+        while (cached_blocks := list_cached(log_index)) is None:
+            start_index = log_index
+            with closing(self._read_span(position, log_index, previous_hash, bytes_max)) as spans:
+                for span in spans:
+                    header = span.last_header
+                    position, log_index, previous_hash = header.end_position, header.log_index, header.hash
+                    yield span
+            if log_index == start_index:
+                return
+        yield from join_blocks((block.data for block in cached_blocks), bytes_max)
+
+    def spans_from(
+        self, position: int, end: int | None = None, *, applied: bool = False, bytes_max: int = SPAN_BYTES
+    ) -> Spans:
+        """Like `spans_after`, yield the blocks that hold `position` or start at or after it, and start before `end`.
+
+        A scan from a hot position omits any cold blocks without rows, because it must not need cold storage.
+        """
+        with closing(self.spans_after(*self._find_boundary(position), applied=applied, bytes_max=bytes_max)) as spans:
+            for span in spans:
+                starts = span.first_positions
+                first = int((starts + np.maximum(span.row_counts, 1)).searchsorted(position, "right"))
+                is_last = end is not None and span.end_position >= end
+                if wanted := span.slice(first, len(span) if end is None else int(starts.searchsorted(end))):
+                    yield wanted
+                if is_last:
+                    return
+
+    def _find_boundary(self, position: int) -> tuple[int, int]:
+        """Return a position and log index shortly before the first block of `spans_from`."""
+        cached = self.recent.cached
+        if index := bisect_left(cached.first_positions, position):
+            return cached.blocks[index - 1].first_position, cached.blocks[index - 1].log_index - 1
+        with self._environment.begin(db=self._database, buffers=True) as transaction:
+            cursor, hot_start = transaction.cursor(), self.hot_start
+            if position < hot_start.position:
+                return self.cold_catalog.find_chunk(position, 1).start
+            if position == hot_start.position or not seek_position(cursor, position - 1):
+                return hot_start
+            first_position, log_index = KEY.unpack(cursor.key())
+            return max(hot_start, Boundary(first_position, log_index - 1))
+
+    def _read_span(self, position: int, log_index: int, previous_hash: bytes | None, bytes_max: int) -> Spans:
+        """Yield the next saved blocks from one short transaction, because a reader keeps LMDB from reusing pages."""
+        key = position, log_index + 1
+        with self._environment.begin(db=self._database, buffers=True) as transaction:
+            if key > self.hot_start:
+                if (cursor := transaction.cursor()).set_range(KEY.pack(*key)):
+                    yield from self._saved.read_span(cursor, previous_hash, bytes_max)
+                return
+        span = self._cold.unpack(self.cold_catalog.find_chunk(*key)).span.after(log_index)
+        try:
+            yield from verify_span(span, previous_hash, np.zeros(len(span), np.bool_))  # The chunk has a digest.
+        except BlockDamaged as error:
+            raise self._saved.build_damaged_block_error(key, error) from error
 
     def blocks_from(self, position: int) -> Generator[Block, None, None]:
         """Yield the saved block that holds `position` and all later saved blocks, from a single read transaction.

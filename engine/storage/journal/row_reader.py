@@ -128,6 +128,15 @@ class RowReader:
             yield [mark - start - 1 for mark in marked[bisect_left(marked, start + 1) : bisect_left(marked, end)]]
 
 
+def copy_located_rows(
+    table: Indexes, block_bytes_max: int, positions: Indexes, targets: Indexes, output: RowBuffers, are_sources: bool
+) -> int | None:
+    """Do the work of `RowReader.copy_rows` for verified blocks, given the table of `_copy_rows` with shared marks."""
+    marks = np.zeros((block_bytes_max + PAGE_HEADER_BYTES) // PAGE_BYTES + 2, np.bool_)
+    failed_index = _copy_rows(table.reshape(-1), marks, positions, targets, *output, are_sources)
+    return None if failed_index < 0 else positions.item(failed_index)
+
+
 class _Sections(NamedTuple):
     """The counts and byte offsets that a block's header implies."""
 

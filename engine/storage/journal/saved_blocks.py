@@ -7,7 +7,7 @@ this module expands for its callers.
 import logging
 import struct
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -37,6 +37,7 @@ from engine.storage.journal.block import (
     read_block_layout,
     view_block_rows,
 )
+from engine.storage.journal.block_span import JOINED_BYTES_MAX, BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.compact_block import (
     CompactBlock,
     Indexes,
@@ -169,6 +170,33 @@ class SavedBlocks:
             return expand_block(decode_compact_block(value), partial(self._locate_unverified_source, cursor))
         except BlockDamaged as error:
             raise self.build_damaged_block_error(key, error) from error
+
+    def read_span(self, cursor: lmdb.Cursor, previous_hash: bytes | None, bytes_max: int) -> Iterator[BlockSpan]:
+        """Yield one span of intact blocks from the cursor on. Raises `JournalDamaged` at a damaged block."""
+        keys, values = [cursor.key()], [self.read_value(cursor)]
+        if is_compact(values[0]) or (size := len(values[0])) > JOINED_BYTES_MAX:
+            if cursor.next():
+                self.prefetcher.prefetch(cursor)  # Fetch the next block while the caller works on this one.
+            span = scan_blocks(block := self.expand(cursor, KEY.unpack(keys[0]), values[0]))
+            values = [block]
+        else:
+            for key, value in cursor.iternext() if cursor.next() else ():
+                if size >= bytes_max or len(value) > JOINED_BYTES_MAX or is_compact(value):
+                    break
+                keys.append(key)
+                values.append(value)
+                size += len(value)
+            span = scan_blocks(b"".join(values))
+        intact_count = 0
+        try:
+            for intact in verify_span(span, previous_hash):
+                intact_count = len(intact)
+                yield intact
+            if intact_count < len(keys):
+                decode_header(values[intact_count])
+                raise BlockDamaged("the previous block is longer than its header specifies")
+        except BlockDamaged as error:
+            raise self.build_damaged_block_error(KEY.unpack(keys[intact_count]), error) from error
 
     def read_block(self, cursor: lmdb.Cursor) -> memoryview:
         """Return the unverified block under the cursor. It is valid only until the cursor's transaction ends."""

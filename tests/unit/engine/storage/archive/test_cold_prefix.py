@@ -151,7 +151,7 @@ def test_restore_refuses_a_time_in_cold_history_that_clock_skew_made_inconsisten
     manifest = back_up_hot(tmp_path / "hot", {0: machine})
     time_ns = [header.timestamp_ns for header, _ in read_blocks(tmp_path / "hot", manifest.groups[0])][5]
     span = time_ns, time_ns + 10
-    monkeypatch.setattr(reader, "find_inconsistent_span", lambda _, header: span if header.log_index == 6 else None)
+    monkeypatch.setattr(reader, "list_inconsistent_periods", lambda blocks: [span] * (6 in blocks.log_indexes))
     assert list_blocks(tmp_path / "hot", 0, time_ns - 1) and list_blocks(tmp_path / "hot", 0, span[1])
     with pytest.raises(EngineStopped, match="clocks were too far apart"):
         list_blocks(tmp_path / "hot", 0, time_ns)
