@@ -1,11 +1,12 @@
 """The request bodies and query parameters of the API. Their docstrings appear in the OpenAPI document."""
 
-from typing import Annotated, ClassVar, Final, Literal
+from typing import Annotated, ClassVar, Final, Literal, get_args
 
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
 from apps.gateway.schema_types import (
     Amount,
+    AmountOrAll,
     BalanceLimit,
     BasisName,
     BlockReason,
@@ -18,6 +19,7 @@ from apps.gateway.schema_types import (
     LedgerCode,
     Metadata,
     Reference,
+    RemovableSetting,
     SideName,
     SignedAmount,
     StatusName,
@@ -105,15 +107,15 @@ class NewAccounts(Input):
 
 
 class NewAccountUpdate(Input, kw_only=True):
-    """A change to an account. `frozen` and `overdraft_limit` are required, because every update sets both."""
+    """A change to an account. Omitted settings stay as they are."""
 
     id: Id | None = None
     """The id of this update. Required unless the `Idempotency-Key` header is sent."""
     expected_version: Unsigned32
     """The `version` that you read. The update is refused if the account has changed since."""
-    frozen: bool
+    frozen: bool | None = None
     """Whether the account refuses transfers after the update."""
-    overdraft_limit: Amount
+    overdraft_limit: Amount | None = None
     """The overdraft limit after the update. A new value above zero needs an account with a `limit`."""
     closed: bool = False
     """Close the account permanently. Its balance must be zero, with nothing reserved."""
@@ -137,6 +139,8 @@ class NewAccountUpdate(Input, kw_only=True):
     """A reason blocks credits, and null lifts the block. If omitted, the block stays as it is."""
     balance_max: Amount | UnsetType | None = UNSET
     """The new maximum balance, or null to remove it. If omitted, it stays as it is."""
+    remove: Annotated[list[RemovableSetting], Meta(max_length=len(get_args(RemovableSetting)))] | None = None
+    """The blocks to lift and the limits to remove. Prefer this field to null, which a gateway may reject."""
     limit: BalanceLimit | None = None
     """A balance limit to add permanently. The update is refused if the account already exceeds it."""
     redact: bool = False
@@ -213,8 +217,8 @@ class DependentTransfer(TransferInput, kw_only=True):
 class NewCommit(DependentTransfer, kw_only=True):
     """A request to move all or part of the money that a hold reserves."""
 
-    amount: Amount | None = None
-    """The amount to move. The default is all that is still reserved."""
+    amount: AmountOrAll | UnsetType | None = UNSET
+    """The amount to move. The default is `all`, which is everything that is still reserved."""
     keep_rest: bool = False
     """Keep the remaining amount reserved for further commits, instead of releasing it."""
 
@@ -237,8 +241,8 @@ class NewReversal(DependentTransfer, kw_only=True):
 
     offered_flags = _REVERSAL_FLAGS
 
-    amount: Amount | None = None
-    """The amount to move back. The default is all that has not been reversed yet."""
+    amount: AmountOrAll | UnsetType | None = UNSET
+    """The amount to move back. The default is `all`, which is everything that has not been reversed yet."""
 
 
 class Leg(TransferWithAccounts, kw_only=True):
@@ -248,8 +252,8 @@ class Leg(TransferWithAccounts, kw_only=True):
 
     kind: KindName = "post"
     """The operation. `reserve` creates a hold. A chain cannot contain `adjust`."""
-    amount: Amount | None = None
-    """Required for `post`, `reserve` and `adjust`. For `commit` and `reverse`, the default is all that remains."""
+    amount: AmountOrAll | UnsetType | None = UNSET
+    """Required for `post`, `reserve` and `adjust`. For `commit` and `reverse`, the default is `all` that remains."""
     original: Id | None = None
     """For `commit`, `release`, `adjust` and `reverse`: the hold or transfer to which this transfer refers."""
     keep_rest: bool = False
@@ -263,6 +267,9 @@ class NewTransfers(Input):
 
     transfers: Annotated[list[Leg], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
     """The transfers, in the order in which they are applied."""
+    strict_order: bool = False
+    """Give every account's outcomes and statement the order of a batch, which takes longer on several groups. A chain
+    always keeps its order."""
 
 
 class NewPayment(TransferInput, kw_only=True):
@@ -292,8 +299,8 @@ class NewPaymentRelease(TransferInput, kw_only=True):
 class NewPaymentCommit(NewPaymentRelease, kw_only=True):
     """A request to move all or part of the money that a hold from several accounts reserves."""
 
-    amount: Amount | None = None
-    """The amount to move. The default is the whole hold."""
+    amount: AmountOrAll | UnsetType | None = UNSET
+    """The amount to move. The default is `all`, which is the whole hold."""
 
 
 class SplitPart(Input):

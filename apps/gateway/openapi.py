@@ -58,7 +58,7 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "create_account": {"id": "name:dana", "ledger": "EUR"},
     "create_accounts": {"accounts": [{"id": f"name:{name}", "ledger": "EUR"} for name in ("bakery", "bakery-fees")]},
     "close_day": {"closed_by": "nightly job"},
-    "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True, "overdraft_limit": "0"},
+    "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True},
     "create_transfer": {"id": "name:sale-1", **_EXAMPLE_TRANSFER},
     "reverse_transfer": {"id": "name:sale-1-refund", "amount": "2.50"},
     "create_hold": {"id": "name:deposit-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
@@ -245,7 +245,10 @@ def _simplify(schema: Json) -> None:
     """Remove the details of a field's schema that code generators handle badly."""
     if schema.get("default", 0) in (None, [], ""):
         del schema["default"]
-    for part in (schema, schema.get("items", {}), *schema.get("anyOf", ())):
+    if "anyOf" in schema.get("additionalProperties", ()):  # OpenAPI Generator writes invalid Java for such values.
+        schema["additionalProperties"] = True
+    options = (schema, *schema.get("anyOf", ()))
+    for part in (*options, *(option.get("items", {}) for option in options)):
         if "enum" in part:
             part["type"] = "string"
 

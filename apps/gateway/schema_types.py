@@ -12,6 +12,8 @@ UUID_PATTERN: Final = "[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{
 DATE_PATTERN: Final = "[0-9]{4}-[0-9]{2}-[0-9]{2}"
 AMOUNT_DIGITS_MAX: Final = 39
 AMOUNT_PATTERN: Final = rf"[0-9]{{1,{AMOUNT_DIGITS_MAX}}}(\.[0-9]{{1,{AMOUNT_DIGITS_MAX}}})?"
+ALL: Final = "all"
+"""The amount that commits or reverses everything that remains."""
 
 
 def _string(pattern: str, example: str) -> Meta:
@@ -21,6 +23,7 @@ def _string(pattern: str, example: str) -> Meta:
 Id: TypeAlias = Annotated[str, _string(f"({UUID_PATTERN}|name:.+|key:[^~]+~.+)", "name:dana")]
 Uuid: TypeAlias = Annotated[str, _string(UUID_PATTERN, "a6d7c987-4b9c-8022-8912-50fd349ace59")]
 Amount: TypeAlias = Annotated[str, _string(AMOUNT_PATTERN, "12.50")]
+AmountOrAll: TypeAlias = Annotated[str, _string(f"({AMOUNT_PATTERN}|{ALL})", "12.50")]
 SignedAmount: TypeAlias = Annotated[str, _string(f"-?{AMOUNT_PATTERN}", "-12.50")]
 AmountSum: TypeAlias = Annotated[str, _string(r"-?[0-9]+(\.[0-9]+)?", "12.50")]
 """A sum over accounts, which can have more digits than any one amount."""
@@ -51,4 +54,15 @@ FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "remainder"
 SideName: TypeAlias = Literal["debit", "credit"]
 BasisName: TypeAlias = Literal["booked", "value"]
 StatusName: TypeAlias = Literal["active", "frozen", "closed", "debits_blocked", "credits_blocked"]
+RemovableSetting: TypeAlias = Literal[
+    "debit_block",
+    "credit_block",
+    "balance_max",
+    "debit_limits.payment_max",
+    "debit_limits.day_max",
+    "debit_limits.month_max",
+    "credit_limits.payment_max",
+    "credit_limits.day_max",
+    "credit_limits.month_max",
+]
 BalanceLimit: TypeAlias = Literal["debits", "credits"]

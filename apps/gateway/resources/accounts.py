@@ -8,6 +8,7 @@ from msgspec import UNSET, UnsetType
 from apps.common.account_changes import list_changes, name_balance_limit
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_accounts, describe_refused_command
+from apps.gateway.null_fields import convert_removals_to_nulls
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import (
@@ -139,24 +140,23 @@ async def _parse_account(call: Call, body: inputs.NewAccount) -> Account:
 async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.AccountReceipt:
     """Freeze, block, close or change an account.
 
-    Read the account first, and send its `version` as `expected_version`. Every update sets `frozen` and
-    `overdraft_limit`, so copy their current values if they should not change.
+    Read the account first, and send its `version` as `expected_version`. Omitted settings stay as they are. A caller
+    without the `read` role must send `ledger`, `frozen` and `overdraft_limit`, because they are otherwise looked up.
     """
     id, session = call.choose_id(body.id), call.session
-    if body.ledger is None:
-        try:
-            ledger = await session.ledger_by_number((await read_account(session, call.path_id)).ledger)
-        except NotAllowed as fault:
-            advice = "The request needs the missing role only to look up the account: send `ledger` to skip the lookup"
-            raise ProblemError(session.describe_fault(fault, advice)) from None
-    else:
-        ledger = await session.ledger_by_code(body.ledger)
+    convert_removals_to_nulls(body)
+    try:
+        ledger, frozen, overdraft_limit = await _complete_update(call, body)
+    except NotAllowed as fault:
+        omitted = [f"`{name}`" for name in ("ledger", "frozen", "overdraft_limit") if getattr(body, name) is None]
+        advice = f"The request needs the missing role only to look up the account: send {' and '.join(omitted)}"
+        raise ProblemError(session.describe_fault(fault, f"{advice} to skip the lookup" if omitted else "")) from None
     update = AccountUpdate(
         call.path_id,
         ledger.ledger,
         body.expected_version,
-        overdraft_limit=parse_amount(body.overdraft_limit, ledger, "overdraft_limit"),
-        frozen=body.frozen,
+        overdraft_limit=overdraft_limit,
+        frozen=frozen,
         closed=body.closed,
         id=id,
         name=body.name,
@@ -175,6 +175,37 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
     if result.refused:
         raise ProblemError(describe_refused_command(result))
     return _build_receipt(result, call.path_id)
+
+
+async def _complete_update(call: Call, body: inputs.NewAccountUpdate) -> tuple[Ledger, bool, int]:
+    """Return the ledger, `frozen` and the overdraft limit, which the engine needs in every update."""
+    if body.ledger is None:
+        ledger = await call.session.ledger_by_number((await read_account(call.session, call.path_id)).ledger)
+    else:
+        ledger = await call.session.ledger_by_code(body.ledger)
+    frozen, overdraft_limit = False, 0
+    if body.frozen is None or body.overdraft_limit is None:
+        frozen, overdraft_limit = await _read_settings_at(call, body.expected_version)
+    if body.overdraft_limit is not None:
+        overdraft_limit = parse_amount(body.overdraft_limit, ledger, "overdraft_limit")
+    return ledger, frozen if body.frozen is None else body.frozen, overdraft_limit
+
+
+async def _read_settings_at(call: Call, version: int) -> tuple[bool, int]:
+    """Return `frozen` and the overdraft limit of one version of the account.
+
+    The current values would not do, because a retry after another update would then conflict with its first attempt.
+    """
+    state = await read_account(call.session, call.path_id)
+    if version == state.version:
+        return AccountFlag.FROZEN in state.flags, state.overdraft_limit
+    if 0 < version < state.version:
+        async for revision in call.session.client.account_history(call.path_id, newest_first=True):
+            if revision.version <= version:
+                request = revision.request
+                frozen = request.frozen if isinstance(request, AccountUpdate) else AccountFlag.FROZEN in request.flags
+                return frozen, int(request.overdraft_limit)
+    raise invalid_field("expected_version", f"must be the account's version, which is {state.version}; got {version}")
 
 
 async def get_account(call: Call, query: inputs.SingleAccountQuery) -> outputs.Account:

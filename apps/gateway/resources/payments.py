@@ -13,6 +13,7 @@ from apps.gateway.resources.posting import (
     prepare_posting,
     read_decided_chain,
 )
+from apps.gateway.schema_types import ALL
 from apps.gateway.values import parse_amount, parse_id
 from postingengine import (
     AMOUNT_ALL,
@@ -51,7 +52,8 @@ async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.C
     of the kind `commit`. The request also needs the `read` role.
     """
     id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
-    amount = AMOUNT_ALL if body.amount is None else parse_amount(body.amount, ledger, "amount")
+    text = body.amount if isinstance(body.amount, str) else ALL
+    amount = AMOUNT_ALL if text == ALL else parse_amount(text, ledger, "amount")
     legs = commit_legs(hold, amount, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
     return await _post_legs(call, legs, ledger, body)
 

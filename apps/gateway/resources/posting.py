@@ -7,6 +7,8 @@ therefore gives the same transfer on any gateway, and the engine returns the sto
 from collections.abc import Mapping
 from typing import Final, NamedTuple, cast
 
+from msgspec import UnsetType
+
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_transfers
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
@@ -18,6 +20,7 @@ from apps.gateway.problems import (
     require_finished,
 )
 from apps.gateway.resources.transfers import read_transfer
+from apps.gateway.schema_types import ALL
 from apps.gateway.values import (
     KIND_NAMES,
     NO_ID,
@@ -274,7 +277,9 @@ async def create_batch(call: Call, body: inputs.NewTransfers) -> outputs.BatchRe
     postings = await _prepare_legs(call, body.transfers)
     transfers, balances = _convert_all(postings)
     try:
-        results = list(await call.session.client.post_batch(transfers, balances=balances))
+        results = list(
+            await call.session.client.post_batch(transfers, balances=balances, strict_order=body.strict_order)
+        )
     except Fault as fault:
         raise _locate_fault(call, fault) from None
     require_finished(results, "transfers")
@@ -386,14 +391,16 @@ def prepare_posting(
     kind: Kind,
     parties: Parties,
     body: inputs.TransferInput,
-    amount_text: str | None,
+    amount_text: str | UnsetType | None,
     *,
     original: bytes = NO_ID,
     keep_rest: bool = False,
     expires_s: int = 0,
 ) -> Posting:
     """Convert a request to a transfer. The engine checks which fields and flags suit the kind."""
-    if amount_text is not None:
+    if amount_text == ALL and kind in (Kind.COMMIT, Kind.REVERSE):
+        amount = AMOUNT_ALL
+    elif isinstance(amount_text, str):
         amount = parse_amount(amount_text, parties.ledger, "amount")
         if not amount:
             raise invalid_field("amount", "must be more than zero")

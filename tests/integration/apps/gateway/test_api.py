@@ -576,6 +576,32 @@ def test_an_update_keeps_omitted_controls_and_null_removes_them(books: Books) ->
     assert books.get("/v1/accounts", 400, balance_min="1")["field"] == "ledger"
 
 
+def test_an_update_removes_named_settings_and_keeps_the_others_even_in_a_late_retry(books: Books) -> None:
+    path, limits = f"/v1/accounts/{books.id('customer')}", {"payment_max": "5.00", "day_max": "9.00"}
+    changes = [
+        {"debit_block": "Case 17", "debit_limits": limits},
+        {"frozen": True, "overdraft_limit": "7"},
+        {"remove": ["debit_block", "debit_limits.day_max"], "frozen": None},
+        {"overdraft_limit": "8"},
+    ]
+    updates = [{"id": books.id(f"u{n}"), "expected_version": n} | fields for n, fields in enumerate(changes, 1)]
+    assert books.post(f"{path}/updates", updates[2], 400)["field"] == "expected_version"
+    assert books.post(f"{path}/updates", updates[0] | {"remove": ["debit_block"]}, 400)["field"] == "debit_block"
+    for is_retry in (False, True):
+        assert [books.post(f"{path}/updates", update)["replayed"] for update in updates] == [is_retry] * 4
+    account = books.get(path)
+    assert [account[name] for name in ("frozen", "overdraft_limit", "debit_block")] == [True, "8.00", None]
+    assert [account["debit_limits"][name] for name in limits] == ["5.00", None]
+
+
+def test_the_amount_all_commits_and_reverses_everything_but_posts_nothing(books: Books) -> None:
+    books.post("/v1/holds", books.payment("hold", "30"))
+    capture, refund = ({"id": books.id(name), "amount": "all"} for name in ("capture", "refund"))
+    assert books.post(f"/v1/holds/{books.id('hold')}/commit", capture)["amount"] == "30.00"
+    assert books.post(f"/v1/transfers/{books.id('capture')}/reversals", refund)["amount"] == "30.00"
+    assert books.post("/v1/batches", {"transfers": [books.payment("x", "all")]}, 400)["field"] == "transfers[0].amount"
+
+
 def test_overdrawn_true_and_false_divide_the_accounts_between_them(books: Books) -> None:
     for name, limit in (("debtor", "debits"), ("overpaid", "credits"), ("saver", "debits"), ("unlimited", None)):
         limits = {"limit": limit, "overdraft_limit": "50"} if limit else {}
