@@ -131,7 +131,9 @@ def _replace(path: Path, old_text: str, new_text: str) -> None:
 def _write_zip(path: Path, folder: Path, prefix: str = "") -> None:
     """Pack the files of a folder without their times, so that the same files always give the same checksum."""
     with ZipFile(path, "w") as archive:
-        for file in sorted(filter(Path.is_file, folder.rglob("*"))):
+        files = sorted(filter(Path.is_file, folder.rglob("*")))
+        # Java's `JarInputStream` finds a manifest only in the first entry.
+        for file in sorted(files, key=lambda file: file != folder / "META-INF/MANIFEST.MF"):
             entry = ZipInfo(prefix + file.relative_to(folder).as_posix())
             entry.external_attr = 0o100644 << 16
             archive.writestr(entry, file.read_bytes(), ZIP_DEFLATED)
@@ -178,16 +180,30 @@ def main(packages: tuple[str, ...], output: Path, go_module: str, maven_group: s
         raise click.UsageError(f"the Maven group must be names that are separated by dots; got {maven_group!r}")
     if output.exists() and any(output.iterdir()):
         raise click.UsageError(f"{output} is not empty, and its files would be mixed into this release: delete it")
+    output.mkdir(parents=True, exist_ok=True)
+    failed_packages = []
     with tempfile.TemporaryDirectory() as folder:
-        release = Release(copy_source(Path(folder, "source")), Path(folder, "output"), go_module, maven_group, offline)
-        release.output.mkdir()
+        source = copy_source(Path(folder, "source"))
         for name, build in BUILDERS.items():
             if name in packages or not packages:
                 click.echo(f"Building the {name} packages of version {VERSION}.")
-                build(release)
-        write_checksums(release.output)
-        shutil.copytree(release.output, output, dirs_exist_ok=True)
-    click.echo((output / CHECKSUMS_FILE).read_text(), nl=False)
+                release = Release(source, Path(folder, name), go_module, maven_group, offline)
+                release.output.mkdir()
+                try:
+                    build(release)
+                except (click.ClickException, subprocess.TimeoutExpired, OSError) as error:
+                    click.echo(f"The {name} packages failed: {error}", err=True)
+                    failed_packages.append(name)
+                else:
+                    shutil.copytree(release.output, output, dirs_exist_ok=True)
+    if any(output.iterdir()):
+        write_checksums(output)
+        click.echo((output / CHECKSUMS_FILE).read_text(), nl=False)
+    if failed_packages:
+        raise click.ClickException(
+            f"{output} is missing the packages that failed above: fix the cause, and build them into another "
+            f"RELEASE_FOLDER with ONLY='{' '.join(failed_packages)}'"
+        )
 
 
 if __name__ == "__main__":

@@ -4,7 +4,8 @@ The compiled kernels are used only if Python, Numba and the processor type match
 compiles them. `HATCH_BUILD_NO_HOOKS` must not be set. Set `POSTING_ENGINE_NOT_COMPILED=1` to omit the kernels.
 
 `make release` sets `POSTING_ENGINE_PLATFORM_WHEEL=1`, which names the wheel after this Python and platform, so that a
-package index can offer each installer the kernels that it can use.
+package index can offer each installer the kernels that it can use. That wheel also requires the Numba version of its
+kernels.
 """
 
 import os
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
@@ -43,6 +45,7 @@ class WheelBuildHook(BuildHookInterface[Any]):
             build_data["force_include"][self._compile_kernels()] = f"{PACKAGE}/engine/machine_code"
             if _is_platform_wheel():
                 build_data["tag"] = _build_platform_tag()
+                build_data["dependencies"].append(f"numba=={metadata.version('numba')}")
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Delete the temporary folder of compiled kernels after the wheel is built."""

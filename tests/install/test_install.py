@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from zipfile import ZipFile
 
+import numba
 import pytest
 
 from postingengine.testing import Engine
@@ -38,6 +39,8 @@ def names_asked_for(told: str) -> set[str]:
 
 
 def test_server_wheel_alone_is_enough_to_run_the_engine_and_pytest_fixture(server_wheel: str, tmp_path: Path) -> None:
+    (metadata,) = (name for name in ZipFile(server_wheel).namelist() if name.endswith(".dist-info/METADATA"))
+    assert f"Requires-Dist: numba=={numba.__version__}" in ZipFile(server_wheel).read(metadata).decode()
     copies = [name for name in ZipFile(server_wheel).namelist() if name.endswith("postingengine/aio.py")]
     assert len(copies) == 1
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")

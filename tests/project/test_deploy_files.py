@@ -210,4 +210,14 @@ def test_compose_services_use_real_options_and_publish_their_ports_only_on_loopb
             addresses.append(options["listen"])
     assert {split_address(address)[0] for address in addresses} == {"0.0.0.0"}
     ports = [split_address(address)[1] for address in addresses]
-    assert services["cluster"]["ports"] == [f"127.0.0.1:{port}:{port}" for port in ports]
+    variables = zip(("GRPC_PORT", "HTTP_PORT", "CONSOLE_PORT"), ports, strict=True)
+    assert services["cluster"]["ports"] == [f"127.0.0.1:${{{name}:-{port}}}:{port}" for name, port in variables]
+    assert [services[name]["depends_on"]["cluster"]["restart"] for name in ("gateway", "console")] == [True, True]
+    assert services["gateway"]["command"][-2:] == ["--host", "cluster"]
+
+
+def test_kubernetes_gateways_accept_every_dns_name_of_their_service() -> None:
+    deployment, service, *_ = yaml.safe_load_all((DEPLOY / "kubernetes/gateways.yaml").read_text())
+    labels = [service["metadata"]["name"], service["metadata"]["namespace"], "svc", "cluster.local"]
+    names = {".".join(labels[:count]) for count in range(1, 5)}
+    assert names <= set(deployment["spec"]["template"]["spec"]["containers"][0]["args"])

@@ -8,6 +8,7 @@ import tomllib
 from pathlib import Path
 from zipfile import ZipFile
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -67,3 +68,26 @@ def test_bad_options_are_rejected_before_anything_is_built(options: list[str], p
     result = CliRunner().invoke(release.main, ["--output", str(tmp_path), *options])
     assert result.exit_code == 2
     assert problem in result.output
+
+
+def test_a_failed_package_leaves_no_file_and_does_not_discard_the_others(tmp_path, monkeypatch):
+    def build(inputs):
+        (inputs.output / f"{inputs.output.name}.zip").touch()
+        if inputs.output.name == "npm":
+            raise click.ClickException("npm is not installed")
+
+    monkeypatch.setattr(release, "copy_source", lambda folder: folder)
+    monkeypatch.setattr(release, "BUILDERS", dict.fromkeys(("python", "npm", "go"), build))
+    result = CliRunner().invoke(release.main, ["--output", str(tmp_path)])
+    assert result.exit_code == 1
+    assert "npm is not installed" in result.output and "ONLY='npm'" in result.output
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["SHA256SUMS", "go.zip", "python.zip"]
+
+
+def test_the_manifest_is_the_first_entry_of_a_jar(tmp_path):
+    (folder := tmp_path / "classes/META-INF").mkdir(parents=True)
+    for name in ("LICENSE", "MANIFEST.MF"):
+        (folder / name).touch()
+    release._write_zip(tmp_path / "client.jar", folder.parent)
+    with ZipFile(tmp_path / "client.jar") as jar:
+        assert jar.namelist() == ["META-INF/MANIFEST.MF", "META-INF/LICENSE"]
