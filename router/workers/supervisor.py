@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from setproctitle import getproctitle, setproctitle
 
 from engine.config import ClusterConfig, SecurityConfig, load_config, metrics_address, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.failpoints import FAILPOINT_VARIABLE
 from engine.host.parent_exit import signal_on_parent_exit
+from engine.host.process_title import add_role_to_title
 from engine.rpc.process.logs import add_log_fields
 from engine.rpc.process.new_groups import RELOAD_SIGNAL, only_adds_groups
 from engine.rpc.process.process import freeze_live_objects, run_process
@@ -254,7 +254,7 @@ class WorkerSupervisor:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
         for inherited_socket in (self._signal_reader, self._signal_writer, *self._reserved_ports):
             inherited_socket.close()
-        setproctitle(f"{getproctitle()} ({child.name})")
+        add_role_to_title(child.name)
         add_log_fields(worker=child.number if child.number < self._shared.count else child.name)
         run_process(child.main(self._setup))
 

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from setproctitle import setproctitle
 
 from apps.common.child_process import exit_with_parent
 from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, ForkRequest
@@ -22,6 +21,7 @@ from cli.cluster.server_imports import import_without_collections
 from engine.exit_codes import ExitCode, require
 from engine.host.local_messages import receive_message
 from engine.host.parent_exit import signal_on_parent_exit
+from engine.host.process_title import set_process_title
 from engine.rpc.process import logs as log_file
 
 THREADS_FOLDER: Final = Path("/proc/self/task")
@@ -33,7 +33,7 @@ def serve(parent: int) -> bool:
     In a forked child, return True with the request's arguments in `sys.argv`.
     """
     signal_on_parent_exit(parent, signal.SIGTERM, may_start_thread=False)  # The control socket closes too.
-    setproctitle("posting-engine fork-server")
+    set_process_title("posting-engine fork-server")
     _preload_modules()
     server = _ForkLoop(socket.socket(fileno=0))
     return server.run()
@@ -146,7 +146,7 @@ class _ForkLoop:
             log_file.PROCESS_LOG_FILE.enable_rotation(Path(request.output))
         os.environ.update(request.environment)
         sys.argv = ["posting-engine", *request.arguments]
-        setproctitle(" ".join(sys.argv))
+        set_process_title(" ".join(sys.argv))
         exit_with_parent(self._pid)
 
 

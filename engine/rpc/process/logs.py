@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final, NoReturn, TextIO
 
 import msgspec
-from setproctitle import getproctitle, setproctitle
 
 from engine.formatting import escape_json_for_terminal
 from engine.host.files import list_open_descriptors
+from engine.host.process_title import add_role_to_title
 from postingengine.certificates import why_by_grpc
 
 # Rotation of the log files of processes started by `up`. A full file is renamed and a new file is opened.
@@ -289,7 +289,7 @@ def _run_filter_process(read_end: int) -> NoReturn:
             signal.signal(signal_number, signal.SIG_IGN)  # The server's last output follows these signals.
         os.dup2(read_end, STDIN)
         os.closerange(FIRST_NONSTANDARD_DESCRIPTOR, max(list_open_descriptors()) + 1)
-        setproctitle(f"{getproctitle()} (log)")
+        add_role_to_title("log")
         _filter_stdin()
         status = 0
     finally:
