@@ -22,8 +22,9 @@ from apps.statements.monthly_statement import (
     load_interest_accounts,
     month_end,
 )
+from engine.core.business_days import DAY_NS
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import AccountFlag, AsyncClient, Kind, Side
+from postingengine import AccountFlag, AccountState, AsyncClient, Kind, Side
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
@@ -114,8 +115,8 @@ async def _compute_fees(
     labels = [(ledger.number, code) for code in terms.codes] if terms.per_payment else []
     interest_accounts = frozenset((await load_interest_accounts(client, labels)).values())
 
-    async def fee(account: bytes) -> int:
-        if not terms.per_payment or account in interest_accounts:
+    async def fee(account: AccountState) -> int:
+        if not terms.per_payment or bytes(account.id) in interest_accounts:
             return terms.flat
         async with permits:
             return terms.flat + terms.per_payment * await _count_payments(
@@ -124,31 +125,34 @@ async def _compute_fees(
 
     async for page in client.account_pages(ledger=ledger.number, codes=terms.codes):
         charged_accounts = [
-            bytes(state.id)
+            state
             for state in page
             if state.created_at <= period.until_ns
             and not state.flags & FEE_EXEMPT_FLAGS
             and state.id != terms.to
             and not is_note(state)
         ]
-        fees |= zip(charged_accounts, await asyncio.gather(*map(fee, charged_accounts)), strict=True)
+        amounts = await asyncio.gather(*map(fee, charged_accounts))
+        fees |= zip((bytes(state.id) for state in charged_accounts), amounts, strict=True)
     return {account: units for account, units in fees.items() if units}
 
 
 async def _count_payments(
-    client: AsyncClient, account: bytes, period: StatementPeriod, excluded_accounts: frozenset[bytes]
+    client: AsyncClient, account: AccountState, period: StatementPeriod, excluded_accounts: frozenset[bytes]
 ) -> int:
     """Count the account's outgoing payments in the period, except those to `excluded_accounts` (fees and interest).
 
-    A leg that moved nothing, such as an unused source of a payment, is not a payment.
+    A leg that moved nothing, such as an unused source of a payment, is not a payment. Neither is a transfer with a
+    value date before the day on which the account was created, because it comes from an earlier ledger.
     """
+    opening_day_ns = account.created_at // DAY_NS * DAY_NS
     entries = client.statement(
-        account, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
+        account.id, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
     )
     return sum(
         [
             entry.side is Side.DEBIT and entry.kind in PAYMENT_KINDS and entry.counter_account not in excluded_accounts
             async for entry in entries
-            if entry.amount
+            if entry.amount and entry.effective_at >= opening_day_ns
         ]
     )

@@ -28,6 +28,8 @@ async def test_monthly_fee_is_charged_once_per_account_when_funds_allow(tmp_path
         (await client.create_accounts(made)).results()
         for one in (Transfer(bank, rich, 1_000, 1), Transfer(rich, other, 5, 1), Transfer(rich, bank, 5, 1)):
             assert (await client.post_transfer(one)).posted
+        imported = [Transfer(*pair, 5, 1, effective_at=time.time_ns() // 2) for pair in ((rich, bank), (bank, rich))]
+        assert all(result.posted for result in (await client.post_batch(imported)).results())
         assert [leg.moved for leg in await client.post_from([poor, bank], other, 5, ledger=1)] == [0, 5]
         assert "2026-01 has no closed business day" in (await charge(cluster, fees, "--amount", "1"))[1]
         await close_now(cluster, time.time_ns(), date(2026, 1, 31))
