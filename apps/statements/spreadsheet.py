@@ -35,12 +35,14 @@ COLUMNS: Final = (
 def render_entries_csv(entries: Sequence[Entry], ledger: Ledger) -> str:
     """Render entries as CSV in the given order, with amounts in the ledger's major units.
 
-    If any entry has metadata, a last column holds the metadata as a JSON object.
+    If any entry has metadata, a further column holds the metadata as a JSON object. If any entry has a value date other
+    than its booking time, a last column holds the value dates.
     """
+    has_value_dates = any(entry.effective_at not in (0, entry.timestamp) for entry in entries)
     has_metadata = any(entry.metadata for entry in entries)
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)
-    writer.writerow((*COLUMNS, "metadata") if has_metadata else COLUMNS)
+    writer.writerow((*COLUMNS, *["metadata"] * has_metadata, *["value date"] * has_value_dates))
     for entry in entries:
         amount, is_debit = (
             format_amount(amounts.unsigned(entry.amount), ledger.scale),
@@ -59,6 +61,7 @@ def render_entries_csv(entries: Sequence[Entry], ledger: Ledger) -> str:
                 escape_cell(format_reference(entry)),
                 escape_cell(entry.description),
                 *([_format_metadata_cell(entry.metadata)] if has_metadata else []),
+                *([format_timestamp(entry.effective_at or entry.timestamp)] if has_value_dates else []),
             )
         )
     return buffer.getvalue()

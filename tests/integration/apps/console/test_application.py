@@ -24,6 +24,7 @@ from apps.console import live, queries
 from apps.console.application import make_links_relative
 from engine.config import HOT_WINDOW_S_MAX, HotAccountsConfig
 from engine.core.outcomes import Outcome
+from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 from postingengine.v1.posting_service_pb2 import ListLedgersRequest
@@ -177,6 +178,11 @@ async def test_metadata_is_shown_as_text_and_is_searchable(tmp_path: Path, monke
         assert (header[-1], json.loads(row[-1])) == ("metadata", payments[0].metadata)
         monkeypatch.setattr(queries, "SEARCH_RESULTS_MAX", 1)
         assert "More transfers or accounts may have" in (await browser.get("/find?q=order%3D17")).text
+        assert "value date" not in (await browser.get(f"/account/{id_text(shop)}")).text
+        async with AsyncClient(cluster.node.address) as client:
+            await client.post(payer, shop, 1, ledger=1, reference="old", effective_at=760_406_400 * 10**9)
+        for path in (f"/account/{id_text(shop)}", f"/account/{id_text(shop)}/statement.csv", "/find?q=old"):
+            assert "1994-02-05" in (await browser.get(path)).text
 
 
 @pytest.mark.long
