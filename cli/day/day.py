@@ -106,10 +106,11 @@ def list_days(cluster: ClusterReader, as_json: bool) -> None:
 @day.command()
 @click.argument("date", type=DateType(), required=False)
 @click.option("--auto", is_flag=True, help="Keep running, and close each day as it ends.")
+@click.option("--through", is_flag=True, help="Also close all open business days before DATE, in order.")
 @by_option
 @json_option
 @with_cluster
-def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json: bool) -> None:
+def close(cluster: ClusterReader, date: str | None, auto: bool, through: bool, by: str, as_json: bool) -> None:
     """Close a business day in every group.
 
     The day DATE contains exactly the bookings made up to its cutoff, and it cannot be reopened. Repeating the command
@@ -119,10 +120,14 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json
     """
     if (date is None) != auto:
         raise click.UsageError("Name the DATE to close, or use --auto.")
+    if through and auto:
+        raise click.UsageError("--through needs a DATE. Leave it out, because --auto closes all days that have ended.")
     while auto:
         close_next_day(cluster, by, as_json=as_json)
-    days = cluster.call("CloseDay", CloseDayRequest(date=date, changed_by=by)).days
-    closed_day = next(candidate for candidate in days.closed if candidate.date == date)
+    request = CloseDayRequest(date=date, changed_by=by, through=through)
+    while (days := cluster.call("CloseDay", request).days).next.date <= request.date and not days.unreachable:
+        click.echo(f"closed through {days.closed[-1].date}", err=True)
+    closed_day = next((closed for closed in reversed(days.closed) if closed.date <= request.date), days.closed[0])
     _print_closed_day(closed_day, days, as_json=as_json)
     if days.unreachable:
         raise build_incomplete_error(f"some groups may not have closed {date} yet", days.unreachable)

@@ -198,6 +198,8 @@ CLOCK_LAG_S_MAX: Final = 10.0
 
 A larger gap counts as clock skew (see `engine.service.writing.clock`).
 """
+DAYS_PER_CALL_MAX: Final = 50
+"""The most days that one request closes, because each day takes a log record in every group."""
 CLOCK_POLL_INTERVAL_S: Final = 0.02
 RECENT_RESPONSE_S: Final = 1.0
 """How recently a group must have responded for a timeout to be reported as clock lag rather than as an outage.
@@ -244,6 +246,8 @@ class DayChanges(SettingsCoordinator):
     async def close(self, request: CloseDayRequest) -> BusinessDays:
         """Close a day, or finish an interrupted close. Raises `CallFailed` if the day cannot be closed now."""
         day = parse_day(request.date, "date")
+        if request.through:
+            return await self._close_through(day)
         for _ in range(ROUNDS_MAX):
             days_by_group = await self._read_all_groups()
             days = self._merge_days(days_by_group)
@@ -254,6 +258,25 @@ class DayChanges(SettingsCoordinator):
             if request.date in {closed_day.date for closed_day in response.closed}:
                 return response
         raise CallFailed(overloaded("other requests are closing days right now; retry shortly"))
+
+    async def _close_through(self, last_day: int) -> BusinessDays:
+        """Close the next `DAYS_PER_CALL_MAX` open days, but none after `last_day`."""
+        days_by_group = await self._read_all_groups()
+        days = self._merge_days(days_by_group)
+        if last_day > days.last_closed.day:
+            self._require_ended(compute_cutoff(days.calendar, last_day))
+        if not days.closed and last_day < self._next_day_to_close(days).day:  # The first close covers all earlier time.
+            days = msgspec.structs.replace(days, closed=(self._require_closable(days, last_day),))
+        for _ in range(DAYS_PER_CALL_MAX):
+            if (day := self._next_day_to_close(days).day) > last_day:
+                break
+            days = msgspec.structs.replace(days, closed=(*days.closed, self._require_closable(days, day)))
+        return await self._propagate(days, days_by_group)
+
+    def _require_ended(self, day: ClosedDay) -> None:
+        if day.cut_ns >= self._now_ns():
+            message = f"{format_day_ordinal(day.day)} is open until {format_timestamp(day.cut_ns + 1)}: close it then"
+            raise CallFailed(_day_not_next_fault(message))
 
     async def change_calendar(self, request: ChangeCalendarRequest) -> BusinessDays:
         """Replace the business calendar in all groups, or finish an interrupted replacement.
@@ -322,14 +345,10 @@ class DayChanges(SettingsCoordinator):
                 )
             )
         if days.closed and (next_day := self._next_day_to_close(days).day) < day:
-            raise CallFailed(
-                _day_not_next_fault(f"first close {format_day_ordinal(next_day)}: days must be closed in order")
-            )
+            message = f"first close {format_day_ordinal(next_day)}: days must be closed in order"
+            raise CallFailed(_day_not_next_fault(f"{message}, as `posting-engine day close --through {text}` does"))
         closed_day = compute_cutoff(calendar, day)
-        if closed_day.cut_ns >= self._now_ns():
-            raise CallFailed(
-                _day_not_next_fault(f"{text} is open until {format_timestamp(closed_day.cut_ns + 1)}: close it then")
-            )
+        self._require_ended(closed_day)
         if closed_day.cut_ns <= days.last_closed.cut_ns:
             message = f"with the current calendar {text} would end before the last closed day: change the calendar"
             raise CallFailed(_day_not_next_fault(message))

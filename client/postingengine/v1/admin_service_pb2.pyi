@@ -818,12 +818,14 @@ class ReadDaysResponse(_message.Message):
     def __init__(self, days: _Optional[_Union[BusinessDays, _Mapping]] = ...) -> None: ...
 
 class CloseDayRequest(_message.Message):
-    __slots__ = ("date", "changed_by")
+    __slots__ = ("date", "changed_by", "through")
     DATE_FIELD_NUMBER: _ClassVar[int]
     CHANGED_BY_FIELD_NUMBER: _ClassVar[int]
+    THROUGH_FIELD_NUMBER: _ClassVar[int]
     date: str
     changed_by: str
-    def __init__(self, date: _Optional[str] = ..., changed_by: _Optional[str] = ...) -> None: ...
+    through: bool
+    def __init__(self, date: _Optional[str] = ..., changed_by: _Optional[str] = ..., through: _Optional[bool] = ...) -> None: ...
 
 class CloseDayResponse(_message.Message):
     __slots__ = ("days",)

@@ -294,3 +294,19 @@ async def test_newest_calendar_is_reported_if_only_one_group_has_it(updated_grou
     groups = Groups(Random(1))
     groups.settings[updated_group] = msgspec.structs.replace(FIRST, days=CalendarState(CHRISTMAS))
     assert (await groups.changes().read()).calendar == calendar_message(CHRISTMAS)
+
+
+async def test_closing_through_a_date_closes_each_business_day_in_bounded_calls(monkeypatch) -> None:
+    monkeypatch.setattr("engine.settings.days.DAYS_PER_CALL_MAX", 3)
+    groups = Groups(Random(1), days=CalendarState(CHRISTMAS))
+
+    async def close_through(day):
+        days = await groups.changes().close(CloseDayRequest(date=day, through=True))
+        return [int(closed.date[-2:]) for closed in days.closed]
+
+    assert await close_through("2026-12-04") == [4]
+    with pytest.raises(CallFailed, match="2026-12-21 is open until"):
+        await close_through("2026-12-21")
+    assert await close_through("2026-12-13") == [4, 7, 8, 9]
+    assert await close_through("2026-12-13") == await close_through("2026-12-01") == [4, 7, 8, 9, 10, 11]
+    assert len({group.days for group in groups.settings}) == 1
