@@ -310,8 +310,10 @@ class PostHandlers:
         Transfers are left in `BatchResults.stale` only if the refresh shows that their ids must be claimed first.
         """
         is_shared, epochs, started_s = request.batch.is_shared, self._epochs(), time.monotonic()
-        dispatcher = self._create_dispatcher(transfers, request)
-        results = await (dispatcher.run_shared(send_partial) if is_shared else dispatcher.run())
+        dispatcher, is_strict = self._create_dispatcher(transfers, request), request.batch.has_strict_order
+        results = await (
+            dispatcher.run_shared(send_partial) if is_shared else dispatcher.run(has_strict_order=is_strict)
+        )
         until_s, stale_fault = request.deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
         if is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
             now_s, stale_fault = time.monotonic(), ACCOUNTS_MOVING
@@ -333,7 +335,7 @@ class PostHandlers:
             dispatcher = self._create_dispatcher(transfers[rows], request)
             dispatcher.note_earlier_placement(sides[rows])
             sides[rows] = dispatcher.sides
-            retry = dispatcher.run_shared() if is_shared else dispatcher.run()
+            retry = dispatcher.run_shared() if is_shared else dispatcher.run(has_strict_order=is_strict)
             results.merge_retry(rows, await retry)
         return results
 

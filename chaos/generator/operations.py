@@ -66,6 +66,8 @@ class Batch:
     """Posts one or more chains in a single call."""
 
     chains: tuple[Chain, ...]
+    strict: bool = False
+    """Whether the call sets `strict_order`."""
 
 
 @dataclass(frozen=True)

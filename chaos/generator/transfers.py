@@ -125,7 +125,7 @@ class TransferGenerator:
         chains = [self._draw_chain()]
         for _ in range(rng.choice((1, 1, 2)) if self.uses(Feature.BATCHES, 0.4) else 0):
             chains.append((self._depend_on(chains[-1][-1]),) if rng.random() < 0.75 else self._draw_chain())
-        return Batch(tuple(chains))
+        return Batch(tuple(chains), strict=len(chains) > 1 and len(self.sent) % 4 == 0)
 
     def draw_conflicting(self, target: object) -> Batch | None:
         """Return a request that competes with an operation for its id or its money, or sometimes None."""

@@ -238,6 +238,10 @@ class BatchDependencies:
             is_limited[self._keys[is_balanced, resource], resource] = True
         self._needs, self._supplies = _list_resources(self._transfers, self._keys, self._is_limited)
 
+    def order_by_accounts(self) -> None:
+        """Let each transfer need both of its accounts, so that strict stages keep the order of every statement."""
+        self._needs[:, :2] = 2 * self._keys[:, :2] + FUNDS
+
     def assume_headroom(self, keys: Integers, headroom: Amounts) -> None:
         """Assume that only these transfers change the `FUNDS` and the `ROOM` of some accounts, shape (k, 2).
 

@@ -69,6 +69,8 @@ class Batch(msgspec.Struct, frozen=True):
     """Whether the caller wants the accounts' balances after each transfer."""
     is_in_place: bool = False
     """Whether the transfers were left in the request."""
+    has_strict_order: bool = False
+    """Whether every account must see its transfers in the order of the batch."""
 
 
 def read_batch(data: bytes, *, stays_in_place: Callable[[Words], bool] | None = None) -> Batch:
@@ -113,14 +115,18 @@ def batch_from_request(request: PostTransfersRequest) -> Batch:
             " it, and then call GetTransferBalances"
         )
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="with_balances"))
+    if request.strict_order and request.shared:
+        message = "strict_order cannot be combined with `shared`, whose transfers are independent: set only one of them"
+        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="strict_order"))
+    attempt, is_strict = clamp_attempt(request.attempt), request.strict_order
     if request.packed:
         rows = _make_writable(_view_packed(request.packed))
         texts = attach_packed_texts(rows, request.texts) if request.texts else {}
-        return Batch(rows, True, clamp_attempt(request.attempt), [], request.shared, texts)
+        return Batch(rows, True, attempt, [], request.shared, texts, has_strict_order=is_strict)
     require_count(len(request.transfers), "transfers")
     texts = Texts()
     rows, faults = transfers_to_rows(request.transfers, texts)
-    return Batch(rows, False, clamp_attempt(request.attempt), faults, request.shared, texts, request.with_balances)
+    return Batch(rows, False, attempt, faults, request.shared, texts, request.with_balances, has_strict_order=is_strict)
 
 
 def _view_packed(packed: bytes | memoryview) -> Words:

@@ -49,7 +49,7 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, Kind, Words, extract_kinds
 from engine.core.runs.routing import Phase, assign_first_phases
 from engine.core.split.pools import AccountSide
-from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Reason
+from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Reason
 from router.posting.batch_results import BatchResults
 from router.posting.claims import find_decided_rows, find_known_rows
 from router.posting.classify import (
@@ -86,7 +86,7 @@ SLOW_STAGE_S_PER_ROW: Final = 0.0001
 """The additional wait per transfer of the batch, because a large batch is slow even if every group responds."""
 _LINKED: Final = int(LINKED_BIT)
 _NO_ROWS: Final = np.empty(0, np.int64)
-_UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
+UNORDERED_SIDES: Final = np.array([0, 1], np.uint16)
 """The groups of a transfer whose order no single group keeps."""
 
 AccountLimits = dict[bytes, tuple[bool, bool]]
@@ -126,6 +126,11 @@ def plan_tentative_pass(context: BatchContext, *, is_plain: bool) -> RowIndexes 
     return np.flatnonzero(dependencies.assign_stages(is_strict=True, is_blocked=is_deferred) >= BLOCKED)
 
 
+def is_retried(fault: Fault) -> bool:
+    """Return whether a transfer with this fault may still get an outcome."""
+    return fault.code not in (INVALID_ARGUMENT, FAILED_PRECONDITION) or fault.reason == Reason.BUCKET_MISSING
+
+
 def _is_small(transfers: Words) -> bool:
     if len(transfers) <= SMALL_BATCH_CHAINS_MAX:
         return True
@@ -147,7 +152,7 @@ def _list_ordering_sides(context: BatchContext) -> Sides:
     has_other_coordinator = context.network.home_groups(context.transfers)[:, 1] != context.sides[:, 1]
     is_dependent = extract_kinds(context.transfers[:, LAST_WORD]) > Kind.RESERVE
     may_be_redirected = context.routed_by_map & (has_other_coordinator | is_dependent)
-    return np.where(may_be_redirected[:, None], _UNORDERED_SIDES, context.sides)
+    return np.where(may_be_redirected[:, None], UNORDERED_SIDES, context.sides)
 
 
 def _list_known_limits(context: BatchContext) -> AccountLimits:
@@ -172,7 +177,7 @@ def _analyze(transfers: Words, sides: Sides, limits: AccountLimits) -> BatchDepe
 
 def _find_first_dependent(context: BatchContext) -> int:
     """Return the index of the first transfer that has a supplier, even if the same group runs both."""
-    unordered_sides = np.tile(_UNORDERED_SIDES, (len(context.sides), 1))
+    unordered_sides = np.tile(UNORDERED_SIDES, (len(context.sides), 1))
     return int(BatchDependencies(context.transfers, unordered_sides).assign_stages().nonzero()[0][0])
 
 
@@ -243,7 +248,7 @@ class DeferredPoster:
         # A large batch would need too many stages if it allowed for redirects that no group has reported.
         sides = (_list_ordering_sides(self._context) if self._is_small else self._context.sides).take(rows, axis=0)
         if self._results.redirected:
-            sides[np.isin(rows, self._results.redirected)] = _UNORDERED_SIDES
+            sides[np.isin(rows, self._results.redirected)] = UNORDERED_SIDES
         dependencies = _analyze(self._context.transfers.take(rows, axis=0), sides, self._has_limits)
         dependencies.ignore_funds(self._has_funds[rows])
         return dependencies
@@ -253,7 +258,7 @@ class DeferredPoster:
         results = self._results
         is_blocker: Mask = (results.results["outcome"] == 0) & ~results.is_deferred
         for row, fault in results.faults.items():
-            if fault.code in (INVALID_ARGUMENT, FAILED_PRECONDITION) and fault.reason != Reason.BUCKET_MISSING:
+            if not is_retried(fault):
                 is_blocker[row] = False
         return is_blocker
 

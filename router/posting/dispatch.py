@@ -60,6 +60,7 @@ from router.posting.network import (
 from router.posting.refusals import is_conflicting_chain, refuse_conflicting_chain
 from router.posting.state import PostingState
 from router.posting.stored_outcomes import ROWS_MIN, report_stored_outcomes
+from router.posting.strict_order import post_in_strict_order
 from router.posting.transactions import TransactionPoster, split_by_groups
 
 FEW_ROWS_MAX: Final = 8
@@ -137,11 +138,14 @@ class BatchDispatcher:
             own_rows = np.delete(np.arange(len(sides)), list(self._recent.check_and_record(self._transfers, sides)))
             self._recent.overwrite(self._transfers[own_rows], self.sides[own_rows])
 
-    async def run(self) -> BatchResults:
+    async def run(self, *, has_strict_order: bool = False) -> BatchResults:
         """Post the batch of a single caller.
 
         Every transfer ends with an outcome or a fault, or is marked as routed by an outdated placement.
         """
+        if has_strict_order:
+            await post_in_strict_order(self._context, self._results, self._post_deferred)
+            return self._results
         unsent_rows = plan_tentative_pass(self._context, is_plain=self._is_plain)
         if unsent_rows is None:
             return await self._run_at_once()

@@ -86,7 +86,7 @@ def _simplify_command(command: Command) -> Iterator[Command]:
     for changed in legs:
         for substitute in (*[None] * (len(legs) > 1), *_reset_fields(changed)):
             chains = ([substitute if leg is changed else leg for leg in chain] for chain in command.chains)
-            yield Batch(tuple(tuple(filter(None, chain)) for chain in chains if any(chain)))
+            yield Batch(tuple(tuple(filter(None, chain)) for chain in chains if any(chain)), command.strict)
 
 
 def _reset_fields(value: Any) -> Iterator[Any]:

@@ -54,7 +54,7 @@ _REQUEST_BUILDERS: Final = {
     Opening: lambda opening: api.CreateAccountsRequest(accounts=[build_account(opening)]),
     Update: lambda update: api.UpdateAccountsRequest(updates=[build_update(update)]),
     Batch: lambda batch: api.PostTransfersRequest(
-        transfers=[row for chain in batch.chains for row in transfers_of(chain)]
+        transfers=[row for chain in batch.chains for row in transfers_of(chain)], strict_order=batch.strict
     ),
     Read: lambda read: api.GetAccountsRequest(ids=map(id_of, read.name.split(","))),
     Transfer: lambda read: api.GetTransfersRequest(ids=map(id_of, read.id.split(","))),

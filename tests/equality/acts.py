@@ -155,9 +155,9 @@ def read_lines(text: str) -> list[Line]:
 
 
 def text_of(act: Act) -> str:
-    """Format an action as one line of a script."""
+    """Format an action as one line of a script. In a batch with strict order, ";;" separates the chains."""
     if isinstance(act, Batch):
-        return " ; ".join(" + ".join(map(_leg_text, chain)) for chain in act.chains)
+        return (" ;; " if act.strict else " ; ").join(" + ".join(map(_leg_text, chain)) for chain in act.chains)
     word = next(word for word, kind in WORDS.items() if isinstance(act, kind))
     if not fields(act):
         return word
@@ -171,7 +171,7 @@ def _line(line: str) -> Line:
     asked = asked.removeprefix("& ")
     word, *rest = asked.split()
     if word in KINDS:
-        act: Act = Batch(tuple(map(_chain, asked.split(" ; "))))
+        act: Act = Batch(tuple(map(_chain, asked.replace(" ;; ", " ; ").split(" ; "))), strict=" ;; " in asked)
     elif not rest:
         act = WORDS[word]()
     else:

@@ -245,7 +245,8 @@ class Player:
     async def _post(self, act: Batch) -> str:
         rows = [row for chain in act.chains for row in transfers_of(chain)]
         self._asked = {**{name_of(row.id): row for row in reversed(rows)}, **self._asked}
-        answer = await self._call(wire.POST_TRANSFERS, posting_service_pb2.PostTransfersRequest(transfers=rows))
+        request = posting_service_pb2.PostTransfersRequest(transfers=rows, strict_order=act.strict)
+        answer = await self._call(wire.POST_TRANSFERS, request)
         descriptions = []
         for row, one in zip(rows, answer.results, strict=True):
             descriptions.append(

@@ -41,7 +41,12 @@ class PackedTransfers:
     """A batch of 128-byte records. Raises `InvalidItem` if it is empty, too long or ends in a partial record."""
 
     def __init__(
-        self, packed: bytes | bytearray, texts: Collection[bytes] = (), recent_posts: RecentPosts | None = None
+        self,
+        packed: bytes | bytearray,
+        texts: Collection[bytes] = (),
+        recent_posts: RecentPosts | None = None,
+        *,
+        strict_order: bool = False,
     ) -> None:
         count, remainder = divmod(len(packed), RECORD_BYTES)
         if remainder:
@@ -52,6 +57,7 @@ class PackedTransfers:
             )
         _require_count(count, "transfers")
         self._packed, self._texts, self._recent_posts = packed, texts, recent_posts
+        self._options = wire.STRICT_ORDER if strict_order else b""
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
         self.is_small_post = len(packed) < REQUEST_BYTES_MAX
 
@@ -64,7 +70,7 @@ class PackedTransfers:
             packed_transfers = b"".join(
                 packed_transfers[item * RECORD_BYTES : (item + 1) * RECORD_BYTES] for item in items
             )
-        request = wire.packed_request(packed_transfers, attempt, texts=self._texts)
+        request = wire.packed_request(packed_transfers, attempt, texts=self._texts) + self._options
         if self._recent_posts is not None:
             request = self._recent_posts.announce(packed_transfers) + request
         return post_answers(await endpoint.post(request, timeout_s))

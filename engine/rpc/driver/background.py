@@ -7,7 +7,7 @@ because its payer is likely to try another payment.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
@@ -52,6 +52,8 @@ class BackgroundCommits:
         """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
         self._send, self._emptied = send, asyncio.Event()
         self._delayed: dict[_Key, _DelayedItems] = {}
+        self._group_by_item: dict[Item, int] = {}
+        self._awaited_ends: dict[Item, asyncio.Future[bool]] = {}
 
     def schedule(self, group: int, item: Item, rows: int) -> None:
         """Send an item that finishes `rows` transfers later. It never ends if too many transfers are pending."""
@@ -65,6 +67,7 @@ class BackgroundCommits:
         delayed.items.append(item)
         delayed.rows += rows
         self.rows += rows
+        self._group_by_item[item] = group
         is_due = type(item) is StepItem and (item.command.step is _RELEASE or delayed.rows >= DELAYED_STEP_ROWS_MAX)
         if is_due or item.origin.hurries_final_steps:
             self._send(group, self._pop(key))
@@ -82,8 +85,20 @@ class BackgroundCommits:
         """Stop counting an item that has ended."""
         self.rows -= item.final_rows
         self.left_to_recovery += item.final_rows * has_failed
+        self._group_by_item.pop(item, None)
+        if self._awaited_ends and (end := self._awaited_ends.pop(item, None)):
+            end.set_result(not has_failed)
         if not self.rows:
             self._emptied.set()
+
+    async def flush(self, groups: Container[int]) -> bool:
+        """Send the pending final steps, wait for those of `groups`, and return whether they all succeeded."""
+        create_future = asyncio.get_running_loop().create_future
+        items = [item for item, group in self._group_by_item.items() if group in groups]
+        if ends := [self._awaited_ends.setdefault(item, create_future()) for item in items]:
+            self.hurry()
+            await asyncio.wait(ends)
+        return all(end.result() for end in ends)
 
     async def drain(self) -> None:
         """Wait until no final steps are pending, including steps that are added in the meantime."""
