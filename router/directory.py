@@ -166,7 +166,12 @@ class ClusterDirectory:
     @property
     def direct_routes_metadata(self) -> Metadata:
         """The stream header that lets clients post a transfer within one of several groups to that group's leader."""
-        if not self.loaded.is_set() or self.unique_ids:  # Only a router can claim an id.
+        return () if self.unique_ids else self.read_routes_metadata  # Only a router can claim an id.
+
+    @property
+    def read_routes_metadata(self) -> Metadata:
+        """The stream header that lets clients read from the leaders of several groups."""
+        if not self.loaded.is_set():
             return ()
         addresses = {group: client.direct_post_addresses for group, client in self.clients.items()}
         return build_routes_metadata(self.placement.settings, addresses)

@@ -18,6 +18,7 @@ from engine.rpc.process.new_groups import GroupConfigReloader
 from engine.rpc.process.process import ProcessLifetime, finish_startup
 from engine.rpc.process.tracing import set_up_tracing
 from engine.rpc.reads.queue import ReadQueue
+from engine.rpc.reads.streams import ReadMethod, ReadStreams
 from engine.rpc.security.access import AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import TokenPort, make_server
@@ -33,14 +34,14 @@ from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.traced_client import TracedGroupClient
-from postingengine.read_frames import READ_PATHS
+from postingengine.read_frames import BATCH_SCALE_KEY, READ_PATHS, READS_KEY, SHARES_CONNECTIONS
 from router.administration import AdminHandlers
 from router.directory import ClusterDirectory
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import list_router_metrics
 from router.post_handlers import PostHandlers
 from router.reading.fan_out import cancel_on_exit
-from router.reading.read_streams import ReadMethod, ReadStreams
+from router.reading.read_batches import compute_batch_scale
 from router.reading.reads import ReadHandlers
 from router.reading.search import SearchHandlers
 from router.request_context import FailureLog, Handler, RequestMetrics, build_handlers
@@ -59,6 +60,8 @@ ROLES_WAIT_S_MAX: Final = 2.0
 """How long a request waits, after the router has started, for a node to report the access-control roles."""
 EXIT_MARGIN_S: Final = 5.0
 """The extra time, beyond the drain timeout, that a replaced router gets to exit."""
+CALLS_PER_BATCH_SCALE: Final = 400
+"""The calls that a client must be allowed per unit of its batch scale: full windows of three methods, and its posts."""
 
 logger = logging.getLogger(__name__)
 
@@ -126,9 +129,7 @@ class Router:
             CallerLimits(config.limits) if worker is None else SharedCallerLimits(config.limits, worker, time.monotonic)
         )
         self._rules = CallerRules(access, limits)
-        self._read_streams = ReadStreams(
-            self._directory, self._calls, limits, build_transport_metadata(self._link, config.cluster_id)
-        )
+        self._read_streams = ReadStreams(self._calls, limits, self._read_stream_metadata)
         unary_handlers = self._build_unary_handlers()
         self._shares_ports = self._joins or worker is not None
         self._server = make_server(
@@ -191,14 +192,22 @@ class Router:
         if self._tracing is not None:
             await asyncio.to_thread(self._tracing.close)
 
-    def _stream_metadata(self) -> Metadata:
+    def _stream_metadata(self, *, is_for_posts: bool = True) -> Metadata:
         """Return the stream metadata that gives clients the binary transport's address, the direct-post
         addresses and the identity of this process.
         """
         transports = build_transport_metadata(
             self._link, self._config.cluster_id, self._directory.direct_post_addresses
         )
-        return (*transports, *self._directory.direct_routes_metadata, *self._identity.metadata)
+        routes = self._directory.direct_routes_metadata if is_for_posts else self._directory.read_routes_metadata
+        return (*transports, *routes, *self._identity.metadata, (READS_KEY, SHARES_CONNECTIONS))
+
+    def _read_stream_metadata(self, is_limited: bool) -> Metadata:
+        """Return a read stream's metadata. Its batch scale must not make a client exceed a limit on calls."""
+        limits = self._directory.config.limits
+        calls_max = min(limits.calls_max, limits.caller_calls_max) if is_limited else limits.calls_max
+        scale = max(1, min(compute_batch_scale(self._directory), calls_max // CALLS_PER_BATCH_SCALE))
+        return (*self._stream_metadata(is_for_posts=False), (BATCH_SCALE_KEY, str(scale)))
 
     async def _wait_for_roles(self) -> None:
         """Wait until a node has reported the access-control roles, for at most `ROLES_WAIT_S_MAX`."""
@@ -219,8 +228,8 @@ class Router:
         for number, path in enumerate(READ_PATHS):
             name = path.rpartition("/")[2]
             handler, call = unary_handlers[name], cast(Handler, secured_handlers[name].unary_unary)
-            queue = handler if self._tracing is None and isinstance(handler, ReadQueue) else None
-            self._read_streams.methods[number] = ReadMethod(queue, call, self._requests.observer_for(name))
+            submit = handler.submit if self._tracing is None and isinstance(handler, ReadQueue) else None
+            self._read_streams.methods[number] = ReadMethod(submit, call, self._requests.observer_for(name))
 
     def _build_unary_handlers(self) -> dict[str, Handler]:
         directory, limits = self._directory, self._config.limits

@@ -1,4 +1,4 @@
-"""Encodes the frames that carry many independent reads from a client to a router, or from a router to a leader.
+"""Encodes the frames that carry many independent reads to a router or a leader.
 
 Each read is an ordinary request message with its own number and timeout. Its result may arrive in any later frame, so
 a slow read delays no other read. Integers are little-endian.
@@ -7,8 +7,12 @@ a slow read delays no other read. Integers are little-endian.
   (u32). The timeouts in milliseconds (u32), the sizes (u32) and the requests follow. Reads are numbered consecutively.
 - A result frame holds the count (u32), the reads' numbers (u64), the sizes (u32) and the results. A result is a
   response message, or a `google.rpc.Status` if its number has the bit `FAILED`. An empty status means that the server
-  has declined the read, and the sender must repeat it as a separate call. A large result is divided.
+  has declined the read, and the sender must repeat it in another way. A large result is divided.
   Each piece but the last has its own frame and the bit `CONTINUED`.
+
+A binary transport connection for posts also carries frames. A result frame there follows the byte `SHARED_TAG`, and a
+request frame follows that byte and its size (`wrap_request`). To a server of an earlier release, such a request is a
+batch with the number 0 and only an unknown field. It responds with a fault, and the client stops sending it reads.
 """
 
 import struct
@@ -22,6 +26,13 @@ STREAM_READS: Final = SERVICE + "StreamReads"
 """The stream of frames between the Python client and a router. It is not part of the public gRPC API."""
 READS_KEY: Final = "postingengine-reads"
 """The response header with which a router accepts that stream."""
+SHARES_CONNECTIONS: Final = "2"
+"""The value of `READS_KEY` if the router also accepts frames on its binary transport connections for posts."""
+SHARED_TAG: Final = b"\x7a"
+"""The protobuf tag of field 15, which the messages of StreamTransfers must never use."""
+SHARED_HEAD_BYTES: Final = 4
+HEARTBEAT: Final = bytes(4)
+"""A frame without results, which a leader sends while a client's reads are slow."""
 BATCH_SCALE_KEY: Final = "postingengine-batch-scale"
 """The response header with the factor by which a client multiplies its frame size and its limit on concurrent reads.
 
@@ -49,6 +60,9 @@ TIMEOUT_MS_MAX: Final = 3_600_000
 
 _REQUEST_HEADER: Final = struct.Struct("<BQI")
 _COUNT: Final = struct.Struct("<I")
+_SINGLE_REQUEST: Final = struct.Struct("<BQIII")
+_SINGLE_RESULT: Final = struct.Struct("<IQI")
+"""The header and columns of a frame with one read, which is the usual frame of a service that has many processes."""
 
 
 class RequestFrame(NamedTuple):
@@ -67,8 +81,18 @@ def encode_requests(method: int, first_number: int, timeouts_s: Sequence[float],
     return b"".join((_REQUEST_HEADER.pack(method, first_number, len(requests)), columns, *requests))
 
 
+def wrap_request(frame: bytes) -> bytes:
+    """Return the message that carries a request frame on a connection for posts. The size is a three-byte varint."""
+    size = len(frame)
+    return b"%b%c%c%c%b" % (SHARED_TAG, size & 0x7F | 0x80, size >> 7 & 0x7F | 0x80, size >> 14, frame)
+
+
 def decode_requests(frame: bytes) -> RequestFrame:
     """Decode a request frame. Raises ValueError if it is malformed or exceeds a limit."""
+    if 0 <= (size := len(frame) - _SINGLE_REQUEST.size) <= REQUEST_BYTES_MAX:
+        method, first_number, count, timeout_ms, first_size = _SINGLE_REQUEST.unpack_from(frame)
+        if count == 1 and first_size == size and first_number < CONTINUED:
+            return RequestFrame(method, first_number, (timeout_ms,), [frame[_SINGLE_REQUEST.size :]])
     try:
         method, first_number, count = _REQUEST_HEADER.unpack_from(frame)
         if not 0 < count <= FRAME_READS_MAX or first_number + count > CONTINUED:
@@ -86,7 +110,8 @@ def decode_requests(frame: bytes) -> RequestFrame:
 
 def encode_results(numbers: Sequence[int], results: Sequence[bytes]) -> bytes:
     """Return a result frame."""
-    count = len(numbers)
+    if (count := len(numbers)) == 1:
+        return _SINGLE_RESULT.pack(1, numbers[0], len(results[0])) + results[0]
     return b"".join((struct.pack(f"<I{count}Q{count}I", count, *numbers, *map(len, results)), *results))
 
 
@@ -119,6 +144,10 @@ class ResultDecoder:
 
 def decode_results(frame: bytes) -> list[tuple[int, bytes]]:
     """Return the number and the result of each read in a frame. Raises ValueError if the frame is malformed."""
+    if (size := len(frame) - _SINGLE_RESULT.size) >= 0:
+        count, number, first_size = _SINGLE_RESULT.unpack_from(frame)
+        if count == 1 and first_size == size:
+            return [(number, frame[_SINGLE_RESULT.size :])]
     try:
         (count,) = _COUNT.unpack_from(frame)
         columns = struct.unpack_from(f"<{count}Q{count}I", frame, _COUNT.size)

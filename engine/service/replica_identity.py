@@ -12,7 +12,7 @@ from prometheus_client.metrics_core import Metric
 from engine.config import ClusterConfig, ReplicaConfig, group_config, metrics_address, split_address
 from engine.replication.transport.transport import PeerAddress
 from engine.rpc.faults import Fault
-from engine.rpc.grpc.server import Context
+from engine.rpc.grpc.server import Context, RequestObserver
 from engine.rpc.responses import Results
 from engine.rpc.security.certificates import Security, is_loopback
 
@@ -113,7 +113,7 @@ def _is_wildcard_host(host: str) -> bool:
         return False
 
 
-# Metrics for batches that clients post directly to a replica, where no router counts them.
+# Metrics for requests that clients send directly to a replica, where no router counts them.
 
 
 class DirectPostRecorder(Protocol):
@@ -121,6 +121,9 @@ class DirectPostRecorder(Protocol):
 
     def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
         """Record a finished batch's duration and fault (`engine.rpc.grpc.server.RequestObserver`)."""
+
+    def observer_for(self, method: str) -> RequestObserver:
+        """Return the callback that records a finished read of `method`."""
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
         """Count the outcomes and faults of a batch's transfers."""
@@ -134,6 +137,10 @@ class NullPostRecorder:
 
     def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
         """Ignore the finished batch."""
+
+    def observer_for(self, method: str) -> RequestObserver:
+        """Return a callback that ignores the finished read."""
+        return self.watch
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
         """Ignore the batch's outcomes."""

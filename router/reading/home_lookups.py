@@ -7,12 +7,11 @@ other group can contradict it. Any other lookup then goes to all groups, so a wr
 import asyncio
 from collections.abc import Callable, Container
 
-from engine.core.outcomes import Outcome
 from engine.rpc.faults import Fault, Reason, invalid
 from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.reads.home_records import is_final_at_home
 from engine.rpc.reads.queue import Read, ReadResult
-from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
-from router.merge_responses import select_settled_result
+from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from router.reading.read_batches import BatchRouter, GroupRequest
 from router.reading.transfer_batches import BATCHED_IDS_MAX
 
@@ -43,7 +42,8 @@ class HomeLookups:
 
     def _finish(self, read: Read, query: GetTransfersRequest, result: ReadResult) -> None:
         if not isinstance(result, Fault) and all(
-            _is_final(item, query.account) for item in GetTransfersResponse.FromString(result).transfers[:]
+            is_final_at_home(item.stored, query.account)
+            for item in GetTransfersResponse.FromString(result).transfers[:]
         ):
             read.finish(result)
             return
@@ -54,12 +54,3 @@ class HomeLookups:
     def _flush_unserved(self) -> None:
         unserved, self._unserved = self._unserved, {}
         self._search_all(list(unserved), list(unserved.values()))
-
-
-def _is_final(item: TransferAnswer, account: bytes) -> bool:
-    stored = item.stored
-    return (
-        stored.outcome == Outcome.POSTED.value
-        and account in (stored.transfer.debit_account, stored.transfer.credit_account)
-        and select_settled_result([item]) is item
-    )

@@ -2,10 +2,14 @@
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
-from engine.rpc.faults import fault_to_status
+from engine.rpc.faults import Reason, fault_to_status, refused
 from engine.rpc.reads.queue import ReadResult
 from postingengine.read_frames import CONTINUED, FAILED, RESULT_BYTES_MAX, RESULTS_BYTES_MAX, encode_results
+
+DECLINED: Final = refused(Reason.ROUTER_REQUIRED, "this group cannot finish the read alone: send it to a router")
+"""The result of a read that its sender must repeat in another way. It travels as an empty status."""
 
 
 class ResultWriter:
@@ -15,10 +19,10 @@ class ResultWriter:
         self._send, self._loop = send, asyncio.get_running_loop()
         self._numbers, self._results, self._size_bytes = list[int](), list[bytes](), 0
 
-    def add(self, number: int, result: ReadResult | None) -> None:
-        """Add the result of a read. None declines the read, so that its sender repeats it as a separate call."""
+    def add(self, number: int, result: ReadResult, *, is_last: bool = False) -> None:
+        """Add the result of a read. With `is_last`, the frame leaves at once, because no other result can join it."""
         if not isinstance(result, bytes):
-            number, result = number | FAILED, b"" if result is None else fault_to_status(result).SerializeToString()
+            number, result = number | FAILED, b"" if result is DECLINED else fault_to_status(result).SerializeToString()
         if self._size_bytes + len(result) > RESULTS_BYTES_MAX:
             self.flush()
             if len(result) > RESULT_BYTES_MAX:
@@ -27,11 +31,13 @@ class ResultWriter:
             for start in range(0, last_start, RESULTS_BYTES_MAX):
                 self._send(encode_results((number | CONTINUED,), (result[start : start + RESULTS_BYTES_MAX],)))
             result = result[last_start:]
-        if not self._numbers:
+        if not (self._numbers or is_last):
             self._loop.call_soon(self.flush)
         self._numbers.append(number)
         self._results.append(result)
         self._size_bytes += len(result)
+        if is_last:
+            self.flush()
 
     def flush(self) -> None:
         """Send the collected results now."""

@@ -6,6 +6,9 @@ Both sides exchange greetings, as routers and nodes do. Each frame is then one s
 little-endian), and an empty frame ends the stream. The gRPC handler of the stream also serves these connections, so
 callers are authenticated, counted and rejected in the same way. A rejected client learns the reason from gRPC, to which
 it falls back when the connection closes.
+
+A connection for posts also carries reads (`postingengine.read_frames`). Their stream starts with the first read, so a
+caller needs only the roles that it uses. If either stream ends, the other ends after its pending responses.
 """
 
 import asyncio
@@ -25,7 +28,7 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.process import process as open_files
 from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
-from postingengine.read_frames import READS_MAGIC
+from postingengine.read_frames import READS_MAGIC, SHARED_HEAD_BYTES, SHARED_TAG
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -84,7 +87,7 @@ class ClientTransportServer:
         """Create the server, which does not listen until `start`.
 
         `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections, and `terms`
-        returns their current terms. `read_handler` serves the clients whose greeting starts with `READS_MAGIC`.
+        returns their current terms. `read_handler` is the gRPC handler of the stream of reads.
         """
         self._address, self._security, self.is_open, self.terms = address, security, is_open, terms
         self.cluster_id = cluster_id
@@ -116,7 +119,7 @@ class ClientTransportServer:
         if self._server is None:
             return
         self._server.close()
-        stream_tasks = [connection.stream_task for connection in self.links if connection.stream_task is not None]
+        stream_tasks = [task for connection in self.links for task in connection.stream_tasks]
         if stream_tasks:
             await asyncio.wait(stream_tasks, timeout=grace_s)
         for connection in list(self.links):
@@ -142,11 +145,10 @@ class _ClientConnection(FrameProtocol):
     def __init__(self, server: ClientTransportServer) -> None:
         greeting_number, self._metadata = self._terms = server.terms()
         super().__init__(encode_greeting(server.cluster_id, greeting_number))
-        self._server, self._handler = server, server.serve
-        self.carries_reads = False
-        self._call: _StreamContext
-        self.stream_task: asyncio.Task[None] | None = None
-        """The task that runs the stream handler, or None until the client's greeting arrives."""
+        self._server, self._handler, self._is_draining = server, server.serve, False
+        self._streams: dict[_Stream, _StreamContext] = {}
+        """The streams that have started, by their handlers."""
+        self.stream_tasks: set[asyncio.Task[None]] = set()
         self._greeting_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -169,9 +171,9 @@ class _ClientConnection(FrameProtocol):
             self.abort()
 
     def accept_greeting(self, greeting: bytes) -> bool:
-        """Check the client's greeting, which also selects the stream."""
+        """Check the client's greeting, which can reserve the connection for reads."""
         if self._server.serve_reads is not None and greeting == READS_MAGIC + self._greeting[len(READS_MAGIC) :]:
-            self._handler, self.carries_reads = self._server.serve_reads, True
+            self._handler = self._server.serve_reads
             return True
         return super().accept_greeting(greeting)
 
@@ -179,29 +181,41 @@ class _ClientConnection(FrameProtocol):
         """Start the stream's handler, after the client's valid opening message has arrived."""
         if self._greeting_timer is not None:
             self._greeting_timer.cancel()
-        self._call = _StreamContext(self, self._metadata)
-        self.stream_task = self._loop.create_task(self._serve())
+        self._start_stream(self._handler)
 
     def drain(self) -> None:
-        """End the stream after its pending batches, as if the client had sent the empty frame that ends a stream."""
-        if self.stream_task is None:
+        """Ignore further requests, and close the connection after the pending requests have their responses."""
+        if not self._streams:
             self.abort()
-        else:
-            self._call.enqueue(b"")
+        elif not self.stream_tasks:
+            self.close()
+        elif not self._is_draining:
+            for stream in self._streams.values():
+                stream.enqueue(b"")
+        self._is_draining = True
 
     def on_frame(self, frame: memoryview) -> None:
         """Pass a received message to the stream handler, and end the stream if its terms are outdated.
 
         After accounts have moved, a client that kept the connection would get the same fault for every retry.
         """
-        self._call.receive(frame[_LENGTH.size :].tobytes())
+        message, serve_reads = frame[_LENGTH.size :].tobytes(), self._server.serve_reads
+        if self._is_draining:
+            return
+        if serve_reads is not None and message.startswith(SHARED_TAG):
+            stream = self._streams.get(serve_reads) or self._start_stream(serve_reads)
+            stream.tag = SHARED_TAG
+            stream.receive(message[SHARED_HEAD_BYTES:])
+        else:
+            self._streams[self._handler].receive(message)
         if self._server.terms() != self._terms:
             self.drain()
 
     def resume_writing(self) -> None:
         """Wake the stream handler, because the write buffer has drained."""
         super().resume_writing()
-        self._call.has_room.set()
+        for stream in self._streams.values():
+            stream.has_room.set()
 
     def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
@@ -214,21 +228,30 @@ class _ClientConnection(FrameProtocol):
     def on_disconnect(self) -> None:
         """Unregister the connection and cancel its stream, as gRPC does for a cancelled call."""
         self._server.links.discard(self)
-        for cancellable in (self._greeting_timer, self.stream_task):
+        for cancellable in (self._greeting_timer, *self.stream_tasks):
             if cancellable is not None:
                 cancellable.cancel()
 
-    async def _serve(self) -> None:
+    def _start_stream(self, handler: _Stream) -> "_StreamContext":
+        stream = self._streams[handler] = _StreamContext(self, self._metadata, handler is self._server.serve_reads)
+        task = self._loop.create_task(self._serve(handler, stream))
+        self.stream_tasks.add(task)
+        task.add_done_callback(self._end_stream)
+        return stream
+
+    async def _serve(self, handler: _Stream, stream: "_StreamContext") -> None:
         try:
-            await self._handler(None, cast(Context, self._call))
+            await handler(None, cast(Context, stream))
         except CallFailed as error:
             LOG.info("a caller's binary transport connection was refused: %s", error)
         except Exception:
             LOG.exception(
                 "a caller's binary transport connection failed with an unexpected error: report this as a bug"
             )
-        finally:
-            self.close()
+
+    def _end_stream(self, task: "asyncio.Task[None]") -> None:
+        self.stream_tasks.remove(task)
+        self.drain()
 
 
 class _StreamContext:
@@ -236,8 +259,10 @@ class _StreamContext:
     connection.
     """
 
-    def __init__(self, link: _ClientConnection, metadata: Metadata) -> None:
-        self._metadata = metadata
+    def __init__(self, link: _ClientConnection, metadata: Metadata, carries_reads: bool) -> None:
+        self._metadata, self._carries_reads = metadata, carries_reads
+        self.tag = b""
+        """The bytes that precede each response."""
         self._link, self._peer, self._auth_context = (
             link,
             sockets.format_peer_address(link.transport),
@@ -279,13 +304,21 @@ class _StreamContext:
     def write_now(self, message: bytes) -> None:
         """Send a message without waiting for the write buffer to drain."""
         self._unanswered -= 1
-        self._link.write(_LENGTH.pack(len(message)), message, is_alone=not self._unanswered or self._link.carries_reads)
+        head = _LENGTH.pack(len(self.tag) + len(message)) + self.tag
+        self._link.write(head, message, is_alone=not self._unanswered or self._carries_reads)
+
+    def try_write(self, message: bytes) -> bool:
+        """Send a message and return True, unless the write buffer is full."""
+        if self._link.paused:
+            return False
+        self.write_now(message)
+        return True
 
     def enqueue(self, message: bytes) -> None:
         """Queue a message for `read`, and pause the socket if the queue is full."""
         self._messages.append(message)
         self._unanswered += 1
-        if len(self._messages) == QUEUED_MESSAGES_MAX and self._link.transport is not None:
+        if len(self._messages) >= QUEUED_MESSAGES_MAX and self._link.transport is not None:
             self._link.transport.pause_reading()
         if self._arrival is not None and not self._arrival.done():
             self._arrival.set_result(None)

@@ -8,7 +8,7 @@ from typing import cast
 from engine.rpc.faults import CallFailed, Reason, invalid, time_to_answer_s
 from engine.rpc.grpc.server import CallLimiter, Context
 from engine.rpc.reads.queue import Read, ReadQueue, ReadResult
-from engine.rpc.reads.results import ResultWriter
+from engine.rpc.reads.results import DECLINED, ResultWriter
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.service.api.callers import parse_request_metadata
 from engine.service.replica import Replica
@@ -52,7 +52,7 @@ class ReadFrameHandler:
             unfinished_count -= 1
             self._calls.leave()
             if not last_frame.done():
-                writer.add(read.tag, result if epoch is None or epoch == replica.placement_epoch else None)
+                writer.add(read.tag, result if epoch is None or epoch == replica.placement_epoch else DECLINED)
                 if not unfinished_count:
                     last_frame.set_result(writer.take_frame())
 

@@ -15,6 +15,7 @@ CLOCKED = (
     "router.posting.local_posts",
     "router.post_handlers",
     "engine.rpc.group_client",
+    "engine.rpc.reads.home_records",
     "engine.service.resharding.journal_copy",
     "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",

@@ -115,7 +115,9 @@ async def test_caller_that_reads_no_responses_is_throttled_without_blocking_othe
             await asyncio.sleep(0.2)
         assert 0 < seen < count
         (link,) = served.links.links
-        assert len(link._call._messages) <= QUEUED_MESSAGES_MAX + 1  # the rest waits at the caller's
+        assert (
+            len(link._streams[served.links.serve]._messages) <= QUEUED_MESSAGES_MAX + 1
+        )  # the rest waits at the caller's
         async with calling(served) as other:
             other.send(batch(1))
             assert ANSWER in await other.receive()

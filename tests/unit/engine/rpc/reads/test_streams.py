@@ -1,10 +1,10 @@
-"""A client that accepts its results slowly cannot fill the router's memory."""
+"""A client that accepts its results slowly cannot fill the server's memory."""
 
 import asyncio
 from unittest import mock
 
+from engine.rpc.reads import streams as read_streams
 from postingengine.read_frames import FAILED, RESULTS_BYTES_MAX, decode_results, encode_requests
-from router.reading import read_streams
 
 
 async def test_unsent_results_of_a_stream_are_bounded_by_bytes(monkeypatch):
@@ -13,8 +13,8 @@ async def test_unsent_results_of_a_stream_are_bounded_by_bytes(monkeypatch):
     monkeypatch.setattr(read_streams, "check_reader", lambda _: True)
     requests, responses = asyncio.Queue(), asyncio.Queue()
     queue = mock.Mock(submit=lambda reads: [read.finish(bytes(RESULTS_BYTES_MAX)) for read in reads])
-    server = mock.Mock(methods={0: read_streams.ReadMethod(queue, None, mock.Mock())})
-    stream = read_streams._ReadStream(server, mock.Mock(read=requests.get, write=responses.put))
+    server = mock.Mock(methods={0: read_streams.ReadMethod(queue.submit, None, mock.Mock())})
+    stream = read_streams._ReadStream(server, mock.Mock(spec=[], read=requests.get, write=responses.put))
     for message in encode_requests(0, 0, [9] * 20, [b""] * 20), encode_requests(0, 20, [9], [b""]), None:
         requests.put_nowait(message)
     await stream.send_results()
