@@ -8,7 +8,6 @@ and so does the second stage of a page whose records need the evidence of furthe
 """
 
 from collections import defaultdict
-from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
@@ -16,17 +15,23 @@ from typing import Final, Protocol
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.outages import is_outage
-from engine.rpc.page_tokens import make_token, read_token, token_arguments
+from engine.rpc.reads.home_records import (
+    build_home_request,
+    denies_split,
+    is_known_at_home,
+    list_incomplete,
+    list_remote,
+    replace_page_token,
+)
 from engine.rpc.reads.queue import Read, ReadResult
 from postingengine.amounts import unsigned
 from postingengine.v1 import transfer_pb2
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
-from router.reading.fan_out import MOVED_REASONS, UNAVAILABLE_CODES, CallerContext, has_passed
-from router.reading.home_records import add_reversed_amounts, is_known_at_home
+from router.reading.fan_out import MOVED_REASONS, UNAVAILABLE_CODES, CallerContext
 from router.reading.read_batches import GroupRequest
-from router.reading.reads import ReadHandlers, denies_split
+from router.reading.reads import ReadHandlers
 
 _OPEN: Final = transfer_pb2.RESERVATION_STATE_OPEN
 _EXPIRED: Final = transfer_pb2.RESERVATION_STATE_EXPIRED
@@ -69,7 +74,7 @@ class AccountListRouter:
         """Request the pages of a batch from the accounts' home groups."""
         requests = list[tuple[bytes, GroupRequest]]()
         for read, query in zip(reads, queries, strict=True):
-            request = None if self._reading.is_in_split_map(query.account) else _build_home_request(query, read.request)
+            request = None if self._reading.is_in_split_map(query.account) else build_home_request(query, read.request)
             if request is None:
                 self._batches.continue_alone(read, partial(self._search.list_transfers, query))
             else:
@@ -85,23 +90,17 @@ class AccountListRouter:
         if not denies_split(response):
             self._batches.continue_alone(read, partial(self._search.list_transfers, query, is_split=response.is_split))
             return
-        point, listed_by_coordinator = response.read_at[0], defaultdict[int, list[StoredTransfer]](list)
-        home = point.group
-        if token := response.next_page_token:
-            response.next_page_token = make_token(token_arguments(query), (home, token, 0, False))
-            # The last value of a field wins, so the transfers need not be serialized again.
-            data += ListTransfersResponse(next_page_token=response.next_page_token).SerializeToString()
-        if not (remote := [transfer for transfer in response.transfers[:] if transfer.coordinator != home]):
+        data += replace_page_token(query, response)
+        if not (remote := list_remote(response)):
             read.finish(data)
             return
         if query.consistency.HasField("stale"):  # A stale read does not wait for an unavailable coordinator.
             self._batches.continue_alone(read, partial(self._consult_all_groups, _Page(query, response, 0, 0)))
             return
-        snapshot_ns = 0 if has_passed(query.to_time - 1) else point.as_of
-        add_reversed_amounts(query, response)
-        for transfer in remote:
-            if not (transfer.HasField("reversed") and is_known_at_home(transfer, query, snapshot_ns)):
-                listed_by_coordinator[transfer.coordinator].append(transfer)
+        incomplete, snapshot_ns = list_incomplete(query, response, remote)
+        listed_by_coordinator = defaultdict[int, list[StoredTransfer]](list)
+        for transfer in incomplete:
+            listed_by_coordinator[transfer.coordinator].append(transfer)
         if not listed_by_coordinator:
             read.finish(response.SerializeToString())
         else:
@@ -142,22 +141,6 @@ class AccountListRouter:
         return ListTransfersResponse(
             transfers=transfers, next_page_token=response.next_page_token, read_at=response.read_at
         )
-
-
-def _build_home_request(query: ListTransfersRequest, request: bytes) -> bytes | None:
-    """Return the request for the account's home group, or None if the router must merge or filter the page."""
-    if not query.account or query.reference or query.reference_text or query.metadata or query.in_place_of:
-        return None
-    if query.return_partial_success or query.only_refusals or (query.open_holds and (query.from_time or query.to_time)):
-        return None
-    if not query.page_token:
-        return request
-    match read_token(query.page_token, token_arguments(query)):
-        case [int(group), str(token), 0, False] if group >= 0:
-            home_query = deepcopy(query)
-            home_query.page_token = token
-            return home_query.SerializeToString()
-    return None
 
 
 def _are_conclusive(page: _Page, group: int, pairs: list[tuple[StoredTransfer, StoredTransfer]]) -> bool:

@@ -20,6 +20,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.page_tokens import make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.read_checks import require_search_filter, select_accounts_with_pairs
+from engine.rpc.reads.home_records import has_passed, is_known_at_home
 from engine.rpc.reads.queue import PAGES
 from engine.rpc.state_filter import parse_state_filter
 from engine.rpc.texts import parse_metadata_filter, resolve_search_reference
@@ -50,11 +51,9 @@ from router.reading.fan_out import (
     choose_wait,
     gather_or_cancel,
     gather_responses,
-    has_passed,
     require_all,
     separate_faults,
 )
-from router.reading.home_records import is_known_at_home
 from router.reading.paging import (
     SNAPSHOT_KEY,
     PendingPage,

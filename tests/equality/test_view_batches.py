@@ -96,7 +96,7 @@ def test_batched_reads_equal_single_reads(layout):
             batched = await asyncio.gather(*(read_all(caller, request) for request in requests))
         with (
             mock.patch.object(StatementReader, "run_short", return_value=None),
-            mock.patch.object(account_lists, "_build_home_request", return_value=None),
+            mock.patch.object(account_lists, "build_home_request", return_value=None),
         ):
             for request, items in zip(requests, batched, strict=True):
                 assert without_location(items) == without_location(await read_all(caller, request)), request
