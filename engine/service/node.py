@@ -52,6 +52,7 @@ from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.api.admin import AdminServicer
 from engine.service.api.buckets import read_for_recall
 from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, with_placement_check
+from engine.service.api.direct_reads import DirectReads
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
@@ -106,8 +107,8 @@ from postingengine.wire import leader_greeting_number
 class DirectPostListener:
     """Accepts clients' direct binary-transport connections, if cluster.yml gives this replica a `callers` address."""
 
-    def __init__(self, replica: Replica, handler: Handler) -> None:
-        """Set up the listener. `handler` is the gRPC handler of StreamTransfers, which also authenticates callers."""
+    def __init__(self, replica: Replica, handler: Handler, read_handler: "Handler | None" = None) -> None:
+        """Set up the listener with the gRPC handlers of the streams of posts and reads, which authenticate callers."""
         self._replica, replica_identity = replica, replica.identity
         self._connections = ClientTransportServer(
             replica_identity.replica.callers,
@@ -116,6 +117,7 @@ class DirectPostListener:
             replica_identity.security,
             self._may_serve,
             self._connection_terms,
+            read_handler,
         )
         replica.log.on_role_change(self._role_changed)
 
@@ -125,6 +127,7 @@ class DirectPostListener:
 
     async def stop(self, grace_s: float) -> None:
         """Stop listening, and give open requests `grace_s` seconds to finish."""
+        self._connections.drain()
         await self._connections.stop(grace_s)
 
     def _may_serve(self) -> bool:
@@ -574,7 +577,10 @@ def _make_servers(
     }
     services[ADMIN_SERVICE.full_name] |= method_handlers(journal, calls)
     services[POSTING_SERVICE.full_name]["Subscribe"] = subscriptions.handler()
+    direct_reads = DirectReads(replica, posting_servicer.read_queues, calls, rules.limits)
+    services[POSTING_SERVICE.full_name]["StreamReads"] = direct_reads.handler()
     server = make_server(replica_identity.replica.grpc, services, replica_identity.security, rules)
+    direct_reads.secured_handlers = secured_handlers = server.services[POSTING_SERVICE.full_name]
     return (
         server,
         ReplicaTransportServer(
@@ -585,5 +591,5 @@ def _make_servers(
             replica_identity.security,
             short_handlers,
         ),
-        DirectPostListener(replica, server.services[POSTING_SERVICE.full_name]["StreamTransfers"]),
+        DirectPostListener(replica, secured_handlers["StreamTransfers"], secured_handlers["StreamReads"]),
     )
