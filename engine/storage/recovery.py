@@ -5,17 +5,17 @@ date.
 import logging
 import time
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.log_record import LogRecordDamaged, read_record_kind
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
-from engine.storage.block_replay import replay_block
+from engine.storage.block_replay import replay_span
 from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
 from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
@@ -23,7 +23,6 @@ from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IdSearch, IndexMatches
-from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
 from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
 from engine.storage.state_machine import StateMachine
@@ -155,9 +154,7 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     blocks, journal_bytes = roll_forward(ledger_state, store.journal, manifest, head)
     checkpoints.count_journal_bytes(journal_bytes)
     ids = _load_or_rebuild(store, list_ids, store.runs.delete_all)
-    ids.add_blocks(
-        store.journal.verified_blocks_from(ids.covered_position)
-    )  # Verify the blocks, because a damaged id would let its transfer be posted twice.
+    ids.add_spans(store.journal.spans_from(ids.covered_position))
     store.resident.release_pages()
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
     return StoredState(store, ledger_state, ids, checkpoints, head), RecoverySummary(
@@ -232,24 +229,14 @@ def roll_forward(
     Returns the number of blocks replayed and their size in bytes.
     """
     block_count, journal_bytes, previous_hash = 0, 0, since.hash
-    for _, data in journal.raw_blocks_after(since.next_position, since.log_index):
-        block = _verify_and_decode(data, previous_hash, block_count)
-        replay_block(ledger_state, block)
-        previous_hash = block.header.hash
-        block_count, journal_bytes = block_count + 1, journal_bytes + len(data)
+    with closing(journal.spans_after(since.next_position, since.log_index, previous_hash=since.hash)) as spans:
+        for span in spans:
+            replay_span(ledger_state, span)
+            previous_hash = span.last_header.hash
+            block_count, journal_bytes = block_count + len(span), journal_bytes + len(span.data)
     if (previous_hash, ledger_state.next_position) != (head.hash, head.next_position):
         raise build_damaged_error(
             f"the journal ends at position {ledger_state.next_position}, "
             f"but the store's metadata says {head.next_position}"
         )
     return block_count, journal_bytes
-
-
-def _verify_and_decode(data: memoryview, previous_hash: bytes, number: int) -> Block:
-    try:
-        check_block(data, previous_hash)
-        block = decode_block(data)
-        read_record_kind(block.preamble)  # Raises for a record kind that only a later release knows.
-    except (BlockDamaged, LogRecordDamaged) as error:
-        raise build_damaged_error(f"journal block {number + 1} after the checkpoint is damaged ({error})") from error
-    return block

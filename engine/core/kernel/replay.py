@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.compiler.jit import entry, outlined
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, TIMESTAMP, Words
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD, STEP_SHIFT, TIMESTAMP, Words
 from engine.core.kernel.accounts import (
     add_velocity_usage,
     create_account,
@@ -17,6 +17,7 @@ from engine.core.kernel.adjustments import apply_adjustment
 from engine.core.kernel.arrays import (
     LAST_TIMESTAMP,
     NEXT_POSITION,
+    NOW,
     TABLES_TYPE,
     U64_TYPE,
     WORDS_TYPE,
@@ -124,20 +125,28 @@ def _replay_row(tables: LedgerTables, rows: Words, row_index: I64, origin_ns: U6
     return True
 
 
-@entry((TABLES_TYPE, WORDS_TYPE, U64_TYPE))
-def replay_event_rows(tables: LedgerTables, rows: Words, origins: U64Array) -> I64:
+@outlined
+def replay_local_row(tables: LedgerTables, rows: Words, row_index: I64, origin_ns: U64, record_ns: U64) -> bool:
+    """Replay a row that no two-phase commit step stored, and return False if it contradicts the ledger state."""
+    counters, timestamp_ns, last_word = tables.counters, rows[row_index, TIMESTAMP], rows[row_index, LAST_WORD]
+    if timestamp_ns <= counters[LAST_TIMESTAMP] or timestamp_ns < record_ns or last_word >> STEP_SHIFT != ZERO:
+        return False
+    counters[NOW] = record_ns
+    if extract_outcome(last_word) <= _EFFECTIVE_OUTCOME_MAX and not _replay_row(tables, rows, row_index, origin_ns):
+        return False
+    counters[LAST_TIMESTAMP] = timestamp_ns
+    counters[NEXT_POSITION] += ONE
+    return True
+
+
+@entry((TABLES_TYPE, WORDS_TYPE, U64_TYPE, U64_TYPE))
+def replay_event_rows(tables: LedgerTables, rows: Words, origins: U64Array, record_times: U64Array) -> I64:
     """Replay journal rows, and return how many succeeded. A count below `len(rows)` means that the data is damaged.
 
     `origins`, shape (n,), holds for each REVERSE the time at which velocity limits counted its original.
+    `record_times`, shape (n,), holds the time of each row's log record.
     """
-    counters = tables.counters
     for row_index in range(len(rows)):
-        if rows[row_index, TIMESTAMP] <= counters[LAST_TIMESTAMP]:
+        if not replay_local_row(tables, rows, row_index, origins[row_index], record_times[row_index]):
             return row_index
-        if extract_outcome(rows[row_index, LAST_WORD]) <= _EFFECTIVE_OUTCOME_MAX and not _replay_row(
-            tables, rows, row_index, origins[row_index]
-        ):
-            return row_index
-        counters[LAST_TIMESTAMP] = rows[row_index, TIMESTAMP]
-        counters[NEXT_POSITION] += ONE
     return len(rows)

@@ -1,6 +1,6 @@
-"""Rolls the ledger state forward over a journal block of two-phase commit steps.
+"""Rolls the ledger state forward over journal rows that include two-phase commit steps.
 
-The block's prepares and decisions are repeated without validation.
+The prepares and decisions are repeated without validation.
 """
 
 from typing import Final
@@ -12,13 +12,20 @@ from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.formats.records import AMOUNT, ID, LAST_WORD, OPEN, STEP_SHIFT, TIMESTAMP
 from engine.core.kernel.adjustments import end_prepared_adjustment
 from engine.core.kernel.arrays import (
+    FIRST_POSITION,
+    FIRST_TIMESTAMP,
     LAST_TIMESTAMP,
     NEXT_POSITION,
+    NOW,
+    RECORD_TIME,
+    RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
+    U64_TYPE,
     WORK_TYPE,
     LedgerTables,
     StepArrays,
+    U64Array,
     WorkArrays,
 )
 from engine.core.kernel.constants import (
@@ -48,6 +55,7 @@ from engine.core.kernel.open_transactions import (
     read_step_kind,
 )
 from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, refund_unused_amount
+from engine.core.kernel.replay import replay_local_row
 from engine.core.kernel.reservations import apply_remote_settlement
 from engine.core.kernel.resolved_legs import set_original_locks
 from engine.core.kernel.step_effects import (
@@ -182,21 +190,35 @@ def _replay_expiry(tables: LedgerTables, work: WorkArrays, steps: StepArrays, ro
     return True
 
 
-@entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE))
-def replay_step_rows(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> I64:
-    """Replay the two-phase commit steps of a journal block, and return how many succeeded.
+@entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE, U64_TYPE, U64_TYPE))
+def replay_step_rows(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, record_times: U64Array, versions: U64Array
+) -> I64:
+    """Replay journal rows, and return how many succeeded. A lower count than their number means damaged data.
 
-    A count below the number of steps means that the data is damaged.
+    Each local row has a step of kind NONE. `record_times` and `versions` describe the log record of each row.
     """
+    work.counts[FIRST_POSITION] = tables.counters[NEXT_POSITION]
     for step_index in range(np.int64(len(steps.steps))):
         first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
+        step, record_ns = read_step_kind(steps.steps, step_index), record_times[first_record]
+        if step == ZERO:
+            origin_ns = work.origins[first_record]
+            if leg_count != 1 or not replay_local_row(tables, work.batch, first_record, origin_ns, record_ns):
+                return first_record
+            continue
         for row_index in range(first_record, first_record + leg_count):
-            if work.batch[row_index, TIMESTAMP] <= tables.counters[LAST_TIMESTAMP]:
-                return np.int64(step_index)
-            if work.batch[row_index, LAST_WORD] >> STEP_SHIFT != read_step_kind(steps.steps, step_index):
-                return np.int64(step_index)
-            tables.counters[LAST_TIMESTAMP] = work.batch[row_index, TIMESTAMP]
+            timestamp_ns = work.batch[row_index, TIMESTAMP]
+            if timestamp_ns <= tables.counters[LAST_TIMESTAMP] or timestamp_ns < record_ns:
+                return first_record
+            if work.batch[row_index, LAST_WORD] >> STEP_SHIFT != step:
+                return first_record
+            tables.counters[LAST_TIMESTAMP] = timestamp_ns
             tables.counters[NEXT_POSITION] += ONE
+        tables.counters[NOW] = work.counts[RECORD_TIME] = record_ns
+        work.counts[RULES_VERSION] = versions[first_record]
+        # The kernel computes a row's timestamp from its index, as if all rows came from one log record.
+        work.counts[FIRST_TIMESTAMP] = work.batch[first_record, TIMESTAMP] - np.uint64(first_record)
         if not _replay_step(tables, work, steps, step_index, first_record, leg_count):
-            return np.int64(step_index)
-    return np.int64(len(steps.steps))
+            return first_record
+    return np.int64(len(work.batch))

@@ -14,8 +14,9 @@ from engine.core.apply.batch import as_kernel_array
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import step_words
 from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.core.formats.records import FOLLOWED, LAST_WORD, Kind, Words, copy_word_pairs
+from engine.core.formats.records import FOLLOWED, LAST_WORD, Kind, Words, copy_word_pairs, extract_outcomes
 from engine.core.id_claims import decode_claims
+from engine.core.outcomes import Outcome
 from engine.storage.ids.claims import ClaimDecision, decide_claims
 from engine.storage.ids.dependent_totals import DependentTotals, allocate_totals, split_dependent_sums
 from engine.storage.ids.entries import (
@@ -44,7 +45,9 @@ from engine.storage.ids.settlements import (
 )
 from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns
 from engine.storage.journal.block import Block
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.step_rows import decode_block_steps
+from engine.storage.span_sections import decode_span_steps, find_blocks, find_payloads, split_before
 
 _SPARE_MATCH_SLOTS: Final = 64
 _REPLAY_BATCH_ROWS: Final = 512
@@ -145,7 +148,7 @@ class IdempotencyIndex:
     def __init__(
         self, store: IdRunStore, limits: IdIndexLimits | None = None, mask_stored: StoredIdCheck | None = None
     ) -> None:
-        """Open the id index's saved sorted runs. The caller must then index the newer journal blocks with `add_blocks`.
+        """Open the id index's saved sorted runs. The caller must then index the newer journal blocks with `add_spans`.
 
         Those start at `covered_position`. Without `mask_stored`, an id that is stored a second time gets a second
         entry.
@@ -297,6 +300,35 @@ class IdempotencyIndex:
         # The generation that starts now does not count, because its first batch was registered before this rotation.
         # See `test_idempotency_index_finds_every_id_while_ids_age_out_of_the_bloom_filter`.
         self._segment_keys, self._first_segment_generation = 0, self.stored_runs.generation + 1
+
+    def add_spans(self, spans: Iterable[BlockSpan]) -> None:
+        """During startup, index the journal from `covered_position` on, which the saved runs do not cover."""
+        entries_max, self._entries_max = self._entries_max, _STARTUP_RUN_SIZE_FACTOR * self._entries_max
+        for span in spans:
+            self.add_span(span)
+            self.stored_runs.spill()
+        self._entries_max = entries_max
+
+    def add_span(self, span: BlockSpan) -> None:
+        """Add the ids and claims of the journal's next blocks, which `mask_stored` must be able to read."""
+        for part in split_before(span, self._find_dependent_blocks(span)):
+            if payloads := part.extras(find_payloads(part, RecordKind.CLAIMS)):
+                self.add_claims(decode_claims(b"".join(payloads)))
+            record = decode_span_steps(part)
+            later_steps = None if record is None else select_later_steps(record.steps, part.end_position)
+            self.add(np.array(part.rows), part.first_position, later_steps)
+
+    def _find_dependent_blocks(self, span: BlockSpan) -> list[int]:
+        """Return the blocks before which `_find_duplicate_rows` needs the span's earlier rows in the index.
+
+        Those blocks repeat an id in a later leg, or follow a withdrawal.
+        """
+        rows = span.rows
+        if len(span) == 1 or not len(leg_rows := find_non_first_legs(rows)):
+            return []
+        is_repeated = number_ids(np.array(rows), np.arange(len(rows)), self._seed)[2]
+        withdrawals = find_blocks(span, np.flatnonzero(extract_outcomes(rows[:, LAST_WORD]) == Outcome.WITHDRAWN))
+        return [*find_blocks(span, leg_rows[is_repeated[leg_rows]]).tolist(), *(withdrawals + 1).tolist()]
 
     def _add_block_claims(self, block: Block) -> None:
         if not len(block.rows) and read_record_kind(block.preamble) == RecordKind.CLAIMS:

@@ -13,12 +13,13 @@ from engine.core.apply.batch import (
     apply_change,
     apply_settings,
     apply_staged_batch,
-    replay_rows,
     stage_batch,
 )
 from engine.core.apply.marks import attach_marks
-from engine.core.apply.steps import apply_staged_steps, replay_steps, stage_steps
+from engine.core.apply.replay import replay_rows, replay_steps
+from engine.core.apply.steps import apply_staged_steps, stage_steps
 from engine.core.batch_io import BatchResult, ReservationEnd, StepBatchResult
+from engine.core.cross_group.joined_steps import decode_joined_steps
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
@@ -115,14 +116,20 @@ class Twins:
             timestamp_ns,
             self.rules,
         )
-        if len(applied.rows):
-            replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
-        else:
-            advance_position(self.replayed, applied.rows, applied.timestamp_ns, FORMAT_VERSION)
+        self._replay(applied, b"", FORMAT_VERSION)
         self.outcomes.update(result.outcome for result in answer.results)
         self.events.update(told(answer))
         self._compare(answer, applied)
         return answer
+
+    def _replay(self, applied: BatchResult | StepBatchResult, payload: bytes, rules: int) -> None:
+        if not len(applied.rows):
+            advance_position(self.replayed, applied.rows, applied.timestamp_ns, rules)
+        elif payload:
+            steps = decode_joined_steps(applied.rows, [payload], np.array([len(applied.rows)]))
+            replay_steps(self.replayed, steps, applied.timestamp_ns, rules, applied.origins)
+        else:
+            replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
 
     def _set_marks(self) -> bytes:
         encoded_marks = encode_marks(self.list_marks())
@@ -143,10 +150,7 @@ class Twins:
             timestamp_ns,
             rules,
         )
-        if len(applied.rows):
-            replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules, applied.origins)
-        else:
-            advance_position(self.replayed, applied.rows, applied.timestamp_ns, rules)
+        self._replay(applied, applied.extra, rules)
         self.known.add(applied)
         self.events.update(told_of_steps(record, answer))
         compare_answers(record, answer, applied)
@@ -163,10 +167,7 @@ class Twins:
         ]
         batch = np.vstack([request.rows, *named_rows])
         applied = apply_run_record(self.ledger_state, request, batch, self.known.known(batch), timestamp_ns)
-        if len(applied.batch.rows):
-            replay_steps(self.replayed, applied.batch.rows, applied.extra, applied.batch.timestamp_ns, RUN_RULES)
-        else:
-            advance_position(self.replayed, applied.batch.rows, applied.batch.timestamp_ns, RUN_RULES)
+        self._replay(applied.batch, applied.extra, RUN_RULES)
         self.known.add(applied.batch, applied.extra)
         is_skipped = [reason is not None for reason in expected.skip_reasons]
         left_no_row = [False] * len(batch) if applied.is_skipped is None else applied.is_skipped.tolist()

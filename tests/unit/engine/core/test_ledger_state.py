@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from msgspec import structs
 
-from engine.core.apply.batch import apply_events, apply_settings, replay_rows
+from engine.core.apply.batch import apply_events, apply_settings
+from engine.core.apply.replay import replay_rows
 from engine.core.batch_io import BatchResult, build_empty_preload
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import DEPENDENT_KINDS, Kind, Words, as_words

@@ -4,11 +4,14 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch import apply_settings
-from engine.core.apply.steps import apply_steps, replay_steps
+from engine.core.apply.replay import replay_rows, replay_steps
+from engine.core.apply.steps import apply_steps
 from engine.core.batch_io import NO_POSITION, StepBatchResult, build_empty_preload
+from engine.core.cross_group.joined_steps import decode_joined_steps
 from engine.core.cross_group.plan import TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.cross_group.step_record import build_steps
+from engine.core.cross_group.step_record import StepsDecodeError, build_steps
+from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
@@ -209,9 +212,12 @@ def test_replaying_a_corrupt_cross_group_journal_block_stops_the_engine() -> Non
     apply_settings(fresh, settings(), SECOND)
     wrong = applied.rows.copy()
     wrong[0, 15] ^= np.uint64(1 << 61)
-    for rows, extra in ((wrong, applied.extra), (applied.rows, b""), (applied.rows, applied.extra[:-1])):
-        with pytest.raises(EngineStopped):
-            replay_steps(fresh, rows, extra, BEGIN)
+    with pytest.raises(EngineStopped):
+        replay_steps(fresh, decode_joined_steps(wrong, [applied.extra], np.array([1])), BEGIN, FORMAT_VERSION)
+    with pytest.raises(EngineStopped):
+        replay_rows(fresh, applied.rows, BEGIN)
+    with pytest.raises(StepsDecodeError):
+        decode_joined_steps(applied.rows, [applied.extra[:-1]], np.array([1]))
 
 
 def test_journal_row_records_the_two_phase_commit_step_that_wrote_it() -> None:

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from engine.core.apply.batch import warm_up
 from engine.core.compiler.direct_calls import load_machine_code
 from engine.core.compiler.jit import IS_SUPPORTED_NUMBA, TupleByAddress, helper, make_entry_decorator, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
@@ -88,7 +87,6 @@ def test_outlined_function_is_not_forced_inline_by_the_helper_that_calls_it(tmp_
 
 
 def test_jit_entry_points_are_compiled_at_import_and_never_recompiled() -> None:
-    warm_up()
     for function in ENTRIES:
         dispatcher: Any = function
         assert dispatcher.signatures
@@ -97,10 +95,7 @@ def test_jit_entry_points_are_compiled_at_import_and_never_recompiled() -> None:
 
 @pytest.mark.long
 def test_a_second_process_loads_the_kernel_from_the_cache() -> None:
-    code = (
-        "from engine.core.apply.batch import warm_up; warm_up();"
-        "from engine.core.kernel.apply import apply_batch as a; print(sum(a.stats.cache_misses.values()))"
-    )
+    code = "from engine.core.kernel.apply import apply_batch as a; print(sum(a.stats.cache_misses.values()))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
     assert done.stdout.strip() == "0"
 
