@@ -5,7 +5,7 @@ This module restores a backup, prepares a standby, and promotes a standby to a c
 
 import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -14,17 +14,17 @@ from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import format_timestamp
 from engine.host.paths import exists
+from engine.progress import ProgressDisplay, hide_progress
 from engine.replication.inspection import create_restored_logs
 from engine.service.group_log import LOG_FOLDER
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder
 from engine.storage.archive.reader import (
     ArchivedJournalReader,
-    BlockIterator,
     add_restore_hint,
     compute_restore_limits,
     head_after_block,
-    read_blocks,
-    verify_next_block,
+    read_spans,
+    verify_next_span,
 )
 from engine.storage.archive.rebuild import (
     StoreProgress,
@@ -39,6 +39,7 @@ from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import JournalHead
 from engine.storage.recovery import StoreLimits
 from engine.storage.store import MAP_BYTES_MAX
@@ -66,6 +67,7 @@ def restore(
     tails: Tails,
     *,
     beyond: bool = False,
+    show_progress: ProgressDisplay = hide_progress,
 ) -> Settings:
     """Fill new data folders with the state of all groups at `until_ns`, and return the new cluster's settings.
 
@@ -79,8 +81,9 @@ def restore(
     for archived_entry in manifest.groups:
         group = archived_entry.group
         with _open_first_folder(layout, cluster_id, group) as folder:
-            blocks = read_blocks(archive, archived_entry, end_times_ns[group])
-            settings_by_group[group] = rebuild_store(folder, group, blocks, limits[group], archived_entry.path)
+            settings_by_group[group] = _rebuild_group(
+                folder, archive, archived_entry, end_times_ns[group], show_progress
+            )
             if tail := _tail_until(tails.get(group, ()), end_times_ns[group]):
                 settings_by_group[group] = apply_tail(folder, archived_entry, tail, limits[group])
         report(f"group {group} is replayed{_format_omission(archived_entry, end_times_ns[group], beyond=beyond)}")
@@ -88,7 +91,13 @@ def restore(
 
 
 def prepare_standby(
-    archive: Path, manifest: ArchiveManifest, until_ns: int, layout: DataFolderLayout, report: Callable[[str], None]
+    archive: Path,
+    manifest: ArchiveManifest,
+    until_ns: int,
+    layout: DataFolderLayout,
+    report: Callable[[str], None],
+    *,
+    show_progress: ProgressDisplay = hide_progress,
 ) -> Settings:
     """Fill new data folders for a standby with the unchanged state of all groups at `until_ns`, and return the
     settings.
@@ -99,15 +108,20 @@ def prepare_standby(
     for archived_group in manifest.groups:
         group_number, folders = archived_group.group, layout[archived_group.group]
         with _open_first_folder(layout, manifest.cluster_id, group_number) as folder:
-            blocks = read_blocks(archive, archived_group, until_ns)
-            settings_by_group[group_number] = rebuild_store(
-                folder, group_number, blocks, choose_store_limits(archived_group), archived_group.path
-            )
+            settings_by_group[group_number] = _rebuild_group(folder, archive, archived_group, until_ns, show_progress)
             _copy_store(folder, manifest.cluster_id, group_number, folders)
         for path in folders.values():
             (path / STANDBY_FILE).touch()
         report(f"group {group_number} is replayed")
     return settings_by_group[min(settings_by_group)]
+
+
+def _rebuild_group(
+    folder: DataFolder, archive: Path, group: ArchivedGroup, until_ns: int, show_progress: ProgressDisplay
+) -> Settings:
+    with show_progress(f"restoring group {group.group}", group.position, "rows") as advance:
+        spans = read_spans(archive, group, until_ns)
+        return rebuild_store(folder, group.group, spans, choose_store_limits(group), group.path, advance)
 
 
 def order_intact_first(
@@ -198,7 +212,7 @@ def catch_up(
     limits: StoreLimits,
 ) -> Settings:
     """Apply the archive up to `until_ns` to a standby's store that has reached `state`, and return its settings."""
-    settings = rebuild_store(folder, group.group, _read_blocks_after(archive, group, state, until_ns), limits)
+    settings = rebuild_store(folder, group.group, _read_spans_after(archive, group, state, until_ns), limits)
     tail = _tail_until(tails.get(group.group, ()), until_ns)
     return apply_tail(folder, group, tail, limits) if tail else settings
 
@@ -222,9 +236,9 @@ def _format_omission(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> st
     return f" until {format_timestamp(until_ns)}: its later records depend on records that another group has lost"
 
 
-def _read_blocks_after(
+def _read_spans_after(
     archive: Path, group: ArchivedGroup, folder_state: StoreProgress, until_ns: int
-) -> BlockIterator:
+) -> Iterator[BlockSpan]:
     """Yield a group's archived journal blocks that come after the last block in its store, up to `until_ns`.
 
     Each block is verified, because a damaged block would corrupt the store.
@@ -232,11 +246,10 @@ def _read_blocks_after(
     journal = ArchivedJournalReader(archive, group.group, folder_state.head.log_index)
     previous_head, before_ns = folder_state.head, folder_state.time_ns
     try:
-        while blocks := journal.next_blocks(group, until_ns):
-            for data in blocks:
-                header = verify_next_block(data, previous_head, group_folder(archive, group.group))
-                previous_head, before_ns = head_after_block(header), header.timestamp_ns
-                yield header, data
+        while unverified_span := journal.next_span(group, until_ns):
+            for span in verify_next_span(unverified_span, previous_head, group_folder(archive, group.group)):
+                previous_head, before_ns = head_after_block(span.last_header), span.last_header.timestamp_ns
+                yield span
     except EngineStopped as error:
         raise add_restore_hint(error, before_ns) from error
 

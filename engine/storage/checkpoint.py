@@ -196,6 +196,10 @@ CHECKPOINT_INTERVAL_BYTES: Final = 64 << 20
 
 This bounds the replay at startup, and keeps checkpoint writes to about half the volume of journal writes.
 """
+CHECKPOINT_INTERVAL_RECORDS: Final = 1 << 15
+"""Number of log records that triggers a checkpoint, because verifying a block costs as much as many rows."""
+TABLE_ROWS_PER_RECORD: Final = 8
+"""A large ledger state stretches that interval, so that checkpoints write at most this many rows per log record."""
 
 
 class CheckpointManifest(msgspec.Struct, frozen=True):
@@ -316,10 +320,13 @@ class Checkpoints:
         """Count newly saved journal bytes toward the next checkpoint."""
         self._journal_bytes += journal_bytes
 
-    def is_due(self, ledger_state: LedgerState) -> bool:
-        """Return whether enough journal has been written to start a checkpoint."""
+    def is_due(self, ledger_state: LedgerState, log_index: int = 0) -> bool:
+        """Return whether the journal, which ends at `log_index`, has grown enough to start a checkpoint."""
         threshold_bytes = max(self._journal_bytes_max, 2 * ledger_state.account_count * RECORD_BYTES)
-        return not self.in_progress and self._journal_bytes >= threshold_bytes
+        table_rows = ledger_state.account_count + ledger_state.open_reservation_count
+        threshold_records = max(CHECKPOINT_INTERVAL_RECORDS, table_rows // TABLE_ROWS_PER_RECORD)
+        has_grown = self._journal_bytes >= threshold_bytes or log_index - self.manifest.log_index >= threshold_records
+        return has_grown and not self.in_progress
 
     def begin(self, ledger_state: LedgerState) -> None:
         """Start a checkpoint of the changes since the previous one."""

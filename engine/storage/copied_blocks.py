@@ -37,8 +37,9 @@ def add_copied_payloads(store: Store, span: BlockSpan) -> None:
     for payload in span.extras(find_payloads(span, RecordKind.TEXTS)):
         store.texts.add_payload(payload)
     kinds = RecordKind.COLD, RecordKind.EVENTS, RecordKind.CHANGE
-    for index, kind in sorted((index, kind) for kind in kinds for index in find_payloads(span, kind).tolist()):
-        block = span.block(index)
+    indexes = [index for kind in kinds for index in find_payloads(span, kind).tolist()]
+    for index in sorted(indexes):
+        block, kind = span.block(index), RecordKind(span.kinds.item(index))
         if kind == RecordKind.COLD:
             store.cold.apply(block.header.log_index, block.extra)
         elif changes := list_metadata_changes(kind, block.rows, block.extra):

@@ -15,15 +15,16 @@ import numpy.typing as npt
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.progress import Advance
 from engine.storage.block_replay import replay_span
-from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
+from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, Checkpoints, delete_checkpoint
 from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.id_matches import mask_stored_ids
 from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
 from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits, IdSearch, IndexMatches
-from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, write_head
+from engine.storage.journal.journal import Journal, JournalHead, Spans, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import MAP_BYTES_MAX, RESIDENT_BYTES_MAX, Store
@@ -76,14 +77,18 @@ class RecoverySummary(NamedTuple):
 
 
 def open_state_machine(
-    folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
+    folder: DataFolder,
+    group: int,
+    limits: StoreLimits = DEFAULT_LIMITS,
+    source: int | None = None,
+    advance: Advance | None = None,
 ) -> tuple[StateMachine, RecoverySummary]:
     """Open or create the store in a data folder, and return its state machine. Raises `EngineStopped`.
 
     For a group that resharding added, `source` is the group whose journal it starts with
-    (`engine.core.reshard_history`).
+    (`engine.core.reshard_history`). `advance` receives the number of rows of each replayed part of the journal.
     """
-    state, summary = open_state(folder, group, limits, source)
+    state, summary = open_state(folder, group, limits, source, advance)
     machine = StateMachine(state)
     # The store is looked up on each call, because installing a snapshot replaces it.
     machine.on_rows.append(lambda rows: machine.store.note_applied_rows(rows))  # noqa: PLW0108
@@ -91,7 +96,11 @@ def open_state_machine(
 
 
 def open_state(
-    folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
+    folder: DataFolder,
+    group: int,
+    limits: StoreLimits = DEFAULT_LIMITS,
+    source: int | None = None,
+    advance: Advance | None = None,
 ) -> tuple[StoredState, RecoverySummary]:
     """Open or create the store in a data folder, and bring its state up to the end of the journal.
 
@@ -100,7 +109,7 @@ def open_state(
     started_s = time.monotonic()
     try:
         with translate_storage_errors(folder.store):
-            state, summary = _open(folder, group, limits, source)
+            state, summary = _open(folder, group, limits, source, advance)
     except ColdStorageFailed as error:
         raise EngineStopped(
             ExitCode.UNREACHABLE,
@@ -115,7 +124,7 @@ def open_state(
 
 
 def _open(
-    folder: DataFolder, group: int, limits: StoreLimits, source: int | None
+    folder: DataFolder, group: int, limits: StoreLimits, source: int | None, advance: Advance | None
 ) -> tuple[StoredState, RecoverySummary]:
     store = Store(
         folder.store,
@@ -128,13 +137,15 @@ def _open(
             raise EngineStopped(ExitCode.CONFIG_INVALID, NOT_CONFIGURED_MESSAGE.format(hot_position))
         if source is not None and not store.head().log_index:
             store.set_origin(StoreOrigin((source, group), is_live_copy=True))
-        return _recover(store, group, limits)
+        return _recover(store, group, limits, advance)
     except BaseException:
         store.close()
         raise
 
 
-def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState, RecoverySummary]:
+def _recover(
+    store: Store, group: int, limits: StoreLimits, advance: Advance | None
+) -> tuple[StoredState, RecoverySummary]:
     def load() -> tuple[Checkpoints, LedgerState]:
         loaded_checkpoints = Checkpoints(store, journal_bytes=limits.checkpoint_journal_bytes)
         loaded_checkpoints.delete_incomplete()
@@ -151,10 +162,10 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
 
     checkpoints, ledger_state = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
     head, manifest = _read_verified_head(store), checkpoints.manifest
-    blocks, journal_bytes = roll_forward(ledger_state, store.journal, manifest, head)
-    checkpoints.count_journal_bytes(journal_bytes)
     ids = _load_or_rebuild(store, list_ids, store.runs.delete_all)
-    ids.add_spans(store.journal.spans_from(ids.covered_position))
+    replayer = _JournalReplayer(ledger_state, store.journal, checkpoints, advance)
+    with closing(replayer.roll_forward(head, ids.covered_position)) as unindexed_spans:
+        ids.add_spans(unindexed_spans)
     store.resident.release_pages()
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
     return StoredState(store, ledger_state, ids, checkpoints, head), RecoverySummary(
@@ -164,7 +175,7 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
         reservations=ledger_state.open_reservation_count,
         chains=ledger_state.open_transaction_count,
         checkpoint_position=manifest.next_position,
-        blocks_replayed=blocks,
+        blocks_replayed=replayer.block_count,
         rows_replayed=head.next_position - manifest.next_position,
         elapsed_s=0,
     )
@@ -221,22 +232,51 @@ def _load_or_rebuild(store: Store, read: Callable[[], T], delete: Callable[[], N
     return read()
 
 
-def roll_forward(
-    ledger_state: LedgerState, journal: Journal, since: CheckpointManifest, head: JournalHead
-) -> tuple[int, int]:
-    """Replay the journal from the checkpoint `since` up to `head`, verifying the hash chain.
+class _JournalReplayer:
+    """Reads the journal once for both the ledger state and the id index, which were saved at different positions."""
 
-    Returns the number of blocks replayed and their size in bytes.
-    """
-    block_count, journal_bytes, previous_hash = 0, 0, since.hash
-    with closing(journal.spans_after(since.next_position, since.log_index, previous_hash=since.hash)) as spans:
-        for span in spans:
-            replay_span(ledger_state, span)
-            previous_hash = span.last_header.hash
-            block_count, journal_bytes = block_count + len(span), journal_bytes + len(span.data)
-    if (previous_hash, ledger_state.next_position) != (head.hash, head.next_position):
-        raise build_damaged_error(
-            f"the journal ends at position {ledger_state.next_position}, "
-            f"but the store's metadata says {head.next_position}"
+    def __init__(
+        self, ledger_state: LedgerState, journal: Journal, checkpoints: Checkpoints, advance: Advance | None
+    ) -> None:
+        self._ledger_state, self._journal, self._checkpoints, self._advance = (
+            ledger_state,
+            journal,
+            checkpoints,
+            advance,
         )
-    return block_count, journal_bytes
+        self.block_count = 0
+        """The number of blocks replayed so far."""
+
+    def roll_forward(self, head: JournalHead, ids_position: int) -> Spans:
+        """Replay the journal from the checkpoint up to `head`, and yield all blocks from `ids_position` on.
+
+        Every block is verified, because a damaged id would let its transfer be posted twice.
+        """
+        since, previous_hash = self._checkpoints.manifest, self._checkpoints.manifest.hash
+        if since.log_index and ids_position <= since.next_position:
+            yield from self._read_until_checkpoint(ids_position)
+        with closing(
+            self._journal.spans_after(since.next_position, since.log_index, previous_hash=since.hash)
+        ) as spans:
+            for span in spans:
+                replay_span(self._ledger_state, span)
+                self._checkpoints.count_journal_bytes(len(span.data))
+                previous_hash, self.block_count = span.last_header.hash, self.block_count + len(span)
+                if unindexed := span.slice(int(span.first_positions.searchsorted(ids_position)), len(span)):
+                    yield unindexed
+                if self._advance is not None:
+                    self._advance(span.end_position - span.first_position)
+        if (previous_hash, self._ledger_state.next_position) != (head.hash, head.next_position):
+            raise build_damaged_error(
+                f"the journal ends at position {self._ledger_state.next_position}, "
+                f"but the store's metadata says {head.next_position}"
+            )
+
+    def _read_until_checkpoint(self, position: int) -> Spans:
+        log_index = self._checkpoints.manifest.log_index
+        with closing(self._journal.spans_from(position)) as spans:
+            for span in spans:
+                if earlier := span.slice(0, int(span.log_indexes.searchsorted(log_index, "right"))):
+                    yield earlier
+                if span.log_indexes[-1] >= log_index:
+                    return

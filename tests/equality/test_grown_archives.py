@@ -20,7 +20,7 @@ from engine.rpc.process.process import ProcessLifetime
 from engine.service.node import serve_node
 from engine.service.replica_identity import ReplicaIdentity
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import open_archive
@@ -72,7 +72,7 @@ def test_archive_restores_every_group_after_a_group_was_added(tmp_path: Path) ->
     for archived in manifest.groups:
         identity = FolderIdentity(CLUSTER, archived.group, "a")
         with open_folder(tmp_path / str(archived.group), identity) as folder:
-            blocks = read_blocks(archive, archived)
+            blocks = read_spans(archive, archived)
             settings = rebuild_store(folder, archived.group, blocks, lineage=archived.path)
             assert len(settings.cuts) == 1
             machine, _ = open_state_machine(folder, archived.group)

@@ -1,6 +1,6 @@
 """Rebuilds a store from archived blocks. The blocks are copied unchanged, and all other data is derived from them."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from engine.core.business_days import CloseDay, SetCalendar
@@ -17,14 +17,14 @@ from engine.core.settings_change import (
     encode_change,
 )
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.progress import Advance
 from engine.storage.archive.manifest import ArchivedGroup
-from engine.storage.archive.reader import BlockIterator, head_after_block
 from engine.storage.archive.tail import TailRecord
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import address_space_bytes_max
 from engine.storage.folder import DataFolder
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import JournalHead, StoreOrigin
-from engine.storage.journal.rows import PackedBlock
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
@@ -44,52 +44,58 @@ def _map_bytes(limits: StoreLimits) -> int:
     return limits.map_bytes_max if address_space_bytes is None else min(limits.map_bytes_max, address_space_bytes // 2)
 
 
-def _open_machine(folder: DataFolder, group: int, limits: StoreLimits) -> StateMachine:
-    machine, _ = open_state_machine(folder, group, limits._replace(map_bytes_max=_map_bytes(limits)))
+def _open_machine(folder: DataFolder, group: int, limits: StoreLimits, advance: Advance | None = None) -> StateMachine:
+    machine, _ = open_state_machine(folder, group, limits._replace(map_bytes_max=_map_bytes(limits)), advance=advance)
     return machine
 
 
 def rebuild_store(
     folder: DataFolder,
     group: int,
-    blocks: BlockIterator,
+    spans: Iterator[BlockSpan],
     limits: StoreLimits = DEFAULT_LIMITS,
     lineage: tuple[int, ...] = (),
+    advance: Advance = lambda _: None,
 ) -> Settings:
-    """Build the store in a new data folder from a group's archived journal blocks, and return its final settings.
+    """Build the store in a new data folder from a group's verified journal blocks, and return its final settings.
 
-    If resharding added the group, `lineage` lists the groups from which it descends (`ArchivedGroup.path`). Raises
-    `EngineStopped`.
+    If resharding added the group, `lineage` lists the groups from which it descends (`ArchivedGroup.path`).
+    `advance` receives numbers of restored rows. Raises `EngineStopped`.
     """
     if lineage:
         with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
             store.set_origin(StoreOrigin(lineage, is_live_copy=False))
-    while _write_portion(folder, blocks, limits):
-        machine = _open_machine(folder, group, limits)
-        machine.close()
-    machine = _open_machine(folder, group, limits)
+    work = 0
+
+    def count_work(rows: int) -> None:  # A row is half restored when it is written, and fully when it is replayed.
+        nonlocal work
+        advance((work + rows) // 2 - work // 2)
+        work += rows
+
+    while _write_portion(folder, spans, limits, count_work):
+        _open_machine(folder, group, limits, count_work).close()
+    machine = _open_machine(folder, group, limits, count_work)
     settings = machine.ledger_state.settings
     machine.close()
     return _require_settings(settings, group)
 
 
-def _write_portion(folder: DataFolder, blocks: BlockIterator, limits: StoreLimits) -> bool:
+def _write_portion(folder: DataFolder, spans: Iterator[BlockSpan], limits: StoreLimits, advance: Advance) -> bool:
     """Write up to `REBUILD_PORTION_BYTES` of blocks to the store, and return whether more may follow."""
     with Store(folder.store, map_bytes_max=_map_bytes(limits), cold_storage=limits.cold_storage) as store:
-        batch: list[PackedBlock] = []
+        batch: list[BlockSpan] = []
         written_bytes = batch_bytes = 0
-        head = store.head()
-        for header, data in blocks:
-            batch.append(PackedBlock(header.first_position, header.log_index, data))
-            batch_bytes += len(data)
-            head = head_after_block(header)
+        for span in spans:
+            batch.append(span)
+            batch_bytes += len(span.data)
+            advance(span.end_position - span.first_position)
             if batch_bytes >= TRANSACTION_BYTES:
-                store.append_archived(batch, head)
+                store.append_spans(batch)
                 written_bytes, batch_bytes = written_bytes + batch_bytes, 0
                 batch.clear()
             if written_bytes >= REBUILD_PORTION_BYTES:
                 return True
-        store.append_archived(batch, head)
+        store.append_spans(batch)
         return False
 
 

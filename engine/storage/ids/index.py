@@ -51,6 +51,8 @@ from engine.storage.span_sections import decode_span_steps, find_blocks, find_pa
 
 _SPARE_MATCH_SLOTS: Final = 64
 _REPLAY_BATCH_ROWS: Final = 512
+BACKLOG_RECORDS_MAX: Final = 1 << 18
+"""Number of log records after which the memtables are flushed even if they are not full."""
 _STARTUP_RUN_SIZE_FACTOR: Final = 16
 """Factor by which the id index's sorted runs are larger than usual when they are built during startup.
 
@@ -175,6 +177,8 @@ class IdempotencyIndex:
         self._single_scope_view = self._single_scope.data
         self._entries_max = limits.newest_entries
         self._end_position = self.stored_runs.covered_position
+        self._backlog_start = 0
+        """About the first log index after the last flush, or 0 if no record has been seen since."""
         self._scratch = {family: np.empty((0, width), np.uint64) for family, width in ENTRY_WORDS.items()}
 
     @property
@@ -288,6 +292,7 @@ class IdempotencyIndex:
         entries = {family: memtable.drain() for family, memtable in self._memtables.items()}
         entries[EntryFamily.RANGES] = self._ranges.drain(self.stored_runs.generation)
         self.stored_runs.queue(entries, end_position)
+        self._backlog_start = 0
         self._segment_keys += sum(len(entries[family]) for family in _FILTERED)
         if self._segment_keys >= self._segment_keys_max:
             self._rotate_filter()
@@ -306,8 +311,21 @@ class IdempotencyIndex:
         entries_max, self._entries_max = self._entries_max, _STARTUP_RUN_SIZE_FACTOR * self._entries_max
         for span in spans:
             self.add_span(span)
+            self._backlog_start = self._backlog_start or span.log_indexes.item(0)
             self.stored_runs.spill()
         self._entries_max = entries_max
+        if any(memtable.count > entries_max for memtable in self._memtables.values()):
+            self.flush()  # Otherwise every start until the next transfer would index the same blocks again.
+            self.stored_runs.spill()
+
+    def limit_backlog(self, log_index: int) -> None:
+        """Flush the memtables if a start would read too many log records, of which `log_index` is the last.
+
+        The memtables' size is no such limit, because many records store no id.
+        """
+        self._backlog_start = self._backlog_start or log_index
+        if log_index - self._backlog_start >= BACKLOG_RECORDS_MAX and self._end_position > self.covered_position:
+            self.flush()
 
     def add_span(self, span: BlockSpan) -> None:
         """Add the ids and claims of the journal's next blocks, which `mask_stored` must be able to read."""

@@ -26,6 +26,7 @@ from engine.storage.state_machine import StateMachine
 from tests.support.core.model_and_kernel import Twins, by_position
 from tests.support.core.run_requests import encode_run_record, list_positions
 from tests.support.core.step_histories import OURS
+from tests.support.storage.bulk_replay import check_bulk_replay
 from tests.support.storage.histories import change_record, settings_record
 from tests.support.storage.step_histories import opened_group, plain_answer
 
@@ -134,6 +135,7 @@ class StoredTwins(Twins):
             assert plain_answer(self.machine.apply(log_index, 1, record)) == results
             assert self.machine.state_hash == state_hash
         self._compare_ledger_state()
+        check_bulk_replay(self.machine)
         self.compare_stored_responses()
 
     # ---- comparisons ----

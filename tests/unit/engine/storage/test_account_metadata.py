@@ -15,7 +15,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage import account_metadata
 from engine.storage.account_metadata import DATABASE, AccountMetadataStore
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
@@ -103,7 +103,7 @@ def test_newest_account_name_survives_save_snapshot_and_restore(tmp_path: Path) 
     check_folder(tmp_path / "new")
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
         (archived,) = read_manifest(tmp_path / "archive").groups
-        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_spans(tmp_path / "archive", archived), ROOMY)
     check_folder(tmp_path / "restored")
 
 

@@ -19,7 +19,7 @@ from engine.rpc.texts import Texts
 from engine.storage.account_metadata import DATABASE
 from engine.storage.account_texts import AccountTexts
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.reader import read_blocks, read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
@@ -121,7 +121,7 @@ def test_metadata_survives_a_crash_snapshot_install_backup_restore_and_journal_r
         install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
     (archived,) = read_manifest(tmp_path / "archive").groups
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
-        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_spans(tmp_path / "archive", archived), ROOMY)
     with opened(tmp_path / "replayed", ROOMY) as machine:
         machine.replay_blocks(data for _, data in read_blocks(tmp_path / "archive", archived))
         machine.save()

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.core.settings_change import AnnounceLedger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import ArchivedJournalReader
@@ -11,7 +12,7 @@ from engine.storage.recovery import StoreLimits
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.support.storage.archives import back_up
-from tests.support.storage.histories import ROOMY, TINY, apply_all, make_records, opened
+from tests.support.storage.histories import ROOMY, TINY, apply_all, change_record, make_records, opened
 from tests.support.storage.step_histories import opened_group, plain_answer, world
 
 LATER = 1 << 63
@@ -69,7 +70,8 @@ def test_out_of_sequence_block_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_blocks_before_an_out_of_sequence_block_are_applied(tmp_path: Path) -> None:
     with opened(tmp_path / "one", TINY) as one, opened(tmp_path / "other", TINY) as other:
-        apply_all(one, make_records(5, 30))
+        records = make_records(5, 30)
+        apply_all(one, [*records[:24], change_record(AnnounceLedger(77, "XTS", 2)), *records[24:]])
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
         blocks = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
         with pytest.raises(EngineStopped, match="does not follow"):

@@ -18,7 +18,7 @@ from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind
 from engine.core.runs.results import RunResults
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from engine.storage.archive.reader import compute_restore_limits, read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.folder import open_folder
@@ -218,7 +218,7 @@ def test_store_restored_from_backup_can_commit_its_prepared_transfer_batches(
     record = encode_run_record(build_request(payments.reserve_and_decide(payments.payment(5))), payments.tick())
     manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
     with open_folder(tmp_path / "rebuilt", identity_of(0)) as folder:
-        rebuild_store(folder, 0, read_blocks(tmp_path / "archive", manifest.groups[0]), ROOMY)
+        rebuild_store(folder, 0, read_spans(tmp_path / "archive", manifest.groups[0]), ROOMY)
     payments.world.log(0, record)
     with opened_group(tmp_path / "rebuilt", 0, ROOMY) as rebuilt:
         assert rebuilt.ledger_state.open_transaction_count == 1

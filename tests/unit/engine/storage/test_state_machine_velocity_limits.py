@@ -25,7 +25,7 @@ from engine.core.velocity_limits import (
 from engine.exit_codes import EngineStopped
 from engine.settings.days import business_day_at, compute_cutoff, day_ends
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
@@ -134,7 +134,7 @@ def test_velocity_usage_survives_crashes_snapshots_and_restores(tmp_path: Path, 
         install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
         (archived,) = read_manifest(tmp_path / "archive").groups
-        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_spans(tmp_path / "archive", archived), ROOMY)
     for name in ("whole", "killed", "new", "restored"):
         with opened(tmp_path / name, ROOMY) as machine:
             assert counted(machine) == right

@@ -19,7 +19,7 @@ from apps.backups.journal_copy import BackupResult
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import decode_log_record, encode_log_record
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
-from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from engine.storage.archive.reader import compute_restore_limits, read_blocks, read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import decode_block
@@ -139,7 +139,7 @@ def test_transactions_open_at_the_restore_point_finish_atomically(archived: Arch
             for group in manifest.groups:
                 identity = identity_of(group.group)
                 folder = stack.enter_context(open_folder(tmp_path / f"{number}-{group.group}", identity))
-                rebuild_store(folder, group.group, read_blocks(archived.folder, group, time_ns), ROOMY)
+                rebuild_store(folder, group.group, read_spans(archived.folder, group, time_ns), ROOMY)
                 machines.append(open_state_machine(folder, group.group, ROOMY)[0])
                 stack.callback(kill, machines[-1])
             restored = copy.copy(archived.world)

@@ -19,7 +19,7 @@ from engine.core.formats.texts import (
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
@@ -95,7 +95,7 @@ def test_transfer_descriptions_survive_restore_snapshot_and_journal_copy(tmp_pat
     assert said_in(tmp_path / "new") == SAID
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
         (archived,) = read_manifest(tmp_path / "archive").groups
-        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_spans(tmp_path / "archive", archived), ROOMY)
     assert said_in(tmp_path / "restored") == SAID
 
 
