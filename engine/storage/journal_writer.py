@@ -7,11 +7,11 @@ from engine.core.batch_io import BatchResult, StepBatchResult
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, KIND_BYTE, RECORD_BYTES, Words, as_words
 from engine.storage.ids.index import BatchLookup, LaterSteps
 from engine.storage.journal.block import (
-    Block,
     BlockBuffer,
     encode_block,
     encode_single_row_block,
 )
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.stored_state import StoredState
@@ -90,13 +90,15 @@ class JournalWriter:
         if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX or not self._has_reported:
             self.report_rows()
 
-    def append_replayed(self, block: Block, data: bytes) -> None:
-        """Append a block of another replica, whose ids the caller indexes. No rows may be unreported."""
-        header = block.header
-        self._report(block.rows)
-        self._advance(
-            PackedBlock(header.first_position, header.log_index, data), header.term, header.row_count, header.hash
-        )
+    def append_replayed(self, span: BlockSpan) -> None:
+        """Append verified blocks of another replica, and index their ids. No rows may be unreported."""
+        self._report(span.rows)
+        for block, row_count in zip(span.packed_blocks(), span.row_counts.tolist(), strict=True):
+            self._recent.append(block, row_count)
+        self.unsaved_bytes += len(span.data)
+        last = span.last_header
+        self.head = JournalHead(last.log_index, last.term, last.end_position, last.hash)
+        self._ids.add_span(span)
 
     def report_rows(self) -> None:
         """Pass the collected rows to the observers."""

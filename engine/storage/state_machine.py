@@ -31,23 +31,15 @@ from engine.core.cross_group.step_responses import (
     StepResponses,
 )
 from engine.core.formats.log_record import (
-    RecordKind,
     decode_log_record,
-    read_record_kind,
 )
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.short_path import SINGLE_REQUEST_BYTES_MAX
-from engine.storage.account_metadata import list_metadata_changes
 from engine.storage.batch_loader import BatchLoader
-from engine.storage.block_replay import replay_block
+from engine.storage.block_replay import replay_span
+from engine.storage.copied_blocks import add_copied_payloads, verify_copied_blocks
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
-from engine.storage.journal.block import (
-    Block,
-    BlockDamaged,
-    check_block,
-    decode_block,
-)
 from engine.storage.journal.journal import JournalHead, StoreOrigin
 from engine.storage.journal.step_rows import FIRST_STEPS
 from engine.storage.journal_writer import UNREPORTED_BYTES_MAX, JournalWriter, PendingBlock
@@ -249,47 +241,23 @@ class StateMachine:
         self._store.set_origin(StoreOrigin(lineage, is_live_copy=is_live_copy))
         self.ledger_state.assume_group(lineage[0], lineage[1:])
 
-    def replay_blocks(self, blocks: Iterable[bytes], should_stop: Callable[[], bool] = lambda: False) -> None:
+    def replay_blocks(
+        self, blocks: Iterable[bytes | memoryview], should_stop: Callable[[], bool] = lambda: False
+    ) -> None:
         """Append journal blocks that another replica produced, replaying their effects without validating them.
 
-        Stops as soon as `should_stop` returns true. Raises `EngineStopped`, with DATA_DAMAGED if a block does not
-        continue the journal. The blocks before that one stay applied.
+        Each item holds one or more blocks. `should_stop` is checked first and after each change of the settings. Raises
+        `EngineStopped`, with DATA_DAMAGED if a block does not continue the journal. The earlier blocks stay applied.
         """
         self._require_not_failed()
-        replayed_blocks = list[Block]()
-        try:
-            for data in blocks:
-                if should_stop():
-                    break
-                replayed_blocks.append(self._replay(data))
-        finally:
-            if not self._failed:
-                self._ids.add_replayed(replayed_blocks)
-
-    def _replay(self, data: bytes) -> Block:
-        try:
-            header = check_block(data, self._writer.head.hash)
-        except BlockDamaged as error:
-            message = (
-                "a copied journal block does not follow this replica's journal, which ends at log index "
-                f"{self._writer.head.log_index}"
-            )
-            raise EngineStopped(
-                ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy of the data"
-            ) from error
         self.report_rows()
-        self._failed = True
-        block = decode_block(data)
-        if (kind := read_record_kind(block.preamble)) == RecordKind.TEXTS:
-            self._store.texts.add_payload(block.extra)
-        elif kind == RecordKind.COLD:
-            self._store.cold.apply(header.log_index, block.extra)
-        elif changes := list_metadata_changes(kind, block.rows, block.extra):
-            self._store.account_metadata.add_changes(changes)
-        replay_block(self.ledger_state, block)
-        self._writer.append_replayed(block, data)
-        self._failed = False
-        return block
+        spans = verify_copied_blocks(blocks, self._writer.head)
+        while not should_stop() and (span := next(spans, None)):
+            self._failed = True
+            add_copied_payloads(self._store, span)
+            replay_span(self.ledger_state, span)
+            self._writer.append_replayed(span)
+            self._failed = False
 
     def prepare(self, record: bytes | memoryview) -> None:
         """Look up the stored data for the next log record before Raft commits it, so that applying it is faster.

@@ -1,4 +1,4 @@
-"""Applies log records to the ledger state with the compiled kernel, and replays journal rows.
+"""Applies log records to the ledger state with the compiled kernel.
 
 `apply_events`, `apply_settings` and `apply_change` depend only on the ledger state, the log record and the preloaded
 rows. They cannot reject a log record, because it is already committed. An impossible input raises
@@ -42,7 +42,6 @@ from engine.core.kernel.arrays import (
     WORK_COUNT_WORDS,
     WorkArrays,
 )
-from engine.core.kernel.replay import replay_event_rows
 from engine.core.kernel.reservations import expire_due
 from engine.core.kernel.undo import UNDO_PER_LEG, UNDO_WORDS
 from engine.core.ledger_state import LedgerState
@@ -61,7 +60,6 @@ from engine.core.settings_change import (
     record_change_position,
     update_pending_cutover,
 )
-from engine.core.velocity_limits import find_limit_commands
 from engine.exit_codes import EngineStopped, ExitCode, require
 
 Scalar = TypeVar("Scalar", bound=np.generic)
@@ -238,38 +236,6 @@ def _adopt_settings(ledger_state: LedgerState, settings: Settings, time_ns: int)
 def _build_empty_result(rows: Words, time_ns: int) -> BatchResult:
     """Build the result of a log record that has no callers to respond to."""
     return BatchResult(rows, *NO_REQUESTED_AMOUNTS, NO_RESULTS, time_ns)
-
-
-def replay_rows(ledger_state: LedgerState, rows: Words, timestamp_ns: int, origins: Words = NO_ORIGINS) -> None:
-    """Roll the ledger state forward over journal rows that start at its `next_position`, without validating them.
-
-    `timestamp_ns` is the time at which their block was applied, and `origins` is the block's `BatchResult.origins`. For
-    the row of a SETTINGS record, call `apply_settings` instead. Raises `EngineStopped(DATA_DAMAGED)` if a row
-    contradicts the ledger state, which is then unusable.
-    """
-    writable = np.array(rows, np.uint64, order="C")
-    is_time_valid = not len(rows) or timestamp_ns <= int(writable[0, TIMESTAMP])
-    kinds = extract_kinds(writable[:, LAST_WORD])
-    accounts_max = int((kinds == Kind.CREATE_ACCOUNT).sum()) + 2 * int((kinds == Kind.BUCKET).sum())
-    ledger_state.ensure_capacity(accounts_max, int(((kinds == Kind.RESERVE) | (kinds == Kind.ADJUST)).sum()))
-    ledger_state.ensure_velocity_capacity(2 * len(find_limit_commands(writable)))
-    ledger_state.set_time(timestamp_ns)
-    origin_times = np.zeros(len(rows), np.uint64)
-    origin_times[origins[:, 0]] = origins[:, 1]
-    replayed_count = replay_event_rows(ledger_state.tables, writable, origin_times) if is_time_valid else 0
-    if replayed_count != len(rows):
-        position = ledger_state.next_position
-        require(
-            False,
-            ExitCode.DATA_DAMAGED,
-            f"journal row {position} does not follow from the rows before it: restore or replace this replica",
-        )
-
-
-def warm_up() -> None:
-    """Run the kernel on an empty ledger state, so that the first log record does not wait for it to load."""
-    ledger_state = LedgerState(0)
-    replay_rows(ledger_state, np.empty((0, RECORD_WORDS), np.uint64), 0)
 
 
 UNKNOWN_KIND_MESSAGE: Final = "a log record contains record kinds that this engine does not know: upgrade this server"

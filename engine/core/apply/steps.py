@@ -1,4 +1,4 @@
-"""Applies STEPS records, which carry cross-group transaction steps, and replays their journal blocks.
+"""Applies STEPS records, which carry cross-group transaction steps.
 
 This module is the counterpart of `engine.core.apply.batch`. A committed step is never rejected, but a step that does
 not fit its transaction's state is ignored.
@@ -25,16 +25,13 @@ from engine.core.apply.batch import (
     collect_requested_amounts,
     collect_reversal_origins,
     expire_reservations,
-    replay_rows,
     start_batch,
 )
-from engine.core.batch_io import NO_ORIGINS, PreloadedRows, StepBatchResult, build_empty_preload
+from engine.core.batch_io import PreloadedRows, StepBatchResult
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import (
     STEP_AMOUNT,
     StepRecord,
-    StepsDecodeError,
-    decode_steps,
     encode_steps,
     step_words,
 )
@@ -45,14 +42,11 @@ from engine.core.formats.records import (
     CREDIT,
     DEBIT,
     LAST_WORD,
-    STEP_SHIFT,
-    TIMESTAMP,
     Kind,
     Words,
     extract_kinds,
 )
 from engine.core.kernel.arrays import (
-    FIRST_POSITION,
     HAS_AMOUNT_DIFFERENCES,
     INCONSISTENT,
     RECORD_TIME,
@@ -61,7 +55,6 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.prepare import NET_WORDS
-from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import ExitCode, require
@@ -166,53 +159,6 @@ def build_step_result(
         time_ns,
         collect_reversal_origins(work, stored_count, len(expiry_rows)),
     )
-
-
-def replay_steps(
-    ledger_state: LedgerState,
-    rows: Words,
-    extra: bytes,
-    timestamp_ns: int,
-    rules: int = FORMAT_VERSION,
-    origins: Words = NO_ORIGINS,
-) -> None:
-    """Roll the ledger state forward over the journal rows of a STEPS block, without validating them.
-
-    `extra` and `origins` come from the block's `StepBatchResult`, and `rules` is the format version of its log record.
-    Raises `EngineStopped(DATA_DAMAGED)` if a step contradicts the ledger state.
-    """
-    kinds = extract_kinds(rows[:, LAST_WORD])
-    expiry_count = int(((kinds == Kind.EXPIRE) & (rows[:, LAST_WORD] >> STEP_SHIFT == 0)).sum())
-    if expiry_count:
-        replay_rows(ledger_state, rows[:expiry_count], timestamp_ns)
-    if not extra:
-        require(
-            expiry_count == len(rows), ExitCode.DATA_DAMAGED, _REPLAY_FAILED_MESSAGE.format(ledger_state.next_position)
-        )
-        return
-    try:
-        steps = decode_steps(np.array(rows[expiry_count:], np.uint64, order="C"), extra)
-    except StepsDecodeError as error:
-        require(False, ExitCode.DATA_DAMAGED, f"{error}: restore or replace this replica")
-        return
-    work, arrays = _allocate_step_arrays(steps, build_empty_preload(len(steps.rows)))
-    start_batch(ledger_state, work, timestamp_ns, expiry_count, rules)
-    work.origins[origins[:, 0] - np.uint64(expiry_count)] = origins[:, 1]
-    # Unlocking or adjusting a reservation adds an entry to the expiry heap, as opening one does.
-    reservation_count = int(((kinds == Kind.RESERVE) | (kinds == Kind.ADJUST)).sum())
-    reservation_count += int(np.count_nonzero(arrays.original_coordinators))
-    ledger_state.ensure_capacity(2 * len(steps.rows), reservation_count, len(steps.steps))
-    position = ledger_state.next_position
-    work.counts[FIRST_POSITION] = position  # The step rows come after the expiry rows, which were replayed above.
-    replayed_count = (
-        replay_step_rows(ledger_state.tables, work, arrays) if int(steps.rows[0, TIMESTAMP]) >= timestamp_ns else 0
-    )
-    require(replayed_count == len(steps.steps), ExitCode.DATA_DAMAGED, _REPLAY_FAILED_MESSAGE.format(position))
-
-
-_REPLAY_FAILED_MESSAGE: Final = (
-    "the cross-group steps from journal row {0} on cannot be replayed: restore or replace this replica"
-)
 
 
 def _allocate_step_arrays(
