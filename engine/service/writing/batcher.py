@@ -19,8 +19,8 @@ from typing import Any, Final, TypeVar
 from engine import short_path
 from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.log_record import FORMAT_VERSION, RecordKind, encode_log_record
 from engine.core.formats.log_record import Caller as LoggedCaller
-from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
@@ -386,12 +386,12 @@ class Batcher:
             raise CallFailed(self._to_fault(error)) from error
         await applied_future
 
-    def propose_without_rows(self, kind: RecordKind, extra: bytes = b"") -> bool:
+    def propose_without_rows(self, kind: RecordKind, extra: bytes = b"", version: int = FORMAT_VERSION) -> bool:
         """Propose a log record that only advances the time or holds the initial settings.
 
         Return whether the log accepted it.
         """
-        record = encode_log_record(kind, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
+        record = encode_log_record(kind, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra, version=version)
         try:
             self._proposals.propose(Proposal(record, _ignore_result, _ignore_result))
         except (NotProposed, CallFailed) as error:
