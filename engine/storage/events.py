@@ -14,7 +14,7 @@ on one earlier block, so every replica reports it identically every time.
 """
 
 import contextlib
-from collections.abc import Generator, Mapping
+from collections.abc import Mapping
 from time import monotonic
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -24,7 +24,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
-from engine.core.formats.log_record import HEADER, RESOLVED_PLAN_RULES, Caller, read_callers, read_format_version
+from engine.core.formats.log_record import RESOLVED_PLAN_RULES
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import (
     AMOUNT,
@@ -50,18 +50,25 @@ from engine.core.formats.texts import ResolvedReference, may_have_texts
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
 from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
-from engine.storage.journal.block import Block
-from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import IS_LATER_STEP, decode_block_steps, read_booking_times, read_row_steps
+from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan
+from engine.storage.journal.journal import Journal, Spans
+from engine.storage.journal.row_reader import BOOKED_NS
+from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.journal.texts import StoredTexts
+from engine.storage.row_callers import read_row_caller, read_row_callers, read_span_callers  # noqa: F401
+from engine.storage.span_sections import (
+    decode_span_steps,
+    find_blocks,
+    read_span_details,
+)
 from engine.storage.tagged_settings import read_tagged_settings
 
 EVENTS_MAX: Final = 8190
 """Maximum number of events in one response, which is about 1 MiB."""
 SCANNED_ROWS_MAX: Final = 1 << 16
 """Approximate limit on the journal rows scanned for one response, however few of them match the filter."""
-SCANNED_BLOCKS_MAX: Final = 1024
-"""Maximum number of blocks scanned for one response. Blocks need their own limit because they may have no rows."""
+SCANNED_BLOCKS_MAX: Final = 1 << 14
+"""Approximate limit on the blocks scanned for one response, which is needed because blocks may have no rows."""
 SCAN_TIME_S_MAX: Final = 0.5
 """Time limit on scanning for one response.
 
@@ -81,7 +88,7 @@ EVENT_KINDS: Final = frozenset(
 _EFFECT_MAX: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 ID_BYTES: Final = 16
 PYTHON_LOOP_ROWS_MAX: Final = 256
-"""For a block of up to this many rows, a Python loop matches accounts faster than NumPy calls do."""
+"""For a span of up to this many rows, a Python loop matches accounts faster than NumPy calls do."""
 _WITHOUT_STEP_MASK: Final = np.uint64((1 << int(STEP_SHIFT)) - 1)
 _SYSTEM_ACCOUNT_WORD: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 """The first 64 bits of the id of every system-owned account."""
@@ -166,29 +173,30 @@ class EventReader:
 
     def read(self, journal: Journal, cursor: JournalEventCursor) -> JournalEvents:
         """Return up to `EVENTS_MAX` applied events from `cursor` on. The scan is bounded in rows, blocks and time."""
-        collector, scanned_rows, deadline_s = _EventCollector(cursor), 0, monotonic() + SCAN_TIME_S_MAX
-        with contextlib.closing(_read_blocks_from(journal, cursor)) as blocks:
-            for block_count, block in enumerate(blocks):
+        collector, deadline_s = _EventCollector(cursor), monotonic() + SCAN_TIME_S_MAX
+        row_count = block_count = 0
+        with contextlib.closing(_read_spans_from(journal, cursor)) as spans:
+            for span in spans:
                 if (
-                    scanned_rows >= SCANNED_ROWS_MAX
+                    row_count >= SCANNED_ROWS_MAX
                     or block_count >= SCANNED_BLOCKS_MAX
                     or (block_count and monotonic() > deadline_s)
                 ):
                     return collector.build(is_end=False)
-                last_words = _last_words(block.rows)
-                if not collector.add(block, last_words, self._select_rows(block, last_words, cursor)):
+                last_words = _last_words(span.rows)
+                if not collector.add(span, last_words, self._select_rows(span, last_words, cursor)):
                     return collector.build(is_end=False)
-                scanned_rows += len(block.rows)
+                row_count, block_count = row_count + len(span.rows), block_count + len(span)
         return collector.build(is_end=True)
 
     def _select_rows(
-        self, block: Block, last_words: npt.NDArray[np.uint64], cursor: JournalEventCursor
+        self, span: BlockSpan, last_words: npt.NDArray[np.uint64], cursor: JournalEventCursor
     ) -> npt.NDArray[np.int64]:
-        """Return the indexes of a journal block's rows that are at or after `cursor` and match the subscriber's
+        """Return the indexes of a span's rows that are at or after `cursor` and match the subscriber's
         filter.
         """
-        first_row = max(0, cursor.position - block.header.first_position)
-        rows = block.rows
+        first_row = max(0, cursor.position - span.first_position)
+        rows = span.rows
         if cursor.before_ns < self._filter.from_ns:
             first_row = max(first_row, int((rows[:, TIMESTAMP] < np.uint64(self._filter.from_ns)).sum()))
         if first_row >= len(rows):
@@ -199,7 +207,7 @@ class EventReader:
         is_selected = np.broadcast_to(matches, len(rows)).copy()
         is_selected[:first_row] = False
         if has_steps:
-            is_selected &= self._is_published_here(block)
+            is_selected &= self._is_published_here(span)
             is_selected &= (rows[:, DEBIT] != _SYSTEM_ACCOUNT_WORD) & (
                 rows[:, CREDIT] != _SYSTEM_ACCOUNT_WORD
             )  # Exclude moves between buckets.
@@ -223,28 +231,25 @@ class EventReader:
             matches &= self._codes[extract_codes(last_words)] | (kinds == Kind.EXPIRE)
         return matches
 
-    def _is_published_here(self, block: Block) -> npt.NDArray[np.bool_]:
-        """Return which rows of a journal block this group publishes as events.
+    def _is_published_here(self, span: BlockSpan) -> npt.NDArray[np.bool_]:
+        """Return which rows of a span this group publishes as events.
 
         It publishes local rows, and the decisions of the cross-group transactions that it coordinates. A posted
         resolved leg is published by the coordinator of its original instead. A conflict is not published, because its
         id belongs to another transfer.
         """
-        steps = read_row_steps(block.rows)
+        steps = read_row_steps(span.rows)
         is_decision = _IS_DECISION_STEP[steps]
-        if is_decision.any() or read_format_version(block.preamble) >= RESOLVED_PLAN_RULES:
-            record = decode_block_steps(block)
-            if record is not None:
-                coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
-                is_step_published = is_decision[len(is_decision) - len(coordinators) :]
-                is_step_published &= coordinators == self._group
-                outcomes = extract_outcomes(record.rows[:, LAST_WORD])
-                is_conflict = (outcomes >= FIRST_CONFLICT) & (outcomes <= LAST_CONFLICT)
-                is_step_published &= (outcomes != Outcome.WITHDRAWN) & ~is_conflict
-                if has_resolved_legs(record.amounts):
-                    is_posted = extract_outcomes(record.rows[record.amounts["row"], LAST_WORD]) == Outcome.POSTED
-                    posted = record.amounts[is_posted & (record.amounts["original_coordinator"] != 0)]
-                    is_step_published[posted["row"]] = posted["original_coordinator"] - 1 == self._group
+        may_publish = is_decision.any() or span.versions.max() >= RESOLVED_PLAN_RULES
+        if may_publish and (record := decode_span_steps(span)) is not None:
+            is_decision &= np.repeat(record.steps["decider"], record.steps["rows"]) == self._group
+            outcomes = extract_outcomes(record.rows[:, LAST_WORD])
+            is_conflict = (outcomes >= FIRST_CONFLICT) & (outcomes <= LAST_CONFLICT)
+            is_decision &= (outcomes != Outcome.WITHDRAWN) & ~is_conflict
+            if has_resolved_legs(record.amounts):
+                is_posted = outcomes[record.amounts["row"]] == Outcome.POSTED
+                posted = record.amounts[is_posted & (record.amounts["original_coordinator"] != 0)]
+                is_decision[posted["row"]] = posted["original_coordinator"] - 1 == self._group
         is_published: npt.NDArray[np.bool_] = is_decision | (steps == Step.NONE)
         return is_published
 
@@ -300,7 +305,7 @@ def attach_texts(events: JournalEvents, texts: StoredTexts) -> JournalEvents:
 
 
 class _EventCollector:
-    """Collects the events for one response. It copies the rows, because a block's memory is valid only briefly."""
+    """Collects the events for one response. It copies the rows, because a span's memory is valid only briefly."""
 
     def __init__(self, cursor: JournalEventCursor) -> None:
         self._cursor, self._as_of_ns, self._count = cursor, 0, 0
@@ -315,27 +320,35 @@ class _EventCollector:
         self._adjusted: list[tuple[int, int]] = []
         self._booked: list[tuple[int, int]] = []
 
-    def add(self, block: Block, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]) -> bool:
-        """Add the selected rows of a journal block to the response as events.
+    def add(self, span: BlockSpan, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]) -> bool:
+        """Add the selected rows of a span to the response as events.
 
-        Return False if they do not all fit, and leave the cursor where reading stopped.
+        Return False if they do not all fit, and leave the cursor where reading stopped. A response ends within a block
+        only if that block alone has too many events.
         """
-        header, free_slots = block.header, EVENTS_MAX - self._count
-        if len(row_indexes) > free_slots:
-            if self._count:
-                return False
-            first_omitted = int(row_indexes[free_slots])
-            self._cursor = JournalEventCursor(
-                header.first_position + first_omitted, before_ns=int(block.rows[first_omitted - 1, TIMESTAMP])
-            )
-            self._append_rows(block, last_words, row_indexes[:free_slots])
-            return False
-        self._append_rows(block, last_words, row_indexes)
-        if header.end_position >= self._cursor.position:  # Otherwise the cursor's position is in a later block.
-            before_ns = int(block.rows[-1, TIMESTAMP]) if len(block.rows) else self._cursor.before_ns
+        free_slots = EVENTS_MAX - self._count
+        if len(row_indexes) <= free_slots:
+            self._append_rows(span, last_words, row_indexes)
+            self._pass_blocks(span, len(span))
+            return True
+        first_omitted, block_count = row_indexes.item(free_slots), find_blocks(span, row_indexes[free_slots]).item()
+        self._append_rows(span, last_words, row_indexes[: row_indexes.searchsorted(span.row_starts[block_count])])
+        if block_count:
+            self._pass_blocks(span, block_count)
+        if not self._count:
+            self._append_rows(span, last_words, row_indexes[:free_slots])
+            before_ns = span.rows.item(first_omitted - 1, TIMESTAMP)
+            self._cursor = JournalEventCursor(span.first_position + first_omitted, before_ns=before_ns)
+        return False
+
+    def _pass_blocks(self, span: BlockSpan, block_count: int) -> None:
+        """Move the cursor past the first blocks of a span, unless its position is in a later block."""
+        header = span.header(block_count - 1)
+        if header.end_position >= self._cursor.position:
+            row_count = header.end_position - span.first_position
+            before_ns = span.rows.item(row_count - 1, TIMESTAMP) if row_count else self._cursor.before_ns
             self._cursor = JournalEventCursor(header.end_position, header.log_index, before_ns)
         self._as_of_ns = header.timestamp_ns
-        return True
 
     def build(self, *, is_end: bool) -> JournalEvents:
         """Return the collected events and the cursor after them."""
@@ -356,15 +369,15 @@ class _EventCollector:
         )
 
     def _append_rows(
-        self, block: Block, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]
+        self, span: BlockSpan, last_words: npt.NDArray[np.uint64], row_indexes: npt.NDArray[np.int64]
     ) -> None:
         if not len(row_indexes):
             return
         self._kinds.update(np.flatnonzero(np.bincount(extract_kinds(last_words).astype(np.int64))).tolist())
-        rows = block.rows if len(row_indexes) == len(block.rows) else block.rows[row_indexes]
+        rows = span.rows if len(row_indexes) == len(span.rows) else span.rows[row_indexes]
         if (last_words >> STEP_SHIFT).any():
             if IS_LATER_STEP[read_row_steps(rows)].any():
-                self._append_booking_times(block, row_indexes)
+                self._append_booking_times(span, row_indexes)
             rows = rows.copy()
             rows[:, LAST_WORD] &= _WITHOUT_STEP_MASK
         if extract_flags(last_words).max() >= SETS_LIMITS_FLAG:
@@ -372,24 +385,16 @@ class _EventCollector:
             self._limit_commands += zip(
                 (self._count + limit_rows).tolist(), unpack(rows[limit_rows].tobytes()), strict=True
             )
-            self._tagged_settings |= read_tagged_settings(block, row_indexes[limit_rows].tolist())
+            self._append_tagged_settings(span, row_indexes[limit_rows])
             rows = without_limits(rows)
         if Kind.ADJUST in self._kinds:
             self._append_adjustments(rows)
-        requested_amounts = zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True)
-        for index, (low, high) in requested_amounts:
-            event_index = int(np.searchsorted(row_indexes, index))
-            if event_index == len(row_indexes) or row_indexes[event_index] != index:
-                continue
-            if extract_kinds(rows[event_index, LAST_WORD]) == Kind.ADJUST:  # Subscribers get the new total.
-                rows = rows.copy() if rows is block.rows or not rows.flags.writeable else rows
-                rows[event_index, AMOUNT : AMOUNT + 2] = low, high
-            else:
-                self._requested.append((self._count + event_index, low, high))
+        if span.requested_counts.any():
+            rows = self._append_requested_amounts(span, rows, row_indexes)
         self._rows.append(rows.tobytes())
-        self._positions.append(row_indexes.astype(np.uint64) + np.uint64(block.header.first_position))
-        names, block_numbers = read_row_callers(block)
-        self._caller_numbers.append(self._renumber_callers(names, block_numbers[row_indexes]))
+        self._positions.append(row_indexes.astype(np.uint64) + np.uint64(span.first_position))
+        names, span_numbers = read_span_callers(span)
+        self._caller_numbers.append(self._renumber_callers(names, span_numbers[row_indexes]))
         self._count += len(row_indexes)
 
     def _append_adjustments(self, rows: Words) -> None:
@@ -400,88 +405,45 @@ class _EventCollector:
             low, high = rows[index, AMOUNT : AMOUNT + 2].tolist()
             self._adjusted.append((self._count + index, to_signed(low | high << 64)))
 
-    def _append_booking_times(self, block: Block, row_indexes: npt.NDArray[np.int64]) -> None:
+    def _append_booking_times(self, span: BlockSpan, row_indexes: npt.NDArray[np.int64]) -> None:
         """Record the booking time of each selected row that another group decided."""
-        block_times = read_booking_times(block)
-        if block_times is not None:
-            times = block_times[row_indexes]
-            indexes = np.flatnonzero(times != block.rows[row_indexes, TIMESTAMP])
-            self._booked += zip((self._count + indexes).tolist(), times[indexes].tolist(), strict=True)
+        times = read_span_details(span).details[row_indexes, BOOKED_NS]
+        indexes = np.flatnonzero(times != span.rows[row_indexes, TIMESTAMP])
+        self._booked += zip((self._count + indexes).tolist(), times[indexes].tolist(), strict=True)
 
-    def _renumber_callers(self, names: list[str], block_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
-        """Convert indexes into a journal block's list of callers to indexes into this response's list of callers.
+    def _append_requested_amounts(self, span: BlockSpan, rows: Words, row_indexes: npt.NDArray[np.int64]) -> Words:
+        """Record the requested amounts that differ, and return the selected `rows` with each adjustment's new total."""
+        amounts, rows = read_span_details(span).requested[row_indexes], rows.copy()
+        differs = (amounts != span.rows[row_indexes, AMOUNT : AMOUNT + 2]).any(axis=1)
+        is_adjustment = extract_kinds(rows[:, LAST_WORD]) == Kind.ADJUST
+        rows[is_adjustment, AMOUNT : AMOUNT + 2] = amounts[is_adjustment]
+        indexes = np.flatnonzero(differs & ~is_adjustment)
+        self._requested += zip((self._count + indexes).tolist(), *amounts[indexes].T.tolist(), strict=True)
+        return rows
 
-        Only the callers in `block_numbers` are listed, because the subscriber may not be allowed to read other rows.
+    def _append_tagged_settings(self, span: BlockSpan, row_indexes: npt.NDArray[np.int64]) -> None:
+        blocks = find_blocks(span, row_indexes)
+        for index in np.unique(blocks[span.extra_sizes[blocks] != 0]).tolist():
+            block_rows = row_indexes[blocks == index] - span.row_starts[index]
+            self._tagged_settings |= read_tagged_settings(span.block(index), block_rows.tolist())
+
+    def _renumber_callers(self, names: list[str], span_numbers: npt.NDArray[np.int64]) -> npt.NDArray[np.uint16]:
+        """Convert indexes into a span's list of callers to indexes into this response's list of callers.
+
+        Only the callers in `span_numbers` are listed, because the subscriber may not be allowed to read other rows.
         """
         numbers = np.zeros(len(names) + 1, np.uint16)
-        for index in np.flatnonzero(np.bincount(block_numbers)[1:]).tolist():
+        for index in np.flatnonzero(np.bincount(span_numbers)[1:]).tolist():
             numbers[index + 1] = self._callers.setdefault(names[index], len(self._callers) + 1)
-        return numbers[block_numbers]
+        return numbers[span_numbers]
 
 
-def read_row_callers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:
-    """Return the identities of the callers behind a journal block, and which caller requested each of its `k` rows.
-
-    The second result, shape (k,), is a 1-based index into the identities, or 0 if the caller is unknown.
-
-    Some rows of the log record, such as retries, leave no row in the block, and the block does not say which. If m rows
-    are missing, block row i can be any of the record's rows i to i + m. Its caller is known only if one caller sent all
-    of those.
-    """
-    names: dict[str, int] = {}
-    caller_numbers = np.zeros(len(block.rows), np.int64)
-    requested_rows, callers = caller_numbers[_count_expiry_rows(block) :], read_callers(block.preamble)
-    record_callers = np.zeros(int(HEADER.unpack_from(block.preamble)[3]), np.int64)
-    for caller in callers:
-        if caller.identity:
-            caller_number = names.setdefault(caller.identity, len(names) + 1)
-            record_callers[caller.first_row : caller.first_row + caller.rows] = caller_number
-    missing_row_count = len(record_callers) - len(requested_rows)
-    # A settings change has no rows in its log record, and at most one caller.
-    if missing_row_count < 0 or len(callers) == 1:
-        requested_rows[:] = len(names)
-    elif not missing_row_count:
-        requested_rows[:] = record_callers
-    else:
-        caller_spans = np.cumsum(np.concatenate(([0], record_callers[1:] != record_callers[:-1])))
-        requested_rows[:] = np.where(
-            caller_spans[: len(requested_rows)] == caller_spans[missing_row_count:],
-            record_callers[: len(requested_rows)],
-            0,
-        )
-    return list(names), caller_numbers
-
-
-def read_row_caller(block: Block, row: int) -> Caller | None:
-    """Return the caller who requested one row of a journal block, or None if the caller is unknown.
-
-    The result includes the time of the caller's first attempt and the number of attempts.
-    """
-    names, caller_numbers = read_row_callers(block)
-    if not caller_numbers[row]:
-        return None
-    name, callers = names[caller_numbers[row] - 1], read_callers(block.preamble)
-    if int(HEADER.unpack_from(block.preamble)[3]) == len(block.rows) - _count_expiry_rows(block):
-        record_row = row - _count_expiry_rows(block)
-        return next(
-            (caller for caller in callers if caller.first_row <= record_row < caller.first_row + caller.rows), None
-        )
-    same_identity = [caller for caller in callers if caller.identity == name]
-    return same_identity[0] if len(same_identity) == 1 else Caller(0, 0, name, 0, 0)
-
-
-def _count_expiry_rows(block: Block) -> int:
-    """Return the number of reservation expiries at the start of a journal block, which no caller requested.
-
-    These EXPIRE rows result from the log record's timestamp passing the reservations' deadlines.
-    """
-    last_words = block.rows[:, LAST_WORD]
-    if not len(last_words) or (int(last_words[0]) >> 16) & 0xFF != Kind.EXPIRE:
-        return 0
-    return int(((extract_kinds(last_words) == Kind.EXPIRE) & (last_words >> STEP_SHIFT == 0)).sum())
-
-
-def _read_blocks_from(journal: Journal, cursor: JournalEventCursor) -> Generator[Block, None, None]:
-    if cursor.log_index == UNKNOWN_LOG_INDEX:
-        return journal.applied_blocks_from(cursor.position)
-    return journal.applied_blocks_after(cursor.position, cursor.log_index)
+def _read_spans_from(journal: Journal, cursor: JournalEventCursor) -> Spans:
+    position, log_index, _ = cursor
+    if log_index == UNKNOWN_LOG_INDEX:
+        last_header = journal.last_header()
+        if last_header is None or position < last_header.first_position:
+            return journal.spans_from(position, applied=True, bytes_max=SPAN_BYTES)
+        # Even at the end of the journal, one block must be read to complete the cursor.
+        position, log_index = last_header.first_position, last_header.log_index - 1
+    return journal.spans_after(position, log_index, applied=True, bytes_max=SPAN_BYTES)

@@ -61,9 +61,9 @@ class UnreportedRefusals:
 
     def scan_journal_end(self, journal: Journal, end: int) -> None:
         """Record the refused prepare steps among the last journal rows before position `end`."""
-        with closing(journal.blocks_from(max(journal.hot_start.position, end - STARTUP_SCAN_ROWS))) as blocks:
-            for block in blocks:
-                self.record_rows(block.rows, block.header.first_position)
+        with closing(journal.spans_from(max(journal.hot_start.position, end - STARTUP_SCAN_ROWS))) as spans:
+            for span in spans:
+                self.record_rows(span.rows, span.first_position)
 
     def list_refusals(self, first_position: int, until_ns: int) -> tuple[RefusalSlots, Words]:
         """Return the ring buffer indexes, shape (n,), and the entries of the unreported refusals.

@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from engine.core.formats.records import RECORD_WORDS, TIMESTAMP, Words
+from engine.core.formats.records import RECORD_WORDS, Words
 from engine.core.ledger_state import LedgerState
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.date_sum_cache import SumCacheFile, read_cache_file, write_cache_file
@@ -29,7 +29,7 @@ from engine.storage.sums.entry_sums import (
     add_position_range,
     allocate_sums,
     increase_weights,
-    read_own_blocks,
+    read_closed_blocks,
 )
 from engine.storage.views.tail import Movements
 
@@ -168,11 +168,7 @@ def _advance_state(
     def batches() -> Iterator[tuple[Words, Movements]]:
         nonlocal end_position, hash_
         yield _unpack_entries(state.deferred)
-        for block in read_own_blocks(journal, ledger_state, state.end, end):
-            if not len(block.rows):
-                continue
-            if int(block.rows[-1, TIMESTAMP]) > last_ns:
-                return
+        for block in read_closed_blocks(journal, ledger_state, state.end, end, last_ns):
             yield block.rows, extractor.extract(block)
             end_position, hash_ = block.header.end_position, block.header.hash
 

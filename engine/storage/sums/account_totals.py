@@ -8,7 +8,7 @@ Every function may run on any thread that may read the store, and calls `pause` 
 """
 
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from contextlib import closing
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,21 +18,23 @@ from engine.core.formats.records import FLAGS_WORD, ID, LEDGER_WORD, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ONE, add, is_less, subtract
 from engine.core.ledger_state import LedgerState
-from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.range_reader import read_in_steps
 from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows, release_totals
 from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask
+from engine.storage.sums.entry_sums import MovementExtractor
+from engine.storage.views.block_rows import describe_spans
 from engine.storage.views.query_types import SideTotals, StatementBasis, decode_side_totals, encode_side_totals
 from engine.storage.views.run_list import ViewRunInfo
 from engine.storage.views.run_totals import RunTotals
-from engine.storage.views.small_blocks import describe_rows
-from engine.storage.views.tail import Movements, allocate_movements, collect_movements
+from engine.storage.views.tail import Movements
 from engine.storage.views.views import Views
 
 LINES_MAX: Final = 1 << 14
 """Maximum number of combinations of ledger, code and level in one group's sums."""
+STEP_BYTES: Final = 512 << 10
+"""Bytes of journal blocks that are read between two pauses."""
 LOOKUP_COST_ROWS: Final = 1000
 RUN_COST_ROWS: Final = 200
 """One account's lookup takes as long as reading `LOOKUP_COST_ROWS` journal rows, plus this many per view run."""
@@ -243,24 +245,19 @@ class AccountSummer:
 
     def _read_movements(self, positions: range) -> Iterator[tuple[Movements, Words]]:
         """Yield batches of the posted transfers in a range of the journal, with their positions."""
-        ledger_state = self._ledger_state
-        eras = () if ledger_state.reshard_view is None else ledger_state.reshard_view.eras
-        bounds = [positions.start, *(era.end for era in eras if era.end in positions), positions.stop]
-        for first, era_end in pairwise(bounds):
-            group = ledger_state.group_at(first)
-            for offsets, stored in read_in_steps(self._journal, range(first, era_end), with_details=True):
+        if not positions:
+            return
+        extractor = MovementExtractor(self._ledger_state)
+        with closing(
+            self._journal.spans_from(positions.start, positions.stop, applied=True, bytes_max=STEP_BYTES)
+        ) as spans:
+            for block in describe_spans(spans, self._ledger_state):
                 self._pause()
-                step_first, movements = first + offsets.item(0), allocate_movements(len(offsets))
-                _, sides, _, times = describe_rows(stored, group)
-                count = collect_movements(stored.rows, times, sides, 0, ledger_state, movements, 0, group)
-                require(
-                    count >= 0,
-                    ExitCode.DATA_DAMAGED,
-                    f"the journal names unknown accounts after row {step_first}"
-                    ": check this replica with `posting-engine verify FOLDER`",
-                )
+                movements = extractor.extract(block)
+                row_positions = movements.offsets + np.uint64(block.header.first_position)
+                wanted = slice(*row_positions.searchsorted(np.array([positions.start, positions.stop], np.uint64)))
                 self._pause()
-                yield movements.first(count), movements.offsets[:count] + np.uint64(step_first)
+                yield Movements._make(column[wanted] for column in movements), row_positions[wanted]
                 self._pause()
 
     # The sums per line.

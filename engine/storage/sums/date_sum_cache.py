@@ -6,7 +6,6 @@ only what was added since.
 
 import logging
 import threading
-from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -15,17 +14,23 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
-from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, TIMESTAMP, AccountFlag
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, AccountFlag
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.environment import seal, unseal
 from engine.storage.files import write_durably
-from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.day_totals import MovementBatcher
-from engine.storage.sums.entry_sums import SUM_WORDS, ClosedDayArrays, EntryWeighting, MovementExtractor
+from engine.storage.sums.entry_sums import (
+    SUM_WORDS,
+    ClosedDayArrays,
+    EntryWeighting,
+    MovementExtractor,
+    read_closed_blocks,
+)
+from engine.storage.views.block_rows import BlockRows
 from engine.storage.views.tail import Movements
 
 # Shared code for the files that cache sums of the journal.
@@ -54,8 +59,7 @@ def read_cache_file(path: Path, file_type: type[CacheFileT], journal: Journal) -
         cache_file = unseal(path.read_bytes(), file_type, path.parent)
     except (OSError, EngineStopped):
         return None
-    with closing(journal.blocks_from(cache_file.end - 1)) as blocks:
-        last_block = next(blocks, None)
+    last_block = journal.block_at(cache_file.end - 1)
     is_same = last_block is not None and (last_block.header.hash, last_block.header.end_position) == (
         cache_file.hash,
         cache_file.end,
@@ -190,17 +194,12 @@ class _DateSumAccumulator:
             self.end,
         )
         last_ns = int(self._calendar.cutoffs_ns[-1])
-        with closing(journal.blocks_within(first, end)) as blocks:
-            for block in blocks:
-                if not len(block.rows) or block.header.end_position <= first:
-                    continue  # The block has no rows, or is already in the sums.
-                if int(block.rows[-1, TIMESTAMP]) > last_ns:
-                    break
-                if self._paid_by is None:
-                    batcher.add(block)
-                else:
-                    self._add_paid(block, extractor, self._paid_by)
-                self.end, self._hash = block.header.end_position, block.header.hash
+        for block in read_closed_blocks(journal, self._ledger_state, first, end, last_ns):
+            if self._paid_by is None:
+                batcher.add(block)
+            else:
+                self._add_paid(block, extractor, self._paid_by)
+            self.end, self._hash = block.header.end_position, block.header.hash
         batcher.finish()
         return self.end > previous_end
 
@@ -209,8 +208,8 @@ class _DateSumAccumulator:
         sums = b"".join(total.to_bytes(_SUM_BYTES, "little", signed=True) for total in self.sums.values())
         return _DateSumFile(self.end, self._hash, np.array([*self.sums], np.uint64).tobytes(), sums)
 
-    def _add_paid(self, block: Block, entries: MovementExtractor, paid_by: U64s) -> None:
-        """Add to the totals those transfers in a journal block that debit or credit the interest-paying account
+    def _add_paid(self, block: BlockRows, entries: MovementExtractor, paid_by: U64s) -> None:
+        """Add to the totals those transfers in journal blocks that debit or credit the interest-paying account
         `paid_by`.
         """
         side_matches = [(block.rows[:, side : side + 2] == paid_by).all(axis=1) for side in (DEBIT, CREDIT)]

@@ -5,7 +5,6 @@ or expired since. The result comes from the journal, so it never changes.
 """
 
 from contextlib import closing
-from itertools import islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -34,7 +33,7 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.storage.batch_loader import BatchLoader
 from engine.storage.events import JournalEvents
 from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
-from engine.storage.journal.journal import BLOCKS_PER_READ_TRANSACTION, Journal
+from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.sums.day_totals import DECIDED_STEPS
 
@@ -42,8 +41,8 @@ AGE_RANGE_DAYS: Final = (0, 2, 8, 31)
 """The lower bounds, in days, of the age ranges in a report of open reservations."""
 RESERVATIONS_PER_SCAN: Final = 1 << 15
 """Number of reservation rows that one call scans on the apply thread, while payments wait."""
-IDS_PER_SCAN: Final = 1 << 16
-"""Approximate number of reservation ids that one scan of the journal collects."""
+ROWS_PER_SCAN: Final = 1 << 16
+"""Approximate number of journal rows that one scan for ended reservations reads."""
 _ENDING_KINDS: Final = np.array([Kind.COMMIT, Kind.RELEASE, Kind.EXPIRE], np.uint8)
 
 
@@ -54,8 +53,6 @@ class SettledReservations(NamedTuple):
     """The distinct ids of the `n` reservations that were committed, released or expired. Shape (n, 2)."""
     end: int
     """The journal position up to which the scan for ended reservations has read."""
-    log_index: int
-    """The Raft log index of the last journal block that the scan for ended reservations read."""
 
 
 def scan_open_reservations(
@@ -80,29 +77,22 @@ def scan_settled_reservations(
     `previous` is the result of the previous call. Returns None at the end. Any thread that may read the store can call
     this.
     """
-    id_arrays, last_header, count = [np.empty((0, 2), np.uint64)], None, 0
-    blocks = journal.blocks_from(first) if previous is None else journal.blocks_after(previous.end, previous.log_index)
-    with closing(blocks):
-        for block in islice(blocks, BLOCKS_PER_READ_TRANSACTION):
-            if block.header.first_position >= end or count >= IDS_PER_SCAN:
-                break
-            last_header = block.header
+    id_arrays, position, count = list[Words](), first if previous is None else previous.end, 0
+    with closing(journal.spans_from(position, end)) as spans:
+        for span in spans:
+            position = span.end_position
             # The day may end in the middle of the first block.
-            rows = block.rows[max(0, first - last_header.first_position) :]
+            rows = span.rows[max(0, first - span.first_position) :]
             rows = rows[
                 np.isin(extract_kinds(rows[:, LAST_WORD]), _ENDING_KINDS)
                 & (extract_outcomes(rows[:, LAST_WORD]) <= EFFECTIVE_OUTCOME_MAX)
             ]
             is_expiry = (extract_kinds(rows[:, LAST_WORD]) == Kind.EXPIRE)[:, None]
             id_arrays.append(np.where(is_expiry, rows[:, ID : ID + 2], rows[:, FOLLOWED : FOLLOWED + 2]))
-            count += len(rows)
-    return (
-        None
-        if last_header is None
-        else SettledReservations(
-            np.unique(np.concatenate(id_arrays), axis=0), last_header.end_position, last_header.log_index
-        )
-    )
+            count += len(span.rows)
+            if count >= ROWS_PER_SCAN:
+                break
+    return SettledReservations(np.unique(np.concatenate(id_arrays), axis=0), position) if count else None
 
 
 def count_reservations_by_age(

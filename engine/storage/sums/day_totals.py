@@ -7,6 +7,7 @@ day began.
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -14,7 +15,7 @@ import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS, ClosedDay
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RecordKind, read_duplicate_count, read_record_kind
+from engine.core.formats.log_record import DUPLICATES, HEADER, RecordKind
 from engine.core.formats.records import (
     COUNTER_MODULUS,
     CREDIT,
@@ -36,15 +37,19 @@ from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
 from engine.exit_codes import ExitCode, require
-from engine.storage.journal.block import Block
+from engine.storage.journal.block import HEADER_BYTES
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import decode_block_steps, read_block_sides, read_booking_times, read_row_steps
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.sums.account_copy import AccountTotalsCopy, get_account_rows
+from engine.storage.views.block_rows import BlockRows, describe_span
 from engine.storage.views.tail import Movements, allocate_movements, collect_movements
 
 # Counts of retried transfers per business day. Leaders report them in their log records, which the journal keeps.
 
-_CALLER_RECORD_KINDS: Final = (RecordKind.EVENTS, RecordKind.STEPS)
+_DUPLICATES: Final = np.dtype([("since_ns", "<u8"), ("transfers", "<u4"), ("is_counted", "<u4")])
+_DUPLICATES_OFFSET: Final = HEADER_BYTES + HEADER.size - DUPLICATES.size
+"""The byte offset of `DUPLICATES` in a journal block."""
 
 
 class DuplicateCount(NamedTuple):
@@ -67,25 +72,28 @@ class DayDuplicateCounter:
         self._begin_ns, self._cutoff_ns = begin_ns, cutoff_ns
         self._count = 0
         self._is_counted = self._is_uncounted = False
-        self._term: int | None = None
-        """The Raft term of the previous block, which reveals a change of leader."""
+        self._terms = set[int]()
+        """Raft terms of the day's blocks, which reveal a change of leader."""
 
-    def add(self, block: Block) -> None:
-        """Add the number of retried transfers that a journal block's log record reports.
+    def add(self, span: BlockSpan) -> None:
+        """Add the numbers of retried transfers that the log records of some journal blocks report.
 
         Each record reports the retries that were answered before it was logged.
         """
-        if block.header.timestamp_ns <= self._begin_ns:
+        reports = span.gather(span.offsets + _DUPLICATES_OFFSET, np.full(len(span), DUPLICATES.size)).view(_DUPLICATES)
+        is_counted, has_begun = reports["is_counted"] != 0, span.timestamps_ns > self._begin_ns
+        is_for_day = (self._begin_ns < reports["since_ns"]) & (reports["since_ns"] <= self._cutoff_ns)
+        self._count += int(reports["transfers"][is_counted & has_begun & is_for_day].sum())
+        is_in_day = has_begun & (span.timestamps_ns <= self._cutoff_ns)
+        is_in_day &= (span.kinds == int(RecordKind.EVENTS)) | (span.kinds == int(RecordKind.STEPS))
+        if not len(terms := span.terms[is_in_day]):
             return
-        reported_count = read_duplicate_count(block.preamble)
-        if reported_count is not None and self._begin_ns < reported_count.since_ns <= self._cutoff_ns:
-            self._count += reported_count.transfers
-        if block.header.timestamp_ns <= self._cutoff_ns and read_record_kind(block.preamble) in _CALLER_RECORD_KINDS:
-            if (extract_kinds(block.rows[:, LAST_WORD]) != Kind.EXPIRE).any():  # No caller requests an EXPIRE.
-                self._is_counted |= reported_count is not None
-                self._is_uncounted |= reported_count is None
-            self._is_uncounted |= self._term not in (None, block.header.term)
-            self._term = block.header.term
+        # No caller requests an EXPIRE.
+        is_requested = is_in_day.repeat(span.row_counts) & (extract_kinds(span.rows[:, LAST_WORD]) != Kind.EXPIRE)
+        are_rows_counted = is_counted.repeat(span.row_counts)[is_requested]
+        self._terms.update((terms.item(0), terms.item(-1)))
+        self._is_counted |= bool(are_rows_counted.any())
+        self._is_uncounted |= not are_rows_counted.all() or len(self._terms) > 1
 
     def total(self) -> DuplicateCount:
         """Return the day's retry count."""
@@ -114,8 +122,8 @@ class MovementBatcher:
         self._ledger_state, self._on_batch = ledger_state, on_batch
         self._movements, self._count, self._first_position = allocate_movements(2 * MOVEMENTS_PER_BATCH), 0, 0
 
-    def add(self, block: Block) -> None:
-        """Add a journal block's posted transfers to the batch. If the batch is full, first pass it to the callback."""
+    def add(self, block: BlockRows) -> None:
+        """Add some blocks' posted transfers to the batch. If the batch is full, first pass it to the callback."""
         rows, position = block.rows, block.header.first_position
         if self._count >= MOVEMENTS_PER_BATCH or self._count + len(rows) > len(self._movements.offsets):
             self.finish()
@@ -123,12 +131,12 @@ class MovementBatcher:
             self._movements = allocate_movements(len(rows))
         if not self._count:
             self._first_position = position
-        times, sides, offset = read_booking_times(block), read_block_sides(block), position - self._first_position
+        times, sides, offset = block.times, block.sides, position - self._first_position
         self._count = collect_movements(rows, times, sides, offset, self._ledger_state, self._movements, self._count)
         require(
             self._count >= 0,
             ExitCode.DATA_DAMAGED,
-            f"the journal block at position {position} names unknown accounts"
+            f"a journal block from position {position} on names unknown accounts"
             ": check this replica with `posting-engine verify FOLDER`",
         )
 
@@ -229,11 +237,11 @@ def compute_day_totals(
     """
     accumulator = _DayAccumulator(accounts, window, ledgers, ledger_state)
     start_position = journal.position_after_time(window.previous_day.cut_ns) if window.previous_day.cut_ns else 0
-    # Start one row earlier, because blocks without rows sort after the last row.
-    start_position = max(own_from, start_position, 1) - 1
-    for block in journal.blocks_within(start_position, accounts.position):
-        if block.header.first_position >= own_from:
-            accumulator.add(block)
+    # Start one row earlier, because the blocks without rows that follow it may count retries.
+    start_position = max(own_from, start_position - 1)
+    with closing(journal.spans_from(start_position, accounts.position)) as spans:
+        for span in spans:
+            accumulator.add(span)
     return accumulator.total()
 
 
@@ -243,7 +251,7 @@ class _DayAccumulator:
     def __init__(
         self, accounts: AccountTotalsCopy, window: ReportWindow, ledgers: Sequence[int], ledger_state: LedgerState
     ) -> None:
-        self._window, self._group, self._accounts = window, ledger_state.group, accounts
+        self._window, self._ledger_state, self._accounts = window, ledger_state, accounts
         self._ledgers = np.array(ledgers, np.uint64)
         table = get_account_rows(ledger_state)  # It also has the accounts that were created during the copy.
         flags = table[:, FLAGS_WORD] >> _FLAGS_SHIFT & LOW_16_MASK
@@ -270,11 +278,12 @@ class _DayAccumulator:
         self._later_positions: list[npt.NDArray[np.uint64]] = []
         self._duplicates = DayDuplicateCounter(window.previous_day.cut_ns, window.day.cut_ns)
 
-    def add(self, block: Block) -> None:
-        """Add a journal block's posted amounts, outcome counts and retry count to the business day's totals."""
+    def add(self, span: BlockSpan) -> None:
+        """Add some blocks' posted amounts, outcome counts and retry counts to the business day's totals."""
+        block = describe_span(span, self._ledger_state)
         self._batcher.add(block)
         self._untallied_keys.append(self._pack_counted_rows(block))
-        self._duplicates.add(block)
+        self._duplicates.add(span)
 
     def total(self) -> GroupDayTotals:
         """Return the day's totals, after all blocks have been added."""
@@ -304,7 +313,7 @@ class _DayAccumulator:
             self._duplicates.total(),
         )
 
-    def _pack_counted_rows(self, block: Block) -> npt.NDArray[np.uint64]:
+    def _pack_counted_rows(self, block: BlockRows) -> npt.NDArray[np.uint64]:
         """Return the kind, outcome and ledger, packed in 64 bits, of each journal row that counts in the day's
         statistics.
 
@@ -318,10 +327,8 @@ class _DayAccumulator:
         kinds, steps = extract_kinds(rows[:, LAST_WORD]), read_row_steps(rows)
         is_decided = _IS_DECIDED_STEP[steps] & ((kinds <= Kind.ADJUST) | (kinds == Kind.EXPIRE))
         abort_indexes = np.flatnonzero(steps == Step.ABORT)
-        record = decode_block_steps(block) if len(abort_indexes) else None
-        if record is not None:
-            coordinators = np.repeat(record.steps["decider"], record.steps["rows"])
-            is_decided[abort_indexes] = coordinators[abort_indexes - (len(rows) - len(record.rows))] == self._group
+        if block.is_reported is not None:
+            is_decided[abort_indexes] = block.is_reported[abort_indexes - len(rows)]
             is_decided[abort_indexes] &= extract_outcomes(rows[abort_indexes, LAST_WORD]) != Outcome.WITHDRAWN
         is_move = (rows[:, DEBIT] == ALL_ONES) & (
             rows[:, CREDIT] == ALL_ONES

@@ -9,6 +9,7 @@ from their own date, because they were earned on the balances of that date.
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -16,16 +17,15 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.business_days import DAY_NS, ClosedDay
-from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, AccountFlag, Words
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, LEDGER_WORD, TIMESTAMP, AccountFlag, Words
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import ExitCode, require
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.jit import entry, helper
-from engine.storage.journal.block import Block
-from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import read_block_sides, read_booking_times
+from engine.storage.journal.journal import Journal, Spans
+from engine.storage.views.block_rows import BlockRows, describe_span
 from engine.storage.views.tail import Movements, allocate_movements, collect_movements
 
 SUM_WORDS: Final = 3
@@ -160,37 +160,51 @@ def add_position_range(
     Rows that resharding copied from a source group are skipped.
     """
     extractor = MovementExtractor(ledger_state)
-    for block in read_own_blocks(journal, ledger_state, *position_range):
-        movements = extractor.extract(block)
-        add_entries(block.rows, movements, calendar, weighing, sums)
+    for span in read_own_spans(journal, ledger_state, *position_range):
+        block = describe_span(span, ledger_state)
+        add_entries(block.rows, extractor.extract(block), calendar, weighing, sums)
 
 
-def read_own_blocks(journal: Journal, ledger_state: LedgerState, position: int, end: int) -> Iterator[Block]:
+def read_own_spans(journal: Journal, ledger_state: LedgerState, position: int, end: int) -> Spans:
     """Yield the journal blocks from `position` up to `end`, except those that resharding copied from another group."""
-    start_position = max(position, ledger_state.first_own_position)
-    for block in journal.blocks_within(start_position, end):
-        if block.header.end_position > start_position:
-            yield block
+    return journal.spans_from(max(position, ledger_state.first_own_position), end)
+
+
+def read_closed_blocks(
+    journal: Journal, ledger_state: LedgerState, position: int, end: int, last_ns: int
+) -> Iterator[BlockRows]:
+    """Describe the blocks of `read_own_spans` that have no row after `last_ns`.
+
+    Each result ends with a block that has rows, because a sum cache finds that block by its position.
+    """
+    with closing(read_own_spans(journal, ledger_state, position, end)) as spans:
+        for span in spans:
+            indexes = span.row_counts.nonzero()[0]
+            closed_indexes = indexes[span.rows[span.row_starts[indexes + 1] - 1, TIMESTAMP] <= np.uint64(last_ns)]
+            if len(closed_indexes):
+                yield describe_span(span.slice(0, closed_indexes.item(-1) + 1), ledger_state)
+            if len(closed_indexes) < len(indexes):
+                return
 
 
 class MovementExtractor:
-    """Extracts the posted transfers of one journal block at a time into reusable arrays."""
+    """Extracts the posted transfers of journal blocks into reusable arrays."""
 
     def __init__(self, ledger_state: LedgerState) -> None:
         self._ledger_state, self._buffer = ledger_state, allocate_movements(_INITIAL_BUFFER_ROWS)
 
-    def extract(self, block: Block) -> Movements:
-        """Return the accounts, amounts and times of a journal block's posted transfers, valid until the next call."""
+    def extract(self, block: BlockRows) -> Movements:
+        """Return the accounts, amounts and times of some blocks' posted transfers, valid until the next call."""
         if len(block.rows) > len(self._buffer.offsets):
             self._buffer = allocate_movements(len(block.rows))
         count = collect_movements(
-            block.rows, read_booking_times(block), read_block_sides(block), 0, self._ledger_state, self._buffer, 0
+            block.rows, block.times, block.sides, 0, self._ledger_state, self._buffer, 0, block.group
         )
         first_position = block.header.first_position
         require(
             count >= 0,
             ExitCode.DATA_DAMAGED,
-            f"the block at position {first_position} names unknown accounts"
+            f"a block from position {first_position} on names unknown accounts"
             ": check this replica with `posting-engine verify FOLDER`",
         )
         return self._buffer.first(count)

@@ -1,5 +1,6 @@
-"""Describes the rows of journal blocks for the statement and search indexes."""
+"""Describes the rows of journal blocks for the read models and for sums."""
 
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -7,12 +8,21 @@ import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.log_record import RUN_RULES, read_format_version
-from engine.core.formats.records import TIMESTAMP, Words
+from engine.core.formats.log_record import RUN_RULES, RecordKind, read_format_version
+from engine.core.formats.records import LAST_WORD, STEP_SHIFT, TIMESTAMP, Words
+from engine.core.kernel.constants import STEP_ABORT, STEP_DECIDE
 from engine.core.ledger_state import LedgerState
 from engine.core.runs.request import are_reserve_runs, is_run_payload
+from engine.storage.jit import entry
 from engine.storage.journal.block import Block, BlockHeader
+from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.row_reader import BOOKED_NS, COORDINATOR, RECORD_VERSION, SIDES, Mask
 from engine.storage.journal.step_rows import decode_block_steps, read_block_sides, read_booking_times, read_row_steps
+from engine.storage.span_sections import (
+    find_payloads,
+    read_span_details,
+    split_at_settings,
+)
 
 
 class BlockRows(NamedTuple):
@@ -34,6 +44,41 @@ class BlockRows(NamedTuple):
     """Whether `group` reports each of those `n` rows in a search of all groups."""
     times: npt.NDArray[np.uint64] | None = None
     """The booking times, shape (k,), or None if they equal the timestamps."""
+
+
+def describe_spans(spans: Iterable[BlockSpan], ledger_state: LedgerState) -> Iterator[BlockRows]:
+    """Describe consecutive spans, splitting them at cutovers. Each result is valid until the next is requested."""
+    for span in spans:
+        for part in (span,) if len(span) == 1 else split_at_settings(span):
+            yield describe_span(part, ledger_state)
+
+
+def describe_span(span: BlockSpan, ledger_state: LedgerState) -> BlockRows:
+    """Decode the details of the rows of blocks that one group logged. Raises `EngineStopped(DATA_DAMAGED)`."""
+    if len(span) == 1:  # A large block is described in place, because copying its rows would double the cost.
+        return describe_block(span.block(0), ledger_state)
+    start, count = span.first_position, span.end_position - span.first_position
+    header, group = span.last_header._replace(first_position=start, row_count=count), ledger_state.group_at(start)
+    if not len(find_payloads(span, RecordKind.STEPS)):
+        return BlockRows(header, span.rows, span.rows.item(-1, TIMESTAMP) if count else 0, group)
+    stored = read_span_details(span)
+    columns = np.empty((count, 2), np.uint16), np.empty(count, np.bool_), np.empty(count, np.uint64)
+    has_runs = _split_details(stored.rows, stored.details, group, *columns)
+    return BlockRows(header, stored.rows, stored.rows.item(-1, TIMESTAMP) if count else 0, group, has_runs, *columns)
+
+
+@entry("b1(u8[:, ::1], u8[:, ::1], u8, u2[:, ::1], b1[::1], u8[::1])")
+def _split_details(rows: Words, details: Words, group: int, sides: Sides, is_reported: Mask, times: Words) -> bool:
+    """Fill the last three fields of `BlockRows`, and return its `has_runs`."""
+    has_runs = False
+    for row in range(len(rows)):
+        step, times[row] = rows[row, LAST_WORD] >> STEP_SHIFT, details[row, BOOKED_NS]
+        for side in range(2):
+            sides[row, side] = details[row, SIDES + side] if step else group
+        is_own_abort = step == STEP_ABORT and details[row, COORDINATOR] == group
+        is_reported[row] = not step or step == STEP_DECIDE or is_own_abort
+        has_runs |= bool(step) and details[row, RECORD_VERSION] == np.uint64(RUN_RULES)
+    return has_runs
 
 
 def describe_block(block: Block, ledger_state: LedgerState) -> BlockRows:

@@ -237,7 +237,7 @@ def collect_movements(
     """Append a journal block's posted transfers to `movements`, starting at index `count`, and return the new count.
 
     Returns -1 if an account is not visible in the ledger state yet. `offset` is the offset of the block's first row.
-    `times` and `sides` come from `read_booking_times` and `read_block_sides` in `engine.storage.journal.step_rows`.
+    `times` and `sides` come from `BlockRows`.
     `group` is the group that logged the rows, if that is not the ledger state's group.
     """
     tables = (

@@ -11,7 +11,7 @@ import threading
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import groupby, islice, takewhile
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -20,7 +20,7 @@ import numpy as np
 
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import TIMESTAMP, Flag, Kind, Words, to_signed
+from engine.core.formats.records import Flag, Kind, Words, to_signed
 from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
@@ -30,6 +30,7 @@ from engine.host import threads
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.records import Chunk
 from engine.storage.environment import CopyEnvironment
+from engine.storage.journal.block_span import SPAN_BYTES, join_blocks
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
@@ -41,7 +42,7 @@ from engine.storage.views.account_pages import (
     have_plain_history,
 )
 from engine.storage.views.account_updates import UpdatesNotIndexed, find_stored_updates, pack_updates, read_updates
-from engine.storage.views.block_rows import BlockRows, describe_block
+from engine.storage.views.block_rows import BlockRows, describe_spans
 from engine.storage.views.carried_totals import TotalsCarrier
 from engine.storage.views.cold_runs import ColdRun, pack_run
 from engine.storage.views.journal_scan import scan_journal
@@ -74,7 +75,6 @@ from engine.storage.views.run_list import (
 )
 from engine.storage.views.run_store import ViewRunReader, ViewStore, delete_views, open_views
 from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
-from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, combine_small_blocks, join_small_blocks
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
 from engine.storage.views.tail_links import ROWS_PER_STEP
@@ -165,12 +165,16 @@ PAUSING_LAG_ROWS_MAX: Final = 1 << 17
 
 Rows that are twice as old have left the in-memory cache and must be read from LMDB.
 """
-BLOCKS_PER_STEP: Final = 256
-"""Number of blocks indexed per read transaction, because an open reader keeps LMDB from reusing pages."""
-COMBINED_BLOCK_ROWS_MAX: Final = 256
-SHORT_CATCH_UP_BLOCKS: Final = 16
+STEP_BYTES: Final = 96 << 10
+"""Bytes of cached blocks that are indexed between two pauses, which is about 256 single payments."""
+SMALL_BLOCK_ROWS: Final = 64
+"""Indexing pauses only if the log records have fewer rows than this, because bulk traffic needs no low latency."""
+SHORT_CATCH_UP_BLOCKS: Final = 256
+SHORT_CATCH_UP_PARTS: Final = 16
 SHORT_CATCH_UP_BYTES: Final = 256 << 10
-"""The number of joined blocks, and the size, above which the event loop leaves indexing to another thread."""
+"""The numbers of blocks, joined parts and bytes above which the event loop leaves indexing to another thread."""
+TAIL_RECORDS_MAX: Final = 1 << 19
+"""Number of log records at which the tail becomes a run even if it has few rows, because a start reads them all."""
 TAIL_ROWS_MAX: Final = 2 * RUN_ROWS
 """The size of the tail at which queries stop extending it, and wait until the indexing thread has stored a run."""
 STATEMENT_LINES_MAX: Final = 8190
@@ -321,11 +325,12 @@ class Views:
             if not blocks or self._tail_has_rows(TAIL_ROWS_MAX):
                 return False
             if is_short and (
-                len(blocks) > BLOCKS_PER_STEP or sum(len(block.data) for block in blocks) > SHORT_CATCH_UP_BYTES
+                len(blocks) > SHORT_CATCH_UP_BLOCKS or sum(len(block.data) for block in blocks) > SHORT_CATCH_UP_BYTES
             ):
                 return False
-            for count, block in enumerate(join_small_blocks(blocks, COMBINED_BLOCK_ROWS_MAX, self._ledger_state)):
-                if is_short and (self._tail_lock.locked() or count == SHORT_CATCH_UP_BLOCKS):
+            spans = join_blocks([block.data for block in blocks], STEP_BYTES)
+            for count, block in enumerate(describe_spans(spans, self._ledger_state)):
+                if is_short and (self._tail_lock.locked() or count == SHORT_CATCH_UP_PARTS):
                     return False
                 with self._tail_lock:
                     if self._covered is not progress:  # Another thread has indexed some of these blocks.
@@ -702,7 +707,7 @@ class Views:
     def _index_next_blocks(self) -> bool:
         """Index the next few blocks, and return whether any progress was made."""
         progress = previous_progress = self._covered
-        rows_max = min(COMBINED_BLOCK_ROWS_MAX, self._tail_rows_missing(self._run_rows))
+        rows_max = self._tail_rows_missing(self._run_rows)
         with contextlib.closing(self._read_blocks_after(progress, rows_max)) as blocks:
             for block in blocks:
                 if self._starts_new_run(block):
@@ -716,7 +721,8 @@ class Views:
                     return False
                 if self._tail_has_rows(self._run_rows) or self._stopping:
                     break
-        if self._tail_has_rows(self._run_rows):
+        has_many_records = self._covered.log_index - self._manifest.log_index >= TAIL_RECORDS_MAX
+        if self._tail_has_rows(1 if has_many_records else self._run_rows):
             self._make_run()
         return self._covered is not previous_progress
 
@@ -737,17 +743,15 @@ class Views:
         return True
 
     def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[BlockRows, None, None]:
-        """Yield the next few saved blocks, with small ones joined into blocks of about `rows_max` rows."""
-        self._journal.recent.note_progress("read models", progress.log_index)
-        cached_blocks = self._journal.recent.saved_blocks_after(progress.log_index)
-        if cached_blocks is not None:
-            yield from self._pace_blocks(
-                join_small_blocks(cached_blocks[:BLOCKS_PER_STEP], rows_max, self._ledger_state)
-            )
-            return
-        with contextlib.closing(self._journal.blocks_after(progress.position, progress.log_index)) as blocks:
-            combined_blocks = combine_small_blocks(islice(blocks, BLOCKS_PER_STEP), rows_max)
-            yield from self._pace_blocks(describe_block(block, self._ledger_state) for block in combined_blocks)
+        """Yield the next span of saved blocks, up to the block with which it reaches `rows_max` rows."""
+        recent = self._journal.recent
+        recent.note_progress("read models", progress.log_index)
+        bytes_max = SPAN_BYTES if progress.log_index < recent.cached.preceding_log_index else STEP_BYTES
+        with contextlib.closing(
+            self._journal.spans_after(progress.position, progress.log_index, bytes_max=bytes_max)
+        ) as spans:
+            wanted = (span.slice(0, max(1, int(span.row_starts.searchsorted(rows_max)))) for span in islice(spans, 1))
+            yield from self._pace_blocks(describe_spans(wanted, self._ledger_state))
 
     def _tail_has_rows(self, rows: int) -> bool:
         """Return whether the in-memory part of the statement index covers at least `rows` journal rows."""
@@ -796,7 +800,7 @@ class Views:
         if self._retries > _RETRIES_MAX:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"the block at position {position} names an account that the ledger state does not have: "
+                f"a block from position {position} on names an account that the ledger state does not have: "
                 "run `verify` on this replica",
             )
         time.sleep(POLL_INTERVAL_S)
@@ -849,12 +853,9 @@ class Views:
         if not unindexed_runs:
             return False
         run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._texts)
-        with contextlib.closing(self._journal.blocks_from(run.first_position)) as blocks:
-            for block in blocks:
-                if block.header.first_position >= run.end_position:
-                    break
-                offset = block.header.first_position - run.first_position
-                tail.append(describe_block(block, self._ledger_state), offset, self._ledger_state)
+        with contextlib.closing(self._journal.spans_from(run.first_position, run.end_position)) as spans:
+            for block in describe_spans(spans, self._ledger_state):
+                tail.append(block, block.header.first_position - run.first_position, self._ledger_state)
         runs = [*self._manifest.runs]
         runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
@@ -911,15 +912,15 @@ def rebuild_run(
 ) -> tuple[ViewRunInfo, RunSections]:
     """Build a stored run again from the journal. Raises `EngineStopped(CHECK_FAILED)` if an account is unknown."""
     tail, last_ns = ViewsTailWithTexts(run.first_position, texts), 0
-    with contextlib.closing(journal.blocks_from(run.first_position)) as blocks:
-        for block in takewhile(lambda block: block.header.first_position < run.end_position, blocks):
+    with contextlib.closing(journal.spans_from(run.first_position, run.end_position)) as spans:
+        for block in describe_spans(spans, ledger_state):
             if block.header.row_count:
                 message = (
-                    f"the block at position {block.header.first_position} names an unknown account: run `verify` on "
+                    f"a block from position {block.header.first_position} on names an unknown account: run `verify` on "
                     "this replica"
                 )
-                require(tail.append(describe_block(block, ledger_state), ledger_state), ExitCode.CHECK_FAILED, message)
-                last_ns = int(block.rows[-1, TIMESTAMP])
+                require(tail.append(block, ledger_state), ExitCode.CHECK_FAILED, message)
+                last_ns = block.last_ns
     info, sections = make_run(tail, last_ns)
     if run.first_booked_ns == NOT_RECORDED:
         info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)

@@ -20,8 +20,8 @@ from engine.core.model.steps import ModelStepResult
 from engine.core.runs.request import RunRequest
 from engine.core.settings import Settings
 from engine.core.settings_change import SettingsChange
-from engine.storage.events import read_row_caller
 from engine.storage.recovery import StoreLimits
+from engine.storage.row_callers import read_row_caller
 from engine.storage.state_machine import StateMachine
 from tests.support.core.model_and_kernel import Twins, by_position
 from tests.support.core.run_requests import encode_run_record, list_positions

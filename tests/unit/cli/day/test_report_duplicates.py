@@ -4,17 +4,19 @@ import numpy as np
 import pytest
 
 from cli.day.report import format_summary_lines
+from engine.core.apply.batch import NO_REQUESTED_AMOUNTS, NO_RESULTS
+from engine.core.batch_io import BatchResult
 from engine.core.formats.log_record import (
     DUPLICATES,
     DUPLICATES_NOT_COUNTED,
-    HEADER_BYTES,
     NO_DUPLICATES,
     RecordKind,
     decode_log_record,
     encode_log_record,
 )
 from engine.core.formats.records import KIND_SHIFT, LAST_WORD, Kind
-from engine.storage.journal.block import GENESIS_HASH, Block, BlockHeader
+from engine.storage.journal.block import GENESIS_HASH, encode_block
+from engine.storage.journal.block_span import join_blocks
 from engine.storage.sums.day_totals import DayDuplicateCounter, DuplicateCount
 from postingengine.days import build_day_report
 from postingengine.v1.day_report_pb2 import GroupDay
@@ -22,15 +24,15 @@ from postingengine.v1.day_report_pb2 import GroupDay
 BEGIN, CUT = 1000, 2000
 
 
-def block(time_ns: int, told: bytes, rows: int = 1, term: int = 1, kind: int = Kind.POST) -> Block:
+def block(time_ns: int, told: bytes, rows: int = 1, term: int = 1, kind: int = Kind.POST) -> bytes:
     """What a log record of this time left in the journal."""
     row = np.zeros(16, np.uint64)
     row[LAST_WORD] = kind << int(KIND_SHIFT)
     sent = encode_log_record(RecordKind.EVENTS, row.tobytes() * rows, timestamp_ns=time_ns, callers=[], duplicates=told)
     record = decode_log_record(sent)
-    header = BlockHeader(HEADER_BYTES, 1, term, time_ns, 0, rows, 0, 0, GENESIS_HASH, GENESIS_HASH)
-    none = np.empty(0, np.uint32), np.empty((0, 2), np.uint64)
-    return Block(header, record.preamble, record.rows, *none, b"")
+    applied = BatchResult(record.rows, *NO_REQUESTED_AMOUNTS, NO_RESULTS, time_ns)
+    fields = {"log_index": 1, "term": term, "first_position": 0, "previous_hash": GENESIS_HASH}
+    return encode_block(applied, preamble=record.preamble, extra=b"", **fields)[0]
 
 
 def told(since_ns: int, count: int) -> bytes:
@@ -58,12 +60,13 @@ def told(since_ns: int, count: int) -> bytes:
     ],
 )
 def test_duplicate_count_includes_only_responses_within_the_business_day(
-    blocks: list[Block], found: DuplicateCount
+    blocks: list[bytes], found: DuplicateCount
 ) -> None:
-    day = DayDuplicateCounter(BEGIN, CUT)
-    for one in blocks:
-        day.add(one)
-    assert day.total() == found
+    for bytes_max in (1, 1 << 20):
+        day = DayDuplicateCounter(BEGIN, CUT)
+        for span in join_blocks(blocks, bytes_max):
+            day.add(span)
+        assert day.total() == found
 
 
 @pytest.mark.parametrize(

@@ -131,3 +131,14 @@ def test_checkpoint_copy_finishes_even_if_every_chunk_keeps_changing() -> None:
         steps += 1
     assert 0 < steps < 100
     assert np.array_equal(joined(list(copy.rows(ledger_state).accounts.values())), ledger_state.account_rows())
+
+
+def test_many_small_records_trigger_a_checkpoint_and_an_id_run(tmp_path, monkeypatch):
+    monkeypatch.setattr("engine.storage.checkpoint.CHECKPOINT_INTERVAL_RECORDS", 20)
+    monkeypatch.setattr("engine.storage.ids.index.BACKLOG_RECORDS_MAX", 20)
+    with opened(tmp_path, ROOMY) as machine:
+        for record in make_records(1, 30, rows_max=1):
+            apply_all(machine, [record])
+            machine.save()
+        assert machine._checkpoints.manifest.log_index == 20
+        assert machine._ids.covered_position >= machine._checkpoints.manifest.next_position

@@ -9,11 +9,13 @@ from engine.core.formats.log_record import decode_log_record
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
 from engine.storage import events
-from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter, read_row_callers
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
+from engine.storage.row_callers import read_row_callers
 from engine.storage.state_machine import StateMachine
 from tests.support.storage.histories import IDENTITY, ROOMY, TINY, History, apply_all, kill, make_records, opened
+from tests.support.storage.step_histories import world
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 
@@ -92,6 +94,7 @@ def test_slow_journal_scan_returns_partial_pages_at_the_time_limit(
     lived(machine)
     reader = EventReader(0, JournalEventFilter(with_refusals=True))
     whole, times = reader.read(machine.store.journal, JournalEventCursor(0)), count()
+    monkeypatch.setattr(events, "SPAN_BYTES", 1)
     monkeypatch.setattr(events, "monotonic", lambda: next(times) * events.SCAN_TIME_S_MAX)  # so much for each block
     place, packed, answers = JournalEventCursor(0), b"", 0
     while place.position < whole.cursor.position:
@@ -188,15 +191,16 @@ def test_blocks_evicted_from_memory_during_a_read_are_still_returned(tmp_path: P
     with opened(tmp_path, TINY) as machine:
         records = make_records(5, 60)
         apply_all(machine, records[:10])
-        machine.save()
-        blocks = machine.store.journal.applied_blocks_from(0)
-        read = [next(blocks).header.log_index]
+        machine.close()
+    with opened(tmp_path, TINY) as machine:
+        spans = machine.store.journal.spans_from(0, applied=True, bytes_max=1)
+        read = next(spans).log_indexes.tolist()
         for record in records[10:-1]:
             apply_all(machine, [record])
             machine.save()
         apply_all(machine, records[-1:])
         assert machine.store.journal.recent.blocks_after(10) is None
-        read += [block.header.log_index for block in blocks]
+        read += [log_index for span in spans for log_index in span.log_indexes.tolist()]
         assert read == list(range(1, len(records) + 1))
 
 
@@ -209,3 +213,19 @@ def test_event_page_lists_only_the_callers_of_the_events_that_it_contains(machin
         assert len(response.callers) <= 1
         cursor, names = response.cursor, names | set(response.callers)
     assert len(names) > 1
+
+
+def read_in_spans(machine, monkeypatch, bytes_max):
+    monkeypatch.setattr(events, "SPAN_BYTES", bytes_max)
+    reader = EventReader(machine.ledger_state.group, JournalEventFilter(with_refusals=True))
+    page = reader.read(machine.store.journal, JournalEventCursor(0))
+    callers = [("", *page.callers)[number] for number in page.caller_numbers]
+    return page._replace(positions=page.positions.tolist(), callers=callers, caller_numbers=None, kinds=None)
+
+
+@pytest.mark.long
+def test_events_of_joined_blocks_equal_those_of_single_blocks(machine, tmp_path_factory, monkeypatch):
+    lived(machine)
+    with world(tmp_path_factory.mktemp("groups"), 3, 60, sends_runs=True) as groups:
+        for source in (machine, *groups.machines):
+            assert read_in_spans(source, monkeypatch, 1 << 20) == read_in_spans(source, monkeypatch, 1)

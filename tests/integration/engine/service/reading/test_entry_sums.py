@@ -3,7 +3,7 @@
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable
 from datetime import date, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -15,7 +15,6 @@ import pytest
 from apps.common.values import day_start_ns
 from apps.jobs.interest import InterestTerms, compute_weights
 from engine.core.formats.records import Kind
-from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 from engine.storage.sums.date_sum_cache import CACHE_FILE
 from postingengine.v1.outcome_pb2 import Outcome
@@ -128,13 +127,14 @@ async def test_time_weighted_balance_sums_match_the_entries_and_ignore_later_tra
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Where reads of journals began."""
-    positions, blocks_within = list[int](), Journal.blocks_within
+    positions, spans_from = list[int](), Journal.spans_from
 
-    def noting(journal: Journal, position: int, end: int) -> Generator[Block, None, None]:
-        positions.append(position)
-        return blocks_within(journal, position, end)
+    def noting(journal, position, end=None, **options):
+        if end is not None:
+            positions.append(position)
+        return spans_from(journal, position, end, **options)
 
-    monkeypatch.setattr(Journal, "blocks_within", noting)
+    monkeypatch.setattr(Journal, "spans_from", noting)
     return positions
 
 

@@ -10,14 +10,15 @@ from engine.core.cross_group.states import Step
 from engine.core.ledger_state import LedgerState
 from engine.host.threads import TimeSlicer
 from engine.storage.journal.block import decode_block
+from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import read_row_steps
-from engine.storage.views.block_rows import BlockRows, describe_block
-from engine.storage.views.small_blocks import SMALL_BLOCK_ROWS, join_small_blocks
+from engine.storage.views.block_rows import BlockRows, describe_block, describe_spans
 from engine.storage.views.tail import ViewsTail
+from engine.storage.views.views import SMALL_BLOCK_ROWS, Views
 from tests.support.core.single_step_histories import SingleStepHistory, record_general_path
 from tests.support.core.step_histories import OURS
-from tests.support.storage.histories import TINY, History, apply_all, opened
+from tests.support.storage.histories import TINY, History, apply_all, opened, texts_record
 from tests.support.storage.step_histories import opened_group
 from tests.support.storage.views import covering, views_of
 
@@ -49,7 +50,7 @@ def test_merging_small_cross_group_journal_blocks_does_not_change_the_statement_
         for log_index, (record, _, _) in enumerate(log, 1):
             machine.apply(log_index, 1, record)
         blocks: list[PackedBlock] = machine.store.journal.recent.unsaved_blocks()
-        joined = list(join_small_blocks(blocks, 8, machine.ledger_state))
+        joined = list(describe_spans(join_blocks([block.data for block in blocks], 4000), machine.ledger_state))
         separate = [describe_block(decode_block(block.data), machine.ledger_state) for block in blocks]
         assert len(joined) < len(separate)
         assert any(Step.COMMIT in read_row_steps(block.rows) for block in joined)
@@ -69,8 +70,22 @@ def test_read_model_indexer_yields_after_merged_small_blocks_but_not_after_a_bul
         views.stop()
         for _ in range(record_count):
             machine.apply(machine.applied_index + 1, 1, history.record(rows_per_record))
-        (block,) = join_small_blocks(machine.store.journal.recent.unsaved_blocks(), 1000, machine.ledger_state)
+        spans = join_blocks(block.data for block in machine.store.journal.recent.unsaved_blocks())
+        (block,) = describe_spans(spans, machine.ledger_state)
         assert block.header.row_count >= SMALL_BLOCK_ROWS
         with patch.object(TimeSlicer, "pause_if_due") as pause, patch.object(views, "_stopping", False):
             list(views._pace_blocks([block]))
         assert pause.called == should_pause
+
+
+def test_tail_with_few_rows_becomes_a_run_after_many_records(tmp_path, monkeypatch):
+    monkeypatch.setattr("engine.storage.views.views.TAIL_RECORDS_MAX", 20)
+    with opened(tmp_path / "data") as machine:
+        apply_all(machine, [*History(1).first_records(), *[texts_record([])] * 20])
+        machine.save()
+        views = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26)
+        try:
+            views._index_next_blocks()
+            assert views.run_count == 1
+        finally:
+            views.stop()

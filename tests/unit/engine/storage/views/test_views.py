@@ -14,7 +14,6 @@ import pytest
 
 from engine.core.formats.records import RECORD_DTYPE, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.journal.block import Block, BlockHeader
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import run_store
 from engine.storage.views import views as module
@@ -22,7 +21,6 @@ from engine.storage.views.run import RunSection, _sort_by_time, build_run, find_
 from engine.storage.views.run_list import ViewRunInfo, ViewsManifest
 from engine.storage.views.run_store import ViewStore
 from engine.storage.views.search_index import SearchEntries
-from engine.storage.views.small_blocks import combine_small_blocks
 from engine.storage.views.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.tail import Movements
 from engine.storage.views.views import Views
@@ -337,19 +335,3 @@ def test_search_index_entries_are_sorted_by_search_key_then_time(late_by: int) -
     expected = sorted(zip((names >> np.uint64(32)).tolist(), booked[rows].tolist(), rows.tolist(), strict=True))
     told = zip(found.words.tolist(), found.times.tolist(), strict=True)
     assert [(word >> 32, time_ns, (word & 0xFFFFFFFF) >> 1) for word, time_ns in told] == expected
-
-
-def test_indexer_merges_only_adjacent_small_journal_blocks_up_to_a_row_limit() -> None:
-    blocks, position = list[Block](), 7
-    for index, (count, extra) in enumerate([(1, b""), (0, b""), (2, b""), (1, b""), (1, b"x"), (1, b""), (64, b"")]):
-        rows = np.arange(position, position + count, dtype=np.uint64).repeat(16).reshape(-1, 16)
-        header = BlockHeader(0, index, 1, 0, position, count, 0, len(extra), b"", bytes([index]))
-        blocks.append(Block(header, b"", rows, np.empty(0, np.uint32), np.empty((0, 2), np.uint64), extra))
-        position += count
-    found = list(combine_small_blocks(blocks, 3))
-    told = [
-        (one.header.first_position, one.header.row_count, one.header.log_index, one.header.hash[0]) for one in found
-    ]
-    assert told == [(7, 3, 2, 2), (10, 1, 3, 3), (11, 1, 4, 4), (12, 1, 5, 5), (13, 64, 6, 6)]
-    assert np.concatenate([one.rows[:, 0] for one in found]).tolist() == list(range(7, position))
-    assert [one.header.log_index for one in combine_small_blocks(blocks[:2], 3)] == [1]

@@ -168,7 +168,7 @@ def share_of(ledger_state: LedgerState, share: bytes) -> tuple[int, int]:
 def test_merged_journal_blocks_each_count_toward_the_indexers_per_iteration_limit(
     lived: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.storage.views.views.BLOCKS_PER_STEP", 1)
+    monkeypatch.setattr("engine.storage.views.views.STEP_BYTES", 1)
     machine = lived.machines[0]
     views = Views(tmp_path, machine.store, machine.ledger_state, map_bytes_max=1 << 26)
     try:
