@@ -69,14 +69,14 @@ class StoreSnapshots:
         """Register the applier, whose thread replaces the store, and the readers that must be suspended meanwhile."""
         self._applier, self._statements, self._readers = applier, statements, (statements, feed)
 
-    async def make(self) -> Snapshot:
+    async def make(self, *, needs_views: bool = False) -> Snapshot:
         """Write a snapshot of the store while writes continue. Raises `EngineStopped`.
 
         Cancelling the call or installing a snapshot stops the copy, because the store cannot be closed while it is
-        being copied.
+        being copied. The read models are included if `needs_views` is true, or if rebuilding them needs cold history.
         """
         store, install_count = self._machine.store, self._install_count
-        statements = self._statements if store.cold.hot_start.position else None
+        statements = self._statements if needs_views or store.cold.hot_start.position else None
         views_bytes = 0 if statements is None else data_file_bytes(self._data.views)
         space_advice = self._format_space_needed(store.space().map_bytes_used + views_bytes)
         require(not space_advice, ExitCode.DISK_FULL, space_advice)

@@ -257,6 +257,30 @@ class IdempotencyIndex:
         if is_dependent:
             self._add_dependent_entries(rows, position)
 
+    def are_all_new(self, ids: Words, keys: npt.NDArray[np.uint64], scopes: npt.NDArray[np.uint8]) -> bool:
+        """Return whether no nonzero hash in `keys` has an entry. `ids` has shape (n, 2), and `scopes` is scratch space.
+
+        The arrays must be C-contiguous.
+        """
+        self._filter.probe_single(keys, scopes)
+        if self.stored_runs.first_recent_generation or any(scopes.tobytes()):
+            return not len(self._search(EntryFamily.IDS, ids, keys, scopes).entries)
+        return True
+
+    def add_hashed(
+        self, ids: Words, first_position: int, keys: npt.NDArray[np.uint64], settled_ranges: Words | None
+    ) -> None:
+        """Do the work of `register` and `add` for posts and reservations, given each row's id and its hash or 0."""
+        largest_count = max(self._id_memtable.count, self._dependent_memtable.count)
+        if largest_count and largest_count + len(keys) > self._entries_max:
+            self._flush_memtables(first_position)
+        self._end_position = first_position + len(keys)
+        if settled_ranges is not None:
+            keys = self._add_settled_ranges(settled_ranges, first_position, keys)
+        self._filter.insert_single(keys)
+        self._ranges.record(ids)
+        self._id_memtable.insert_ids(keys, first_position)
+
     def _add_dependent_entries(self, rows: Words, first_position: int) -> None:
         dependent_entries = self._get_scratch_array(EntryFamily.FOLLOWED, 2 * len(rows))
         count = build_dependent_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
