@@ -9,8 +9,10 @@ from engine.config import initial_settings
 from engine.core.formats.log_record import RecordKind
 from engine.core.settings import encode_settings
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.formatting import NS_PER_S
 from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.rpc.faults import CallFailed
+from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep
 from engine.service.health_monitors import QuorumMonitor
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
@@ -29,9 +31,10 @@ It is short because the replica may have stopped applying.
 class Maintenance:
     """Runs one replica's periodic work in a task. Use it only on the event loop."""
 
-    def __init__(self, replica: ReplicaCore, on_tick: Callable[[], None]) -> None:
+    def __init__(self, replica: ReplicaCore, on_tick: Callable[[], None], activity: Activity) -> None:
         """`on_tick` does the periodic work of other components."""
         self._replica, self._on_tick, self._loop = replica, on_tick, asyncio.get_running_loop()
+        self._sleep = IdleSleep(activity, self._is_idle)
         self._quorum_monitor = QuorumMonitor(
             replica.log, replica.identity.group, replica.members.peers, self._loop.time
         )
@@ -82,7 +85,7 @@ class Maintenance:
         replica = self._replica
         space_s = 0.0
         while True:
-            await asyncio.sleep(replica.identity.config.limits.tick_ms / 1000)
+            await self._sleep(replica.identity.config.limits.tick_ms / 1000)
             replica.clock_monitor.check(leads=replica.is_leader)
             self._quorum_monitor.check()
             self.ensure_settings()
@@ -96,6 +99,15 @@ class Maintenance:
                 space_s = self._loop.time() + SPACE_CHECK_INTERVAL_S
                 await self._measure_space()
             replica.log.report_health(self._health_problem())
+
+    def _is_idle(self) -> bool:
+        """Return whether the next ticks would have no work unless a record arrives."""
+        replica, machine = self._replica, self._replica.machine
+        if replica.batcher.in_flight or machine.synced_log_index < machine.applied_index or replica.clock.is_skewed:
+            return False
+        due_ns = machine.ledger_state.next_deadline_ns() if replica.is_leader else None
+        is_expiry_near = due_ns is not None and due_ns - replica.clock.stamp_ns() < 2 * IDLE_SLEEP_S_MAX * NS_PER_S
+        return machine.ledger_state.settings is not None and not is_expiry_near
 
     def _health_problem(self) -> ReplicaHealth:
         replica = self._replica

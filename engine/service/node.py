@@ -49,6 +49,7 @@ from engine.rpc.tcp_transport.frames import (
     encode_greeting,
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
+from engine.service.activity import IdleSleep
 from engine.service.api.admin import AdminServicer
 from engine.service.api.buckets import read_for_recall
 from engine.service.api.callers import AT_LEADER, AT_LEADER_KEY, with_placement_check
@@ -201,7 +202,7 @@ class ReadinessReporter:
             status = self._replica.log.status()
             self._recent_commit_indexes.append(status.commit_index)
             indispensable_voters = find_indispensable_voters(status, self._recent_commit_indexes[0])
-            conditions = {CAUGHT_UP: self._has_caught_up(), LEADS: status.role is Role.LEADER}
+            conditions = {CAUGHT_UP: self._has_caught_up(status), LEADS: status.role is Role.LEADER}
             conditions |= {
                 NEEDS_REPLICA_PREFIX + peer.replica: peer.replica in indispensable_voters for peer in status.peers
             }
@@ -211,11 +212,10 @@ class ReadinessReporter:
             published_conditions = conditions
             await asyncio.sleep(READINESS_POLL_INTERVAL_S)
 
-    def _has_caught_up(self) -> bool:
+    def _has_caught_up(self, status: LogStatus) -> bool:
         """Return whether this replica could take over as leader, which needs both its log and its applied state to be
         current.
         """
-        status = self._replica.log.status()
         self._applied_freshness.record_commit(status.commit_index, asyncio.get_running_loop().time())
         self._applied_freshness.record_applied(self._replica.applier.applied_through(status.delivered_index))
         ages_s = self._replica.log.staleness_s(), self._applied_freshness.age_s()
@@ -504,6 +504,13 @@ def _make_metrics(
 
 
 def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> RecoveryWorker:
+
+    def is_idle() -> bool:
+        state, has_other_groups = replica.machine.ledger_state, len(replica.identity.config.groups) > 1
+        return not (
+            replica.is_leader and (state.open_transaction_count or (has_other_groups and state.open_reservation_count))
+        )
+
     worker = RecoveryWorker(
         replica.identity.group,
         build_page_readers(replica),
@@ -513,6 +520,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
         grace_ns=replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS,
         deadlocks=replica.deadlocks,
         is_missing_cutover=replica.cross_group_pause.is_missing_cutover,
+        sleep=IdleSleep(replica.activity, is_idle),
     )
 
     def drive_on(transactions: list[Found]) -> None:

@@ -14,6 +14,7 @@ from engine.exit_codes import EngineStopped
 from engine.replication.interface import LEVEL_9, ReplicatedLog, Role
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
+from engine.service.activity import Activity
 from engine.service.hot_accounts.statistics import HotAccountStatistics
 from engine.service.maintenance import Maintenance
 from engine.service.recall.recalls import Recalls
@@ -93,7 +94,8 @@ class Replica(ReplicaCore):
         self.id_checker: IdChecker | None = None
         """Checks the ids that groups announce to this group. It is set by the process that owns the data folder."""
         self.reused_ids = ReusedIdFindings()
-        self.maintenance = Maintenance(self, self.recalls.check_debts)
+        self.activity = Activity()
+        self.maintenance = Maintenance(self, self.recalls.check_debts, self.activity)
         self._catch_up_task: asyncio.Task[None] | None = None
         self.role_since_s = 0.0
         """The event loop time at which this replica last gained or lost leadership."""
@@ -106,8 +108,12 @@ class Replica(ReplicaCore):
         """Start the apply thread, the log and periodic maintenance. Raises `EngineStopped`."""
         self.applier.start()
         self.log.on_role_change(self._role_changed)
-        await self.log.start(self.applier.put, self.machine.applied_index)
+        await self.log.start(self._deliver, self.machine.applied_index)
         self.maintenance.start()
+
+    def _deliver(self, log_index: int, term: int, record: bytes | memoryview) -> None:
+        self.applier.put(log_index, term, record)
+        self.activity.record()
 
     def update_groups(self, config: ClusterConfig) -> None:
         """Adopt a reloaded cluster.yml that lists additional groups."""
@@ -229,6 +235,7 @@ class Replica(ReplicaCore):
             self.leader_changes += 1
             self.role_since_s = asyncio.get_running_loop().time()
         self._role = role
+        self.activity.record()
         self._is_taking_over = self.is_leader and (
             self._may_have_unapplied_change() or self.machine.ledger_state.has_expiry_backlog(self.now_ns())
         )

@@ -43,6 +43,10 @@ class AckTracker:
         else:
             self._response_due = True
 
+    def has_acknowledged(self, leader: str, term: int, log_index: int) -> bool:
+        """Return whether the records up to `log_index` were acknowledged to `leader` in `term`."""
+        return log_index == self._acknowledged_index and term == self._term and leader == self._leader
+
     def repeat_ack(self, leader: str, term: int) -> bool:
         """Make a response due, and return True, if this log has accepted an append from `leader` in `term`."""
         is_followed = leader == self._leader and term == self._term

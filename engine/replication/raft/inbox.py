@@ -7,6 +7,7 @@ from typing import Any, Final
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.follower_acks import StalenessTracker
+from engine.replication.raft.peer_clocks import LEADER_CLOCK_POLL_INTERVAL_S
 from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.transport.frames import ReceivedRecord, split_records
 from engine.replication.transport.messages import (
@@ -52,6 +53,8 @@ class MessageDispatcher:
         """Set up a handler per Raft message type. `freshness` receives the commit indexes that leaders report."""
         self._components, self._single = components, single
         self.freshness = freshness
+        self._polled_at_s = -inf
+        """When the leader last polled this follower's clock, and got an acknowledgement with the response."""
         self._followed_at_s: dict[str, float] = {}
         """Per voting peer, the latest time at which its Raft term is known to have been no higher than this
         replica's.
@@ -150,7 +153,7 @@ class MessageDispatcher:
         if extends_log:
             components.message_filter.forget(peer)
             components.core.extend([] if is_acknowledged else records, append.commit_index)
-            if not is_acknowledged:
+            if not (is_acknowledged or self._is_ack_redundant(peer, append.term)):
                 components.acks.record_match(peer, append.term, components.wal.last_index)
         else:
             self._filter_and_deliver(peer, append, records)
@@ -158,6 +161,12 @@ class MessageDispatcher:
             components.hashes.record_from_leader(append.hashed_index, append.state_hash)
         self._note_committed(append.commit_index, components.clocks.earliest_send_time_s(peer))
         return is_acknowledged
+
+    def _is_ack_redundant(self, leader: str, term: int) -> bool:
+        """Return whether a heartbeat's response would only repeat the one that the leader's last clock poll got."""
+        components = self._components
+        is_recent = components.now() - self._polled_at_s < LEADER_CLOCK_POLL_INTERVAL_S
+        return is_recent and components.acks.has_acknowledged(leader, term, components.wal.last_index)
 
     def _extends_log(self, peer: str, append: Append) -> bool:
         """Return whether an append comes from the current leader and starts at the end of this log, as most do."""
@@ -249,9 +258,12 @@ class MessageDispatcher:
             unconfirmed_s = min(self._components.now() - self._confirmed_at_s(), UNCONFIRMED_S_MAX)
             self._components.backlog.send_report(peer, ceil(max(unconfirmed_s, 0) * 1000))
         self._components.clocks.handle_request(peer, request)
+        if self._components.acks.repeat_ack(peer, self._components.core.term):
+            self._polled_at_s = self._components.now()
 
-    def _handle_clock_response(self, peer: str, response: ClockResponse, _: memoryview) -> None:
+    def _handle_clock_response(self, peer: str, response: ClockResponse, _: memoryview) -> bool:
         self._components.clocks.handle_response(peer, response, self._components.backlog.unconfirmed_s.pop(peer, 0.0))
+        return True
 
     def _handle_voters(self, peer: str, message: VoterAnnouncement, _: memoryview) -> None:
         # The term in which this voter set was made had a leader, so a leader of an earlier term must step down before

@@ -3,7 +3,8 @@
 All work runs on the event loop in **turns**. An event (a message, a proposal or a finished sync) updates state
 immediately and schedules a turn. Each turn does the following:
 
-1. PySyncObj ticks, if a tick is due.
+1. PySyncObj ticks, if a tick is due. An idle log sends its heartbeats on every tick, but checks its other timers only
+   when it polls the clocks, or when an election or a read needs that.
 2. A leader commits, delivers records, fills the followers' send windows and starts the next write batch. A follower
    starts its write, sends any acknowledgement that is due and delivers committed records.
 3. The callbacks of finished proposals and role changes run.
@@ -292,6 +293,8 @@ TICK_DELAY_S_MAX: Final = 0.06
 
 The leader's silence during such a pause does not mean that the leader died.
 """
+HEARTBEAT_JITTER_S: Final = 0.015
+"""How late a heartbeat may be before an idle follower's own timer wakes it."""
 
 log = logging.getLogger(__name__)
 
@@ -336,6 +339,13 @@ class TurnScheduler:
         if self._timer is not None and now_s <= deadline_s < self._next_tick_s - 2 * TIMER_RESOLUTION_S:
             self._timer.cancel()
             self._schedule_tick(deadline_s - now_s + TIMER_RESOLUTION_S)
+
+    def tick_with_heartbeat(self) -> None:
+        """Let the current turn do a tick that is almost due, so that an idle follower wakes only for heartbeats."""
+        if self._timer is not None and self._now() - self._turned_at_s > TICK_S / 2 and not self._tick_is_due:
+            self._timer.cancel()
+            self._schedule_tick(TICK_S + HEARTBEAT_JITTER_S)
+            self._tick_is_due = True
 
     def _schedule_tick(self, delay_s: float) -> None:
         self._timer, self._next_tick_s = self._loop.call_later(delay_s, self.tick), self._now() + delay_s
@@ -531,6 +541,8 @@ class RaftLog:
         self._role_changes: list[Role] = []
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
+        self._idle_index = -1
+        """The last applied index at the last full tick. The log is idle for as long as it ends there."""
         self._closed = self._built = self._writes_in_turn = False
         self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
         self._freshness = StalenessTracker(self._now)
@@ -733,9 +745,19 @@ class RaftLog:
     # The steps of one turn.
 
     def _advance(self) -> None:
-        is_tick = self._scheduler.take_tick() or self._core.campaign_due
-        if is_tick:
-            self._tick()
+        is_idle = self._wal.last_index == self._idle_index and self._core.leader is not None
+        if is_idle and not self._core.is_leader:
+            self._scheduler.tick_with_heartbeat()
+            self._freshness.record_applied(self._core.applied_index)
+        if is_tick := self._scheduler.take_tick() or self._core.campaign_due:
+            self._measure_tick()
+            is_tick = (
+                not is_idle or self._clocks.is_poll_due or self._core.campaign_due or bool(self._read_index.rounds)
+            )
+            if is_tick:
+                self._tick()
+            elif self._core.is_leader:
+                self._sender.send_heartbeats()
         if self._core.is_leader:
             self._run_leader_turn(is_tick)
         else:
@@ -749,13 +771,16 @@ class RaftLog:
         core = self._core
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
-    def _tick(self) -> None:
+    def _measure_tick(self) -> None:
         elapsed_s = self._scheduler.measure_tick()
         self._disk.sample(elapsed_s, self._core.commit_index)
-        self._leadership_transfer.probation.observe_leader(self._core.leader)
         if elapsed_s > TICK_S + TICK_DELAY_S_MAX:
             self._core.postpone_campaign(CAMPAIGN_DELAY_AFTER_PAUSE_S)
             self._core.record_pause()
+
+    def _tick(self) -> None:
+        self._idle_index = self._backlog.applied_index
+        self._leadership_transfer.probation.observe_leader(self._core.leader)
         may_campaign = self._election.before_tick()
         if self._core.is_leader:
             self._sender.before_tick()

@@ -54,6 +54,11 @@ class PeerClocks:
         if self._clock is not None and self._is_supported_by(peer):
             self._transport.send(peer, ClockRequest(self._clock.steady_ns()))
 
+    @property
+    def is_poll_due(self) -> bool:
+        """Whether `step` would request a reading now."""
+        return self._now() >= self._next_leader_poll_s
+
     def step(self, *, leads: bool) -> None:
         """Request the clock readings of the peers whose polling interval has passed.
 
@@ -81,6 +86,8 @@ class PeerClocks:
 
     def handle_request(self, peer: str, request: ClockRequest) -> None:
         """Respond to a peer's clock request with this replica's readings."""
+        if peer == self._leader():  # This follower's own request then shares the response's packet.
+            self._next_leader_poll_s = self._now()
         if self._clock is not None:
             self._transport.send(peer, ClockResponse(request.asked_ns, *self._clock.reading()))
 

@@ -176,13 +176,14 @@ class RecoveryWorker:
         grace_ns: int,
         deadlocks: DeadlockPreventer | None = None,
         is_missing_cutover: Callable[[], bool] = lambda: False,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         """Set up the worker for `group`.
 
         Each of `pages` reads one kind of open transaction. `is_missing_cutover` reports whether accounts have moved in
-        a cutover that this group has not logged yet.
+        a cutover that this group has not logged yet. `sleep` waits between two scans.
         """
-        self._is_missing_cutover = is_missing_cutover
+        self._is_missing_cutover, self._sleep = is_missing_cutover, sleep
         self._group, self._pages, self._sender = group, pages, sender
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
         self._deadlocks = deadlocks or DeadlockPreventer(clock_ns, PrepareGate(clock_ns), lambda: False)
@@ -271,7 +272,7 @@ class RecoveryWorker:
 
     async def _scan_periodically(self) -> None:
         while True:
-            await asyncio.sleep(SCAN_INTERVAL_S)
+            await self._sleep(SCAN_INTERVAL_S)
             try:
                 await self.scan()
             except asyncio.CancelledError:

@@ -52,9 +52,10 @@ SAVE_BYTES_MIN: Final = 4 << 20
 """Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
 SAVE_DELAY_S_MAX: Final = 0.5
 """Usual delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
-STREAM_RECORDS_MIN: Final = 64
+STREAM_RECORDS_MIN: Final = 8
+STREAM_RECORD_BYTES_MAX: Final = 4 << 10
 STREAM_SAVE_DELAY_S: Final = 2.0
-"""The delay that replaces `SAVE_DELAY_S_MAX` after `STREAM_RECORDS_MIN` single requests are unsaved.
+"""The delay that replaces `SAVE_DELAY_S_MAX` after `STREAM_RECORDS_MIN` small records are unsaved.
 
 Each save delays a few posts of such a stream by milliseconds, because the save and the log sync the same disk.
 """
@@ -385,7 +386,7 @@ class Applier:
             delay_s = URGENT_SAVE_DELAY_S
         elif self._unsaved_bytes >= SAVE_BYTES_MIN:
             delay_s = SAVE_EVERY_S
-        elif self._unsaved >= STREAM_RECORDS_MIN and self._unsaved_bytes <= self._unsaved * SINGLE_REQUEST_BYTES_MAX:
+        elif self._unsaved >= STREAM_RECORDS_MIN and self._unsaved_bytes <= self._unsaved * STREAM_RECORD_BYTES_MAX:
             delay_s = STREAM_SAVE_DELAY_S
         else:
             delay_s = SAVE_DELAY_S_MAX

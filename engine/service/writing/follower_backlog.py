@@ -14,11 +14,12 @@ from engine.service.writing.applied_state import RecordFields
 from engine.service.writing.inline_applier import INLINE_RECORD_BYTES_MAX
 
 BURST_RECORDS_MAX: Final = 16
+BACKLOG_RECORDS_MAX: Final = 64
 """The number of records at which the backlog starts to drain."""
 BURST_BYTES: Final = 8 << 10
 """The size at which a burst ends early, because a longer burst would delay the next acknowledgement too much."""
-DELAY_S_MAX: Final = 0.1
-"""Longest time for which a record waits for its burst to fill."""
+DELAY_S_MAX: Final = 0.3
+"""Longest time for which a record waits for the backlog to fill. Any read drains the backlog first."""
 BULK_BYTES_MIN: Final = 512 << 10
 BULK_DELAY_S_MAX: Final = 0.012
 """How long a backlog of `BULK_BYTES_MIN` waits, so that a leader on the same machine can respond first."""
@@ -49,7 +50,7 @@ class FollowerBacklog:
         self._bytes += len(record[2])
         if self._bytes > BACKLOG_BYTES_MAX:
             self.release()
-        elif is_awaited or len(self._records) >= BURST_RECORDS_MAX:
+        elif is_awaited or len(self._records) >= BACKLOG_RECORDS_MAX:
             self._drain_within(0.0)
         else:
             self._drain_within(BULK_DELAY_S_MAX if self._bytes >= BULK_BYTES_MIN else DELAY_S_MAX)

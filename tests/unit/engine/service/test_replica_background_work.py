@@ -9,6 +9,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service import snapshots
+from engine.service.activity import Activity
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.maintenance import Maintenance
 from engine.service.snapshots import StoreSnapshots
@@ -36,7 +37,7 @@ async def test_maintenance_failure_stops_the_replica() -> None:
     replica = mock.MagicMock(fail=stopped.append)
     replica.identity.config.limits.tick_ms = 0
     replica.clock_monitor.check.side_effect = KeyError("what nobody thought of")
-    maintenance = Maintenance(replica, lambda: None)
+    maintenance = Maintenance(replica, lambda: None, Activity())
     maintenance.start()
     await asyncio.wait({maintenance._task})
     await asyncio.sleep(0)

@@ -557,7 +557,7 @@ async def test_follower_applies_buffered_single_transfers_and_other_records_in_l
 
 
 BURST_TRIGGERS = {
-    "a backlog": lambda bench: bench.put(*[POST] * BURST_RECORDS_MAX),
+    "a backlog": lambda bench: bench.put(*[POST] * follower_backlog.BACKLOG_RECORDS_MAX),
     "a subscriber": lambda bench: setattr(bench.applier, "has_subscribers", True),
     "a reader of saved data": lambda bench: bench.applier.save_soon(3600.0),
     "a waiting caller": lambda bench: setattr(bench.applier, "has_waiting_callers", lambda: True),
@@ -591,7 +591,7 @@ async def test_follower_applies_one_batch_of_buffered_records_per_event_loop_ite
     monkeypatch, size_bytes, burst_records
 ):
     monkeypatch.setattr(follower_backlog, "DELAY_S_MAX", 3600.0)
-    count = 3 * BURST_RECORDS_MAX + 1
+    count = follower_backlog.BACKLOG_RECORDS_MAX + 1
     async with running(leads=False) as bench, asyncio.timeout(WAIT_S_MAX):
         bench.put(*[bytes(size_bytes)] * count)
         seen_indexes = {0}
@@ -622,7 +622,11 @@ async def test_apply_failure_within_a_batch_stops_the_follower_before_the_next_r
     [
         (applier_module.STREAM_RECORDS_MIN - 1, len(POST), applier_module.SAVE_DELAY_S_MAX),
         (applier_module.STREAM_RECORDS_MIN, len(POST), applier_module.STREAM_SAVE_DELAY_S),
-        (applier_module.STREAM_RECORDS_MIN, len(SMALL), applier_module.SAVE_DELAY_S_MAX),
+        (
+            applier_module.STREAM_RECORDS_MIN,
+            applier_module.STREAM_RECORD_BYTES_MAX + 1,
+            applier_module.SAVE_DELAY_S_MAX,
+        ),
         (1, applier_module.SAVE_BYTES_MIN, applier_module.SAVE_EVERY_S),
     ],
 )
