@@ -29,6 +29,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.replication.wal.entry_scan import EntrySeries, read_valid_records
 from engine.replication.wal.segment_format import (
     FORMAT_VERSION,
     READ_CHUNK_BYTES,
@@ -45,7 +46,6 @@ from engine.replication.wal.segment_format import (
     decode_start_record,
     decode_vote,
     pack_position,
-    read_valid_records,
     scan_record_headers,
     size_on_disk,
     unpack_position,
@@ -121,6 +121,20 @@ class EntryIndex:
         chunk.payload_bytes += length
         self.payload_bytes += length
         return index
+
+    def extend(self, term: int, positions: list[int], lengths: list[int]) -> None:
+        """Add many entries of one term at the end."""
+        first = 0
+        while first < len(positions):
+            self.append(term, positions[first], lengths[first])  # This starts a chunk or a term if one is needed.
+            chunk = self._chunks[-1]
+            end = min(len(positions), first + 1 + self._chunk_entries - len(chunk.positions))
+            chunk.positions.fromlist(positions[first + 1 : end])
+            chunk.lengths.fromlist(added_lengths := lengths[first + 1 : end])
+            chunk.payload_bytes += (added_bytes := sum(added_lengths))
+            self.payload_bytes += added_bytes
+            self.last_index += len(added_lengths)
+            first = end
 
     def locate(self, index: int) -> tuple[int, int]:
         """Return a log entry's (disk position of its header, payload length).
@@ -350,31 +364,27 @@ def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_Lo
     for index, segment in enumerate(sequence):
         next_start = sequence[index + 1].start if index + 1 < len(sequence) else None
         limit = unpack_position(next_start.previous_end)[1] if next_start is not None else segment.header.segment_bytes
-        end_offset = SEGMENT_HEADER_BYTES
-        for offset, header, payload in _iter_records(files, segment, limit):
-            reader.apply_record(pack_position(segment.number, offset), header, payload)
-            end_offset = offset + size_on_disk(header.length)
+        end_offset = _replay_segment(files, segment, limit, reader)
         end, bytes_read = pack_position(segment.number, end_offset), bytes_read + end_offset
         if end_offset != limit:
             break
     return end, bytes_read
 
 
-def _iter_records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterator[tuple[int, RecordHeader, memoryview]]:
-    """Yield (offset, header, payload) for each record, until `limit` or the first invalid record."""
+def _replay_segment(files: SegmentFiles, segment: _Segment, limit: int, replayer: "_LogReplayer") -> int:
+    """Replay a segment's records until `limit` or the first invalid record, and return the offset after them."""
     read_segment, offset = partial(files.read, segment.number), SEGMENT_HEADER_BYTES
     while offset < limit:
-        data, records = read_valid_records(read_segment, offset, limit, segment.header.seed)
-        for record_offset, header in records:
-            yield (
-                offset + record_offset,
-                header,
-                memoryview(data)[record_offset + RECORD_HEADER_BYTES :][: header.length],
-            )
+        records, valid_bytes = read_valid_records(read_segment, offset, limit, segment.header.seed)
         if not records:
-            return
-        record_offset, header = records[-1]
-        offset += record_offset + size_on_disk(header.length)
+            break
+        position, offset = pack_position(segment.number, offset), offset + valid_bytes
+        for record in records:
+            if isinstance(record, EntrySeries):
+                replayer.apply_entries(position, record)
+            else:
+                replayer.apply_record(position + record.offset, record.header, record.payload)
+    return offset
 
 
 def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> DiscardedTail:
@@ -445,7 +455,8 @@ class _LogReplayer:
         self.last_synced_to = header.synced_to
         kind = header.kind
         if kind == RecordKind.ENTRY:
-            self._apply_entry(position, header)
+            self._require_next(header.log_index)
+            self.index.append(header.term, position, header.length)
         elif kind == RecordKind.START:
             self._apply_start(header, decode_start(payload))
         elif kind == RecordKind.META:
@@ -460,6 +471,12 @@ class _LogReplayer:
         elif kind != RecordKind.MARK:
             raise _build_damage_error(f"the log has a record of unknown kind {kind}")
 
+    def apply_entries(self, position: int, series: EntrySeries) -> None:
+        """Apply valid entries whose offsets count from `position`."""
+        self._require_next(series.first_index)
+        self.last_synced_to = series.last_synced_to
+        self.index.extend(series.term, (series.offsets.astype("u8") + position).tolist(), series.lengths.tolist())
+
     def finish(self, files: SegmentFiles) -> None:
         """Raise DATA_MISSING if the replayed segments do not reach back to the oldest log entry that must be
         retained.
@@ -472,12 +489,11 @@ class _LogReplayer:
         )
         self.index.base_term = self._base_term
 
-    def _apply_entry(self, position: int, header: RecordHeader) -> None:
-        if header.log_index != self.index.last_index + 1:
+    def _require_next(self, log_index: int) -> None:
+        if log_index != self.index.last_index + 1:
             raise _build_damage_error(
-                f"log record {header.log_index} is out of sequence: the previous record is {self.index.last_index}"
+                f"log record {log_index} is out of sequence: the previous record is {self.index.last_index}"
             )
-        self.index.append(header.term, position, header.length)
 
     def _apply_start(self, header: RecordHeader, start: StartOfSegment) -> None:
         self.term, self.voted_for = start.term, start.voted_for

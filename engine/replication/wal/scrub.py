@@ -6,13 +6,12 @@ from itertools import pairwise
 from pathlib import Path
 
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.replication.wal.entry_scan import read_valid_records
 from engine.replication.wal.segment_format import (
     SEGMENT_HEADER_BYTES,
     START_BYTES_MAX,
     decode_segment_header,
     decode_start_record,
-    read_valid_records,
-    size_on_disk,
     unpack_position,
 )
 
@@ -64,10 +63,10 @@ def _count_valid_bytes(descriptor: int, offset: int, limit: int, seed: int) -> i
 
     Returns 0 if the first record is invalid.
     """
-    _, records = read_valid_records(
+    _, valid_bytes = read_valid_records(
         lambda read_offset, length: os.pread(descriptor, length, read_offset), offset, limit, seed
     )
-    return sum(size_on_disk(record.length) for _, record in records)
+    return valid_bytes
 
 
 def _is_discarded(path: Path, descriptor: int) -> bool:

@@ -17,7 +17,7 @@ are durable, so a valid record proves that every byte before its `synced_to` was
 """
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -207,28 +207,6 @@ def decode_record(data: BytesLike, offset: int, seed: int) -> RecordHeader | Non
         return None
     is_valid = crc32c(memoryview(data)[start : start + header.length]) == header.payload_crc
     return header if is_valid else None
-
-
-def read_valid_records(
-    read: Callable[[int, int], bytes], offset: int, limit: int, seed: int
-) -> tuple[bytes, list[tuple[int, RecordHeader]]]:
-    """Read a piece of a segment with `read(offset, length)`, and return it with its leading valid records.
-
-    Each record is given as (offset within the piece, header). The list is empty if the first record is invalid or
-    extends past `limit`.
-    """
-    data = read(offset, min(READ_CHUNK_BYTES, limit - offset))
-    first_header = decode_record_header(data, 0, seed)
-    if first_header is not None and len(data) < RECORD_HEADER_BYTES + first_header.length <= limit - offset:
-        data = read(offset, RECORD_HEADER_BYTES + first_header.length)
-    records, record_offset = list[tuple[int, RecordHeader]](), 0
-    while (header := decode_record(data, record_offset, seed)) is not None:
-        end = record_offset + size_on_disk(header.length)
-        if end > limit - offset:
-            break
-        records.append((record_offset, header))
-        record_offset = end
-    return data, records
 
 
 def scan_record_headers(data: bytes, offset: int, seed: int) -> Iterator[tuple[int, RecordHeader]]:
