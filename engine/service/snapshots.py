@@ -192,7 +192,11 @@ def _require_announced_index(info: SnapshotInfo, index: int, term: int) -> None:
 
 
 async def apply_journal_blocks(
-    replica: Replica, blocks: Sequence[bytes], should_stop: Callable[[], bool] = lambda: False, *, saves: bool = True
+    replica: Replica,
+    blocks: Sequence[bytes | memoryview],
+    should_stop: Callable[[], bool] = lambda: False,
+    *,
+    saves: bool = True,
 ) -> None:
     """Apply the next journal blocks on the apply thread, stopping early if `should_stop` returns True.
 

@@ -181,9 +181,9 @@ class ArchiveFollower:
         if archived_group.path and not machine.applied_index:  # the store is empty, so its disk was lost
             await self._replica.applier.run(lambda: machine.set_origin(archived_group.path, is_live_copy=False))
         while not self._replica.space_warning:  # a full disk would end the process and stop reads
-            if not (blocks := await asyncio.to_thread(journal.next_blocks, archived_group, until_ns)):
+            if not (span := await asyncio.to_thread(journal.next_span, archived_group, until_ns)):
                 break
-            await apply_journal_blocks(self._replica, blocks)
+            await apply_journal_blocks(self._replica, [span.data])
             self._log.log_index = self._replica.machine.applied_index
             self._replica.applier.skip_to(self._log.log_index)
         if self._replica.space_warning:
