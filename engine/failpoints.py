@@ -22,7 +22,8 @@ class Failpoint(StrEnum):
 
     NODE points lie before a record with the named step is proposed, or after that record is applied but before the
     response. ROUTER and COURIER (recovery worker) points lie before the steps are sent, or after their response
-    arrives. COLD points lie between the steps of moving history to cold storage.
+    arrives. COLD points lie between the steps of moving history to cold storage. PACK points lie within and after a
+    save that replaces journal blocks with a pack.
     """
 
     NODE_BEFORE_RESERVE_LOGGED = "node-before-reserve-logged"
@@ -55,6 +56,8 @@ class Failpoint(StrEnum):
     COLD_AFTER_BLOCKS_DROPPED = "cold-after-blocks-dropped"
     COLD_AFTER_RUN_WRITTEN = "cold-after-run-written"
     COLD_AFTER_RUN_DROPPED = "cold-after-run-dropped"
+    PACK_AFTER_BLOCKS_DELETED = "pack-after-blocks-deleted"
+    PACK_AFTER_SAVED = "pack-after-saved"
 
 
 class _ArmedFailpoint:
