@@ -19,11 +19,11 @@ from engine.rpc.faults import CallFailed
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.moved_amounts import UNKNOWN_AMOUNT, ItemIndexes, copy_stored_amounts, start_moved_amounts
-from engine.rpc.reads.queue import LOOKUPS, Read
+from engine.rpc.reads.queue import LOOKUPS
 from engine.rpc.responses import BatchResponse
 from engine.rpc.security.callers import denied_read
 from engine.rpc.totals import TotalsHandler
-from engine.rpc.transfer_balances import add_balances, check_balances_request, get_transfer_balances
+from engine.rpc.transfer_balances import add_balances
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
@@ -96,7 +96,7 @@ class DerivedReads:
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        route = ReceiptRouter(self._directory, self._batches, self._combine_receipt).route
+        route = ReceiptRouter(self._directory, self._batches, self._read, self._look_up).route
         receipts = self._batches.build_queue(api.GetTransferBalancesRequest, route, LOOKUPS)
         return {"GetTransferBalances": receipts, "GetTotals": self.get_totals}
 
@@ -123,13 +123,6 @@ class DerivedReads:
             return list(await gather_or_cancel(*(call(group, caller) for group in placement.groups)))
 
         return await self._directory.run_with_placement(call_all, deadline_s)
-
-    async def _combine_receipt(self, query: api.GetTransferBalancesRequest, read: Read) -> bytes:
-        """Look up the transfers, and then read each balance from its account's group."""
-        check_balances_request(query)
-        lookups = await self._look_up(query, read.deadline_s)
-        response = await get_transfer_balances(lookups, self._read, partial(denied_read, read.context), read.deadline_s)
-        return response.SerializeToString()
 
     async def _look_up(self, query: api.GetTransferBalancesRequest, deadline_s: float) -> list[api.TransferAnswer]:
         """Read each transfer from the group that the caller named, or from all groups if that group has no outcome."""

@@ -12,15 +12,22 @@ itself.
 A balance is read only after no more transfers can be booked up to its time, and a router adds up the buckets of a
 split account. The values therefore never change, and do not depend on the number of groups.
 
+`Receipts` holds these rules. A batch first supplies the balances that it can read for many requests at once, and
+`Receipts.read_missing` continues with the others.
+
 A failure affects only the balances of the transfers concerned. It never hides an outcome.
 """
 
 import asyncio
 import logging
-from collections import defaultdict
+import struct
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from typing import Final, NamedTuple
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import Final, TypeAlias
 
+from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import took_effect
 from engine.rpc.batch import BALANCES_TRANSFERS_MAX
 from engine.rpc.faults import (
@@ -29,15 +36,17 @@ from engine.rpc.faults import (
     Logged,
     Reason,
     deadline_passed,
-    fault_from_status,
     fault_to_status,
     invalid,
     unavailable,
 )
 from engine.rpc.internal_reads import ReadRpc, read_when_admitted
+from engine.rpc.message_parts import encode_field_header
+from engine.rpc.reads.queue import Read
+from engine.rpc.security.callers import denied_read
 from postingengine.v1 import posting_service_pb2 as api
-from postingengine.v1.transfer_pb2 import Transfer, TransferBalances, TransferKind
-from postingengine.v1.types_pb2 import Int128, Uint128
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferBalances, TransferKind, TransferResult
+from postingengine.v1.types_pb2 import Int128
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -66,136 +75,177 @@ _ENTRY_MISSING: Final = unavailable(
 )
 
 
-class _Booking(NamedTuple):
-    """A transfer that took effect, as a point in the statements of its accounts."""
+Point: TypeAlias = tuple[bytes, int, bytes]
+"""An account, a booking time, and the id of the transfer after whose entry the balance is read, or b"" for no entry."""
+TransferFields: TypeAlias = tuple[bytes, bytes, bytes, int, int]
+"""A transfer's id, debit account, credit account, ledger and kind."""
+_ReadPoints: TypeAlias = Callable[[ReadRpc, Sequence[Point], float], Awaitable[None]]
 
-    timestamp: int
-    transfer_id: bytes
-    has_entry: bool
+_pack_balances: Final = struct.Struct("<5sQcQ3sQcQ").pack
+_DEBIT_START, _CREDIT_START, _HIGH_TAG = b"\x0a\x28\x0a\x12\x09", b"\x12\x12\x09", b"\x11"
+"""The protobuf tags and sizes that precede the words of one entry of `GetTransferBalancesResponse.balances`."""
+_NO_BALANCES: Final = encode_field_header(1, 0)
 
 
-_ReadBookings = Callable[[bytes, Sequence[_Booking]], Awaitable[None]]
+class Receipts:
+    """The balances after the transfers of one request, while they are being read. Use it only on the event loop."""
 
+    __slots__ = ("_check_ledger", "_denials", "_items", "_needs_statement", "balances", "faults")
 
-class _BalanceReader:
-    """Collects the transfers of one call, and then reads their balances."""
-
-    def __init__(self, read: ReadRpc, check_ledger: CheckLedger, deadline_s: float) -> None:
-        self._read, self._check_ledger, self._deadline_s = read, check_ledger, deadline_s
+    def __init__(self, check_ledger: CheckLedger) -> None:
+        self._check_ledger = check_ledger
         self._denials: dict[int, Fault | None] = {}
-        self._wanted = list[tuple[Transfer, _Booking, TransferBalances]]()
-        self._bookings_by_account = defaultdict[bytes, set[_Booking]](set)
-        self._balances: dict[tuple[bytes, _Booking], Int128] = {}
-        self._needs_statement = set[bytes]()
-        self._faults: dict[bytes, Fault] = {}
+        self._items: list[tuple[Point, Point] | bytes] = []
+        """The debit and credit points of each transfer, or its serialized result if it has no balances."""
+        self._needs_statement: set[bytes] = set()
+        self.balances: dict[Point, Sequence[int] | None] = {}
+        """The low and high word of each wanted balance, both unsigned, or None until it is read."""
+        self.faults: dict[bytes, Fault] = {}
+        """The reason why the remaining balances of an account cannot be read."""
 
-    def add(self, transfer: Transfer, outcome: int, timestamp: int, moved: Uint128, output: TransferBalances) -> None:
-        """Request the balances after a transfer, which `fill_in` writes to `output`."""
-        output.SetInParent()
-        if transfer.ledger not in self._denials:
-            self._denials[transfer.ledger] = self._check_ledger(transfer.ledger)
-        if fault := self._denials[transfer.ledger] or (None if outcome else _UNDECIDED):
-            set_fault(output, fault)
+    def add(self, fields: TransferFields, outcome: int, timestamp: int, *, has_moved: bool) -> None:
+        """Add the request's next transfer."""
+        transfer_id, debit, credit, ledger, kind = fields
+        if ledger not in self._denials:
+            self._denials[ledger] = self._check_ledger(ledger)
+        if fault := self._denials[ledger] or (None if outcome else _UNDECIDED):
+            self.add_fault(fault)
         elif took_effect(outcome):
-            booking = _Booking(timestamp, transfer.id, has_entries(transfer, moved))
-            self._wanted.append((transfer, booking, output))
-            self._bookings_by_account[transfer.debit_account].add(booking)
-            self._bookings_by_account[transfer.credit_account].add(booking)
+            entry_id = transfer_id if has_moved and kind in _ENTRY_KINDS else b""
+            points = (debit, timestamp, entry_id), (credit, timestamp, entry_id)
+            self._items.append(points)
+            self.balances[points[0]] = self.balances[points[1]] = None
+        else:
+            self._items.append(_NO_BALANCES)
 
-    async def fill_in(self) -> None:
-        """Give each requested transfer both balances or a fault, by the deadline."""
-        await self._read_all(
-            self._read_point,
-            [
-                (account, [booking])
-                for account, bookings in self._bookings_by_account.items()
-                for booking in sorted(bookings)
-            ],
-        )
-        unread = {
-            account: sorted(booking for booking in bookings if (account, booking) not in self._balances)
-            for account, bookings in self._bookings_by_account.items()
-            if account in self._needs_statement
-        }
-        await self._read_all(self._read_statement, list(unread.items()))
-        for transfer, booking, output in self._wanted:
-            sides = transfer.debit_account, transfer.credit_account
-            if missing := [account for account in sides if (account, booking) not in self._balances]:
-                set_fault(output, self._faults.get(missing[0], _LATE))
+    def add_result(self, transfer: Transfer, result: StoredTransfer | TransferResult) -> None:
+        """Do the work of `add` for protobuf messages."""
+        fields = transfer.id, transfer.debit_account, transfer.credit_account, transfer.ledger, transfer.kind
+        self.add(fields, result.outcome, result.timestamp, has_moved=bool(result.moved.low or result.moved.high))
+
+    def add_fault(self, fault: Fault) -> None:
+        """Add a transfer whose balances cannot be read."""
+        self._items.append(_encode_fault(fault))
+
+    def add_lookups(self, lookups: Sequence[api.TransferAnswer]) -> None:
+        """Add the results of GetTransfers."""
+        for lookup in lookups:
+            if lookup.HasField("stored"):
+                self.add_result(lookup.stored.transfer, lookup.stored)
             else:
-                output.debit_balance.CopyFrom(self._balances[sides[0], booking])
-                output.credit_balance.CopyFrom(self._balances[sides[1], booking])
+                self._items.append(_encode_result(TransferBalances(fault=lookup.fault)))
 
-    async def _read_all(self, read: _ReadBookings, work: list[tuple[bytes, list[_Booking]]]) -> None:
-        remaining_work = iter(work)
-        await asyncio.gather(*(self._read_in_turn(read, remaining_work) for _ in work[:CONCURRENT_READS]))
+    def accept(self, point: Point, balance: Sequence[int], *, has_entry: bool) -> None:
+        """Take a past balance of a complete account, unless it does not stop at the point's entry."""
+        if has_entry == bool(point[2]):
+            self.balances[point] = balance
+        else:
+            self._needs_statement.add(point[0])
 
-    async def _read_in_turn(self, read: _ReadBookings, work: Iterator[tuple[bytes, list[_Booking]]]) -> None:
-        for account, bookings in work:
-            if account in self._faults:
+    def accept_response(self, point: Point, response: api.GetBalanceAtResponse) -> None:
+        """Do the work of `accept` for the response to `build_point_request`."""
+        self.accept(point, _split_words(response.balance.balance), has_entry=response.has_entry)
+
+    def finish(self, read: Read, read_rpc: ReadRpc) -> None:
+        """Respond to a GetTransferBalances request. It leaves its batch if balances are missing."""
+        if self.balances and None not in self.balances.values():
+            read.finish(self.encode())
+        else:
+            read.continue_with(self.respond(read_rpc, read.deadline_s))
+
+    async def respond(self, read: ReadRpc, deadline_s: float) -> bytes:
+        """Complete the response to GetTransferBalances. Raises `CallFailed` if the caller may read no transfer."""
+        denials = [fault for fault in self._denials.values() if fault and fault.reason == Reason.ROLE_MISSING]
+        if denials and {*map(_encode_fault, denials)}.issuperset(self._items):
+            raise CallFailed(denials[0]._replace(item=None, logged=Logged.NO))
+        await self.read_missing(read, deadline_s)
+        return self.encode()
+
+    def encode(self) -> bytes:
+        """Return a serialized GetTransferBalancesResponse, in which each transfer has both balances or neither."""
+        results = []
+        for item in self._items:
+            if isinstance(item, bytes):
+                results.append(item)
+            elif (debit := self.balances[item[0]]) and (credit := self.balances[item[1]]):
+                words = _DEBIT_START, debit[0], _HIGH_TAG, debit[1], _CREDIT_START, credit[0], _HIGH_TAG, credit[1]
+                results.append(_pack_balances(*words))
+            else:
+                account, _, _ = item[1] if debit else item[0]
+                results.append(_encode_fault(self.faults.get(account, _LATE)))
+        return b"".join(results)
+
+    async def read_missing(self, read: ReadRpc, deadline_s: float) -> None:
+        """Read the missing balances through this server's other RPCs, until the deadline."""
+        await self._read_all(self._read_point, [[point] for point in self._list_missing()], read, deadline_s)
+        by_account = groupby(self._list_missing(), itemgetter(0))
+        work = [[*points] for account, points in by_account if account in self._needs_statement]
+        await self._read_all(self._read_statement, work, read, deadline_s)
+
+    def _list_missing(self) -> list[Point]:
+        return sorted(point for point, balance in self.balances.items() if balance is None)
+
+    async def _read_all(self, step: _ReadPoints, work: list[list[Point]], read: ReadRpc, deadline_s: float) -> None:
+        remaining = iter(work)
+        await asyncio.gather(*(self._read_in_turn(step, remaining, read, deadline_s) for _ in work[:CONCURRENT_READS]))
+
+    async def _read_in_turn(
+        self, step: _ReadPoints, work: Iterator[list[Point]], read: ReadRpc, deadline_s: float
+    ) -> None:
+        for points in work:
+            if (account := points[0][0]) in self.faults:
                 continue
             try:
-                async with asyncio.timeout_at(self._deadline_s):
-                    await read(account, bookings)
+                async with asyncio.timeout_at(deadline_s):
+                    await step(read, points, deadline_s)
             except TimeoutError:
                 return
             except CallFailed as error:
-                self._faults[account] = error.fault
+                self.faults[account] = error.fault
             except Exception:  # The caller must still get its outcomes.
                 LOG.exception(
                     "the balances after a transfer could not be read, which does not affect the transfer's outcome: "
                     "report this as a bug"
                 )
-                self._faults[account] = _BUG
+                self.faults[account] = _BUG
 
-    async def _read_point(self, account: bytes, bookings: Sequence[_Booking]) -> None:
-        (booking,) = bookings
-        if booking.has_entry and account in self._needs_statement:
-            return
-        after_transfer = booking.transfer_id if booking.has_entry else b""
-        request = api.GetBalanceAtRequest(account=account, time=booking.timestamp, after_transfer=after_transfer)
-        response = await read_when_admitted(
-            self._read, "GetBalanceAt", request, api.GetBalanceAtResponse, self._deadline_s
-        )
-        if response.has_entry == booking.has_entry:
-            self._balances[account, booking] = response.balance.balance
-        else:
-            self._needs_statement.add(account)
+    async def _read_point(self, read: ReadRpc, points: Sequence[Point], deadline_s: float) -> None:
+        account, _, entry_id = point = points[0]
+        if not (entry_id and account in self._needs_statement):
+            request = build_point_request(point)
+            response = await read_when_admitted(read, "GetBalanceAt", request, api.GetBalanceAtResponse, deadline_s)
+            self.accept_response(point, response)
 
-    async def _read_statement(self, account: bytes, bookings: Sequence[_Booking]) -> None:
-        for index, booking in enumerate(bookings):
-            if (account, booking) not in self._balances:
-                await self._read_entries(account, bookings[index:])
-
-    async def _read_entries(self, account: bytes, bookings: Sequence[_Booking]) -> None:
-        """Read the statement until it shows the first of `bookings`, and keep the later balances on the same page."""
-        request = api.ListEntriesRequest(
-            account=account,
-            from_time=bookings[0].timestamp,
-            to_time=bookings[-1].timestamp + 1,
-            page_size=ENTRIES_PER_TRANSFER * len(bookings),
-        )
-        while True:
-            page = await read_when_admitted(
-                self._read, "ListEntries", request, api.ListEntriesResponse, self._deadline_s
-            )
-            for entry in page.entries:
-                self._balances[account, _Booking(entry.timestamp, entry.transfer_id, True)] = entry.running_balance
-            if (account, bookings[0]) in self._balances:
-                return
-            if not page.next_page_token:
-                raise CallFailed(_ENTRY_MISSING)
-            request.page_token = page.next_page_token
+    async def _read_statement(self, read: ReadRpc, points: Sequence[Point], deadline_s: float) -> None:
+        """Read one account's statement from each missing point on, and keep the later balances on the same pages."""
+        account, last_ns, _ = points[-1]
+        for index, point in enumerate(points):
+            size = ENTRIES_PER_TRANSFER * (len(points) - index)
+            request = api.ListEntriesRequest(account=account, from_time=point[1], to_time=last_ns + 1, page_size=size)
+            while self.balances[point] is None:
+                page = await read_when_admitted(read, "ListEntries", request, api.ListEntriesResponse, deadline_s)
+                for entry in page.entries:
+                    self.balances[account, entry.timestamp, entry.transfer_id] = _split_words(entry.running_balance)
+                if self.balances[point] is None and not page.next_page_token:
+                    raise CallFailed(_ENTRY_MISSING)
+                request.page_token = page.next_page_token
 
 
-def has_entries(transfer: Transfer, moved: Uint128) -> bool:
-    """Return whether a transfer that took effect appears in its accounts' statements."""
-    return transfer.kind in _ENTRY_KINDS and bool(moved.low or moved.high)
+def build_point_request(point: Point) -> api.GetBalanceAtRequest:
+    """Return the request for the balance at a point."""
+    return api.GetBalanceAtRequest(account=point[0], time=point[1], after_transfer=point[2])
 
 
-def set_fault(output: TransferBalances, fault: Fault) -> None:
-    """Record why a transfer's balances could not be read."""
-    output.fault.CopyFrom(fault_to_status(fault._replace(item=None, logged=Logged.NO)))
+def _split_words(amount: Int128) -> tuple[int, int]:
+    return amount.low, amount.high & LOW_64_BITS
+
+
+def _encode_fault(fault: Fault) -> bytes:
+    return _encode_result(TransferBalances(fault=fault_to_status(fault._replace(item=None, logged=Logged.NO))))
+
+
+def _encode_result(result: TransferBalances) -> bytes:
+    return api.GetTransferBalancesResponse(balances=[result]).SerializeToString()
 
 
 async def add_balances(
@@ -206,13 +256,19 @@ async def add_balances(
         api.PostTransfersRequest.FromString(request).transfers,
         api.PostTransfersResponse.FromString(response),
     )
-    reader = _BalanceReader(read, check_ledger, deadline_s)
+    receipts, outputs = Receipts(check_ledger), []
     for transfer, result in zip(transfers, message.results, strict=True):
         if result.HasField("moved"):
-            reader.add(transfer, result.outcome, result.timestamp, result.moved, result.balances)
+            receipts.add_result(transfer, result)
         elif result.outcome:
-            set_fault(result.balances, _AMOUNT_UNKNOWN)
-    await reader.fill_in()
+            receipts.add_fault(_AMOUNT_UNKNOWN)
+        else:
+            continue
+        outputs.append(result.balances)
+    await receipts.read_missing(read, deadline_s)
+    results = api.GetTransferBalancesResponse.FromString(receipts.encode()).balances
+    for output, balances in zip(outputs, results, strict=True):
+        output.CopyFrom(balances)
     return message.SerializeToString()
 
 
@@ -229,23 +285,8 @@ def check_balances_request(request: api.GetTransferBalancesRequest) -> None:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="groups"))
 
 
-async def get_transfer_balances(
-    lookups: Sequence[api.TransferAnswer], read: ReadRpc, check_ledger: CheckLedger, deadline_s: float
-) -> api.GetTransferBalancesResponse:
-    """Return the balances after the transfers that were looked up.
-
-    Raises `CallFailed` if the caller may read none of them.
-    """
-    response, reader = api.GetTransferBalancesResponse(), _BalanceReader(read, check_ledger, deadline_s)
-    for lookup in lookups:
-        output = response.balances.add()
-        if lookup.HasField("stored"):
-            stored = lookup.stored
-            reader.add(stored.transfer, stored.outcome, stored.timestamp, stored.moved, output)
-        else:
-            output.fault.CopyFrom(lookup.fault)
-    faults = [fault_from_status(output.fault) for output in response.balances]
-    if faults[0] is not None and all(fault and fault.reason == Reason.ROLE_MISSING for fault in faults):
-        raise CallFailed(faults[0])
-    await reader.fill_in()
-    return response
+async def get_transfer_balances(lookups: Sequence[api.TransferAnswer], read: Read, read_rpc: ReadRpc) -> bytes:
+    """Return the response to a GetTransferBalances request, given its transfers. Raises `CallFailed`."""
+    receipts = Receipts(partial(denied_read, read.context))
+    receipts.add_lookups(lookups)
+    return await receipts.respond(read_rpc, read.deadline_s)

@@ -72,10 +72,13 @@ def look_up_ids(machine: StateMachine, ids: Words) -> TransferRecords:
     return _look_up(machine, ids, _find_earliest_positions(machine, ids))
 
 
-def look_up_positions(machine: StateMachine, positions: Positions) -> TransferRecords:
-    """Return the transfers that own the ids of the journal rows at `positions`, shape (n,), which may be any steps."""
+def look_up_positions(machine: StateMachine, positions: Positions, stored: RowBuffers | None) -> TransferRecords:
+    """Return the transfers that own the ids of the journal rows at `positions`, shape (n,), which may be any steps.
+
+    `stored` holds those rows with their details if the caller has already read them. It is overwritten.
+    """
     journal, positions = machine.store.journal, positions.copy()
-    stored = journal.read(positions, with_details=True)
+    stored = stored or journal.read(positions, with_details=True)
     ids, steps = copy_word_pairs(stored.rows, ID), read_row_steps(stored.rows)
     if np.count_nonzero(steps):
         is_decided = (steps == Step.DECIDE.value) & (

@@ -5,27 +5,34 @@ A cluster's only group reads both sides of a transfer itself. Otherwise a batch 
 1. Each transfer is looked up in the group that its result named.
 2. Each account's home group reports its balance at the transfer's entry.
 
-A read leaves its batch if it meets a split account, a moved account, a refusal or a group of an earlier release.
-`engine.rpc.transfer_balances` then serves it.
+`Receipts` reads any balance that is still missing, because its account is split, has moved or is in a group of an
+earlier release. A read that cannot take the first stage looks up its transfers in its own task.
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
-from engine.core.outcomes import took_effect
 from engine.rpc.faults import Reason
+from engine.rpc.internal_reads import ReadRpc
+from engine.rpc.reads.home_records import denies_split
 from engine.rpc.reads.queue import Read, ReadResult
-from engine.rpc.security.callers import may_read_all_ledgers
-from engine.rpc.transfer_balances import has_entries, set_fault
+from engine.rpc.security.callers import denied_read, may_read_all_ledgers
+from engine.rpc.transfer_balances import (
+    Point,
+    Receipts,
+    build_point_request,
+    check_balances_request,
+    get_transfer_balances,
+)
 from postingengine.v1 import posting_service_pb2 as api
-from postingengine.v1.transfer_pb2 import TransferBalances
-from postingengine.v1.types_pb2 import Consistency, Int128
+from postingengine.v1.types_pb2 import Consistency
 from router.directory import ClusterDirectory
 from router.merge_responses import to_group_record
-from router.reading.fan_out import UNAVAILABLE_CODES
+from router.reading.fan_out import MOVED_REASONS, UNAVAILABLE_CODES
 from router.reading.read_batches import BatchRouter, GroupRequest
 
 BATCHED_IDS_MAX: Final = 16
@@ -35,12 +42,11 @@ _CURRENT_STATE: Final = Consistency(at_least=Consistency.AtLeast())
 
 
 @dataclass(slots=True)
-class _Receipt:
-    """A response whose balances are being filled in."""
+class _PendingReceipts:
+    """The receipts of a read that waits for balances from the groups."""
 
-    query: api.GetTransferBalancesRequest
-    response: api.GetTransferBalancesResponse
-    missing_count: int
+    receipts: Receipts
+    awaited_count: int
 
 
 class ReceiptRouter:
@@ -50,9 +56,11 @@ class ReceiptRouter:
         self,
         directory: ClusterDirectory,
         batches: BatchRouter,
-        read_alone: Callable[[api.GetTransferBalancesRequest, Read], Coroutine[Any, Any, bytes]],
+        read_rpc: ReadRpc,
+        look_up: Callable[[api.GetTransferBalancesRequest, float], Awaitable[list[api.TransferAnswer]]],
     ) -> None:
-        self._directory, self._batches, self._read_alone = directory, batches, read_alone
+        """Create the router. `look_up` finds a request's transfers in any group by a deadline."""
+        self._directory, self._batches, self._read_rpc, self._look_up = directory, batches, read_rpc, look_up
         self._points: list[tuple[bytes, GroupRequest]] = []
 
     def route(self, reads: list[Read], queries: list[api.GetTransferBalancesRequest]) -> None:
@@ -62,19 +70,14 @@ class ReceiptRouter:
         can_forward = only_group is not None and self._directory.client(only_group).can_send_frames(reads[0].metadata)
         forwarded, lookups = list[GroupRequest](), defaultdict[int, list[GroupRequest]](list)
         for read, query in zip(reads, queries, strict=True):
-            groups, is_allowed = set(query.groups[:]), may_read_all_ledgers(read.context)
-            if is_allowed and can_forward and groups <= {only_group}:
+            groups = set(query.groups[:])
+            if can_forward and groups <= {only_group} and may_read_all_ledgers(read.context):
                 forwarded.append((read, read.request, query))
-            elif (
-                is_allowed
-                and len(groups) == 1
-                and len(query.groups) == len(query.ids) <= BATCHED_IDS_MAX
-                and not read.metadata
-            ):
+            elif len(groups) == 1 and len(query.groups) == len(query.ids) <= BATCHED_IDS_MAX and not read.metadata:
                 lookup = api.GetTransfersRequest(ids=query.ids[:], consistency=_CURRENT_STATE)
                 lookups[groups.pop()].append((read, lookup.SerializeToString(), query))
             else:
-                read.continue_with(self._read_alone(query, read))
+                read.continue_with(self._respond_after_lookup(query, read))
         if forwarded and only_group is not None:
             self._batches.send("GetTransferBalances", only_group, forwarded, self._receive_forwarded)
         for group, requests in lookups.items():
@@ -86,53 +89,43 @@ class ReceiptRouter:
         if isinstance(result, bytes) or result.reason not in (Reason.ROUTER_REQUIRED, Reason.PLACEMENT_STALE):
             read.finish(result)
         else:  # A group was added.
-            read.continue_with(self._read_alone(query, read))
+            read.continue_with(self._respond_after_lookup(query, read))
 
     def _receive_transfers(self, read: Read, query: api.GetTransferBalancesRequest, result: ReadResult) -> None:
         if not isinstance(result, bytes) and result.code in UNAVAILABLE_CODES:
             read.finish(result)
             return
         lookups = api.GetTransfersResponse.FromString(result).transfers[:] if isinstance(result, bytes) else []
-        transfers = [lookup.stored for lookup in lookups]
-        if not transfers or not all(
-            took_effect(stored.outcome) and to_group_record(stored).is_final for stored in transfers
+        if not lookups or not all(
+            lookup.stored.outcome and to_group_record(lookup.stored).is_final for lookup in lookups
         ):
-            read.continue_with(self._read_alone(query, read))
+            read.continue_with(self._respond_after_lookup(query, read))
             return
-        if not self._points:
+        receipts = Receipts(partial(denied_read, read.context))
+        receipts.add_lookups(lookups)
+        if not receipts.balances:
+            receipts.finish(read, self._read_rpc)
+        elif not self._points:
             asyncio.get_running_loop().call_soon(self._send_points)
-        receipt = _Receipt(query, api.GetTransferBalancesResponse(), 2 * len(transfers))
-        for stored in transfers:
-            transfer, output = stored.transfer, receipt.response.balances.add()
-            has_entry = has_entries(transfer, stored.moved)
-            request = api.GetBalanceAtRequest(time=stored.timestamp, after_transfer=transfer.id if has_entry else b"")
-            for account, balance in (
-                (transfer.debit_account, output.debit_balance),
-                (transfer.credit_account, output.credit_balance),
-            ):
-                request.account = account
-                self._points.append(
-                    (account, (read, request.SerializeToString(), (receipt, has_entry, output, balance)))
-                )
+        pending = _PendingReceipts(receipts, len(receipts.balances))
+        for point in receipts.balances:
+            self._points.append((point[0], (read, build_point_request(point).SerializeToString(), (pending, point))))
 
     def _send_points(self) -> None:
         points, self._points = self._points, []
         self._batches.send_to_homes("GetBalanceAt", points, self._receive_balance)
 
-    def _receive_balance(
-        self, read: Read, state: tuple[_Receipt, bool, TransferBalances, Int128], result: ReadResult
-    ) -> None:
-        receipt, has_entry, output, balance = state
-        response = api.GetBalanceAtResponse.FromString(result if isinstance(result, bytes) else b"")
-        if not isinstance(result, bytes) and result.code in UNAVAILABLE_CODES:
-            output.ClearField("debit_balance")
-            output.ClearField("credit_balance")
-            set_fault(output, result)
-        elif not response.HasField("is_split") or response.is_split or response.has_entry != has_entry:
-            read.continue_with(self._read_alone(receipt.query, read))
-            return
-        elif not output.HasField("fault"):
-            balance.CopyFrom(response.balance.balance)
-        receipt.missing_count -= 1
-        if not receipt.missing_count:
-            read.finish(receipt.response.SerializeToString())
+    def _receive_balance(self, read: Read, state: tuple[_PendingReceipts, Point], result: ReadResult) -> None:
+        pending, point = state
+        if isinstance(result, bytes):
+            if denies_split(response := api.GetBalanceAtResponse.FromString(result)):
+                pending.receipts.accept_response(point, response)
+        elif result.code in UNAVAILABLE_CODES and result.reason not in MOVED_REASONS:
+            pending.receipts.faults[point[0]] = result
+        pending.awaited_count -= 1
+        if not pending.awaited_count:
+            pending.receipts.finish(read, self._read_rpc)
+
+    async def _respond_after_lookup(self, query: api.GetTransferBalancesRequest, read: Read) -> bytes:
+        check_balances_request(query)
+        return await get_transfer_balances(await self._look_up(query, read.deadline_s), read, self._read_rpc)

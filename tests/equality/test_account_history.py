@@ -5,7 +5,8 @@ from itertools import product
 import pytest
 
 from engine.rpc.faults import Reason
-from engine.service.reading import search, statements
+from engine.service.reading.list_batches import ListBatchReader
+from engine.service.reading.statement_batches import StatementBatchReader
 from engine.storage.views import views
 from engine.storage.views.run_store import ViewStore
 from postingengine.v1.account_pb2 import AccountUpdate
@@ -135,16 +136,14 @@ def test_runs_of_an_earlier_release_are_indexed_once_when_a_history_needs_them(m
 @pytest.mark.parametrize("leaders", ["current", "earlier release"])
 def test_only_declined_payments_are_listed(leaders, monkeypatch):
     if leaders == "earlier release":
-        list_transfers = search.list_transfers
+        parse = ListBatchReader._parse
 
-        async def ignore_filter(*arguments):
-            response = await list_transfers(*arguments)
-            response.has_only_refusals = False
-            return response
+        def ignore_filter(*arguments):
+            query = parse(*arguments)
+            query.criteria = query.criteria._replace(only_refusals=False)
+            return query
 
-        parse = search.parse_transfer_criteria
-        monkeypatch.setattr(search, "parse_transfer_criteria", lambda query: parse(query)._replace(only_refusals=False))
-        monkeypatch.setattr("engine.service.reading.list_batches.list_transfers", ignore_filter)
+        monkeypatch.setattr(ListBatchReader, "_parse", ignore_filter)
 
     async def test(player: Player) -> None:
         for turn, change in enumerate(("split hot", "grow 0", "")):
@@ -199,16 +198,16 @@ def test_newest_first_statement_omits_what_is_booked_between_its_pages(basis, is
 
 
 def test_newest_first_statement_fails_on_a_leader_of_an_earlier_release(monkeypatch):
-    list_entries = statements.StatementReader.list_entries
+    parse = StatementBatchReader._parse
 
-    async def ignore_order(reader, request, deadline_s):
+    def ignore_order(reader, request, snapshot_ns):
         request.newest_first = False
-        return await list_entries(reader, request, deadline_s)
+        return parse(reader, request, snapshot_ns)
 
     async def test(player: Player) -> None:
         for name in ("a", "hot"):
             request = ListEntriesRequest(account=id_of(name), newest_first=True)
             assert await read_reason(player, request) == Reason.CALL_UNKNOWN
 
-    monkeypatch.setattr(statements.StatementReader, "list_entries", ignore_order)
+    monkeypatch.setattr(StatementBatchReader, "_parse", ignore_order)
     run(LAYOUT, ACCOUNTS + "split hot", test)

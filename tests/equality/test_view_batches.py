@@ -8,9 +8,8 @@ from unittest import mock
 import grpc
 import pytest
 
-from engine.service.reading import list_batches, search_batches, view_batches
+from engine.service.reading import list_batches, view_batches
 from engine.service.reading.statements import StatementReader
-from engine.storage.state_machine import StateMachine
 from engine.storage.views import term_search
 from postingengine.amounts import signed, uint128
 from postingengine.v1.finding_pb2 import (
@@ -65,7 +64,10 @@ async def read_all(caller, request):
         response = await caller.ask(request, RESPONSE_TYPES[type(request)])
         if isinstance(response, GetBalanceAtResponse):
             return response.balance, response.has_entry, response.ledger
-        items += response.entries if isinstance(response, ListEntriesResponse) else response.transfers
+        if isinstance(response, ListEntriesResponse):
+            items += [response.packed, *response.texts] if request.packed else response.entries
+        else:
+            items += response.transfers
         request.page_token = response.next_page_token
         if not request.page_token:
             return items
@@ -74,11 +76,12 @@ async def read_all(caller, request):
 def build_requests(entries):
     time_range = {"from_time": entries[1].timestamp, "to_time": entries[-1].timestamp}
     filters = [{}, {"with_refusals": True}, {"open_holds": True}, {"side": 2}, {"amount_min": uint128(6)}, time_range]
+    filters.append({"only_refusals": True})
     for account, size in product(ACCOUNTS, (3, 0)):
         for fields, newest_first in product(filters, (False, True)):
             yield ListTransfersRequest(account=account, page_size=size, newest_first=newest_first, **fields)
-        for fields in ({}, time_range):
-            yield ListEntriesRequest(account=account, page_size=size, **fields)
+        for fields, form in product(({}, time_range), ({}, {"newest_first": True}, {"packed": True})):
+            yield ListEntriesRequest(account=account, page_size=size, **fields, **form)
     for account, entry in product(ACCOUNTS, entries):
         yield GetBalanceAtRequest(account=account, time=entry.timestamp, after_transfer=entry.transfer_id)
 
@@ -92,7 +95,7 @@ def test_batched_reads_equal_single_reads(layout):
         entries = await read_all(caller, ListEntriesRequest(account=id_of("a")))
         assert [signed(entry.running_balance) for entry in entries] == [-10, -3, -7, -8, -11, -9, -29]
         requests = list(build_requests(entries))
-        with mock.patch.object(view_batches.ViewBatchReader, "_leave", side_effect=AssertionError):
+        with mock.patch.object(view_batches.ViewBatchReader, "_read_slowly", side_effect=AssertionError):
             batched = await asyncio.gather(*(read_all(caller, request) for request in requests))
         with (
             mock.patch.object(StatementReader, "run_short", return_value=None),
@@ -112,9 +115,9 @@ def test_batched_searches_equal_single_searches(layout):
         time_range = {"from_time": found[1].timestamp, "to_time": found[-1].timestamp}
         filters = [{}, {"with_refusals": True, "newest_first": True}, {"account": id_of("h")}, time_range]
         requests = [ListTransfersRequest(reference=id_of(name), **fields) for name in "rqx" for fields in filters]
-        with mock.patch.object(search_batches, "list_transfers", side_effect=AssertionError):
+        with mock.patch.object(list_batches, "find_transfer_page", side_effect=AssertionError):
             batched = await asyncio.gather(*(read_all(caller, request) for request in requests))
-        with mock.patch.object(list_batches, "is_term_search", return_value=False):
+        with mock.patch.object(list_batches, "_find_by_rare_terms", return_value=None):
             assert batched == [await read_all(caller, request) for request in requests]
         with mock.patch.object(term_search, "RARE_ENTRIES_MAX", 1):
             assert batched == await asyncio.gather(*(read_all(caller, request) for request in requests))
@@ -137,7 +140,7 @@ def test_concurrent_chain_lookups_each_return_only_their_own_legs():
 def test_reads_see_a_new_payment_without_forcing_a_checkpoint():
     async def scenario(caller):
         await caller.say("post a b 5 id=t ref=r")
-        with mock.patch.object(StateMachine, "save", side_effect=AssertionError):
+        with mock.patch.object(StatementReader, "_save_through", side_effect=AssertionError):
             (entry,) = await read_all(caller, ListEntriesRequest(account=id_of("a")))
             assert len(await read_all(caller, ListTransfersRequest(account=id_of("a")))) == 1
             assert len(await read_all(caller, ListTransfersRequest(reference=id_of("r")))) == 1

@@ -40,7 +40,7 @@ from engine.rpc.responses import (
 from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.totals import TotalsHandler
-from engine.rpc.transfer_balances import add_balances, get_transfer_balances
+from engine.rpc.transfer_balances import add_balances
 from engine.service.api.callers import (
     caller_identity,
     is_forwarded,
@@ -74,9 +74,6 @@ from postingengine.v1.event_pb2 import KeepPlaceRequest, KeepPlaceResponse
 from postingengine.v1.posting_service_pb2 import (
     CreateAccountsRequest,
     CreateAccountsResponse,
-    GetTransferBalancesRequest,
-    GetTransfersRequest,
-    GetTransfersResponse,
     ListLedgersRequest,
     ListLedgersResponse,
     MakeIdsRequest,
@@ -278,16 +275,7 @@ class PostingServicer:
     async def _serve_receipts(self, reads: list[Read]) -> None:
         """Read the balances right after transfers, if this is the cluster's only group."""
         self._require_all_accounts()
-        await serve_receipts(self._replica, self._statements, self._read_receipt_alone, reads)
-
-    async def _read_receipt_alone(self, request: GetTransferBalancesRequest, read: Read) -> bytes:
-        lookup = await self._read(
-            "GetTransfers", GetTransfersRequest(ids=request.ids), GetTransfersResponse, read.deadline_s
-        )
-        check_ledger = partial(denied_read, read.context)
-        return (
-            await get_transfer_balances(lookup.transfers, self._read, check_ledger, read.deadline_s)
-        ).SerializeToString()
+        await serve_receipts(self._replica, self._statements, self._read, reads)
 
     async def GetTotals(self, request: GetTotalsRequest, context: Context) -> GetTotalsResponse:  # noqa: N802
         """Add up the balances of many accounts, if this is the cluster's only group."""

@@ -15,7 +15,8 @@ from engine.service.reading.account_search import AccountSearchReader
 from engine.service.reading.chains import build_chain_handler
 from engine.service.reading.history import get_history
 from engine.service.reading.list_batches import ListBatchReader
-from engine.service.reading.statement_batches import BalanceBatchReader, StatementBatchReader
+from engine.service.reading.past_balances import BalanceBatchReader
+from engine.service.reading.statement_batches import StatementBatchReader
 from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfer_batches import build_transfers_handler
 from engine.service.replica import Replica

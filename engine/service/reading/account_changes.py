@@ -82,7 +82,7 @@ async def list_account_changes(
     if versions := remaining[:size]:
         read = partial(_read_changes, replica, account, current, sorted(versions), to_monotonic(deadline_s))
         needs_save = current.has_unsaved_names
-        changes = await statements.read_views(None, 0, CURRENT_STATE, deadline_s, read, needs_save=needs_save)
+        changes = await statements.read_views(0, CURRENT_STATE, deadline_s, read, needs_save=needs_save)
         response.changes.extend(reversed(changes) if request.newest_first else changes)
     if len(remaining) > size:
         response.next_page_token = make_token(arguments, (remaining[size],))

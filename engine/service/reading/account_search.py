@@ -134,18 +134,18 @@ class AccountSearchReader:
                 continue
             is_scan = not (request.reference or request.metadata or request.name) or "*" in request.name
             if is_scan or request.page_token or len(reads) == 1:
-                read.continue_with(self._read_alone(search, read.deadline_s))
+                read.continue_with(self._read_slowly(search, read.deadline_s))
             else:
                 batch.append((read, search))
         if batch:
-            await serve_together(batch, self._read_together, self._read_alone)
+            await serve_together(batch, self._read, self._read_slowly)
 
-    async def _read_alone(self, search: _AccountSearch, deadline_s: float) -> bytes:
+    async def _read_slowly(self, search: _AccountSearch, deadline_s: float) -> bytes:
         request = search.request
         if search.state_filter is not None and isinstance(search.cursor, int) and not request.reference:
             candidates = await self._scan_by_state(request, search.state_filter, search.cursor, deadline_s)
             search = search._replace(candidates=candidates)
-        return (await self._read_together([search], deadline_s))[0]
+        return (await self._read([search], deadline_s))[0]
 
     async def _scan_by_state(
         self, request: ListAccountsRequest, wanted: StateFilter, after: int, deadline_s: float
@@ -172,7 +172,7 @@ class AccountSearchReader:
             return _AccountMatches(matches[:limit, 1].copy(), int(matches[limit - 1, 0]))
         return _AccountMatches(matches[:, 1].copy(), None if is_last else first - 1)
 
-    async def _read_together(self, searches: list[_AccountSearch], deadline_s: float) -> dict[int, bytes]:
+    async def _read(self, searches: list[_AccountSearch], deadline_s: float) -> dict[int, bytes]:
         """Return the responses of the first searches by index, and always the first one. Raises `CallFailed`."""
         replica, consistency, snapshot_ns = self._replica, searches[0].request.consistency, searches[0].snapshot_ns
         await advance_log_time(replica, snapshot_ns, deadline_s)
@@ -181,9 +181,7 @@ class AccountSearchReader:
             needs_save = await replica.read(consistency, deadline_s, self._has_unsaved_changes, is_short=True)
             consistency = follow_up
         job = partial(self._find_pages, searches, to_monotonic(deadline_s))
-        pages = await self._statements.read_views(
-            None, TIME_MAX - 1, consistency, deadline_s, job, needs_save=needs_save
-        )
+        pages = await self._statements.read_views(TIME_MAX - 1, consistency, deadline_s, job, needs_save=needs_save)
         accounts, responses = dict[bytes, AccountAnswer](), dict[int, bytes]()
         if ids := list(dict.fromkeys(account for page_ids, _ in pages for account in page_ids)):
             lookup = GetAccountsRequest(ids=ids, consistency=follow_up)

@@ -157,7 +157,7 @@ class AccountSumReader:
             finally:
                 set_batch_scheduling(False)
 
-        return await self._statements.read_views(None, 0, CURRENT_STATE, deadline_s, run, needs_save=needs_save)
+        return await self._statements.read_views(0, CURRENT_STATE, deadline_s, run, needs_save=needs_save)
 
 
 def _build_filter(request: SumAccountsRequest) -> AccountFilter:

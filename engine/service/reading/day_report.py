@@ -154,7 +154,7 @@ async def report_day(
     await wait_until_decided(replica, known_at.cut_ns, deadline_s)
     accounts, reservation_positions = await _copy_accounts_and_reservations(replica, day, deadline_s)
     build_report = partial(_build_group_report, replica=replica, settings=settings, accounts=accounts, window=window)
-    report: GroupDay = await statements.read_views(None, known_at.cut_ns, Consistency(), deadline_s, build_report)
+    report: GroupDay = await statements.read_views(known_at.cut_ns, Consistency(), deadline_s, build_report)
     ages = await reservation_ages(
         replica, statements, reservation_positions, (day.cut_ns, accounts.position), deadline_s
     )

@@ -164,7 +164,7 @@ class EntrySums:
 
         if self._earlier_days is None:
             self._earlier_days = await self._statements.read_views(
-                None, first_closed_day.cut_ns, CURRENT_STATE, deadline_s, find
+                first_closed_day.cut_ns, CURRENT_STATE, deadline_s, find
             )
         return self._earlier_days
 
@@ -226,7 +226,7 @@ class EntrySums:
         extent = await replica.read(CURRENT_STATE, deadline_s, self._read_extent)
         add = partial(self._compute_sums, query=query, extent=extent, weighing=weighing, cells=cells)
         try:
-            return await self._statements.read_views(None, cut_ns, Consistency(), deadline_s, add)
+            return await self._statements.read_views(cut_ns, Consistency(), deadline_s, add)
         except SumsTooLarge:
             raise CallFailed(refused(Reason.SUMS_TOO_LARGE, _TOO_LARGE)) from None
 

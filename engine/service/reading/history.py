@@ -118,7 +118,7 @@ async def get_history(
     if fault is not None:
         raise CallFailed(fault._replace(item=None))
     read_views = partial(
-        statements.read_views, None, TIME_MAX - 1, CURRENT_STATE, deadline_s, needs_save=request.with_repeats
+        statements.read_views, TIME_MAX - 1, CURRENT_STATE, deadline_s, needs_save=request.with_repeats
     )
     family: _TransferFamily = await read_views(partial(_collect_dependents, transfer=request.id))
     step_positions = await replica.read(

@@ -1,8 +1,10 @@
-"""Serves batches of ListTransfers requests for the transfers or open reservations of accounts (`view_batches`)."""
+"""Serves ListTransfers (`view_batches`): finds journal rows in the views, and reports each as a lookup by id would.
 
-import asyncio
+A request with `visible_ledgers` is served as if the other ledgers did not exist. Their items are dropped before a page
+is cut, because a page's length and its token would otherwise reveal them.
+"""
+
 from functools import lru_cache, partial
-from itertools import compress
 from typing import Final, NamedTuple, cast
 
 import numpy as np
@@ -12,39 +14,40 @@ from engine.core.formats.records import TIMESTAMP
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.rpc.message_codec import ID_BYTES
 from engine.rpc.page_tokens import make_token, token_arguments
-from engine.rpc.reads.queue import Read
+from engine.rpc.texts import resolve_search_reference
 from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.final_accounts import FinalAccounts
-from engine.service.reading.listed_transfers import select_listed_messages
-from engine.service.reading.search import list_transfers, parse_page_request, parse_transfer_criteria
-from engine.service.reading.search_batches import SearchBatchReader, is_term_search
+from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts
+from engine.service.reading.inherited_references import find_chains_with_own_originals
+from engine.service.reading.listed_transfers import TransferPages, confirm_inherited_references, encode_listed
+from engine.service.reading.search import find_transfer_page, parse_page_request, parse_transfer_criteria, to_monotonic
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfers import EncodedTransfers, encode_transfers_at
-from engine.service.reading.view_batches import ViewBatchReader, plan_jobs
+from engine.service.reading.view_batches import HistoryQuery, ViewBatchReader, plan_jobs
 from engine.service.replica import Replica
-from engine.storage.cold.cold_blocks import ChunksMissing
-from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, AccountRanges, AccountRows, RowSource
+from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
+from engine.storage.cross_group.open_transactions import OpenReferences
+from engine.storage.state_machine import StateMachine
+from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, AccountRanges, RowSource
 from engine.storage.views.query_types import TIME_MAX
+from engine.storage.views.term_search import SearchTerms
 from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
-from postingengine.v1.types_pb2 import Consistency
 
 INLINE_RESERVATIONS_MAX: Final = 1 << 15
 """The largest reservation table that is scanned on the event loop."""
 FILTER_BYTES_MAX: Final = 1024
-"""The largest serialized filter that shares a batch, which bounds the memory of the cache of filters."""
+"""The largest serialized request whose filter is cached, which bounds the memory of that cache."""
 _ANY_ACCOUNT: Final = ListTransfersRequest(account=b"\1" * ID_BYTES).SerializeToString()
 """A serialized account field, which comes first in a serialized request."""
+_NO_TERMS: Final = SearchTerms((), frozenset())
 
 
-class _ListQuery(NamedTuple):
-    account: bytes
-    until_ns: int
+class _ListQuery(HistoryQuery, kw_only=True):
     from_ns: int
-    page: SearchPageRequest
+    terms: SearchTerms
     criteria: TransferSearchQuery
-    """The filter without its account and time range, so that the queries of a batch usually share it."""
+    """The filter without the scope's account, the terms and the times, so that a batch's queries usually share it."""
+    page: SearchPageRequest
     token_arguments: tuple[object, ...]
     has_snapshot: bool
 
@@ -55,134 +58,178 @@ class _PageKind(NamedTuple):
     criteria: TransferSearchQuery
     newest_first: bool
     moment_ns: int
-    """The time as of which the transfers are reported, or `TIME_MAX` for their current state."""
+    """The time as of which the transfers are reported, or `TIME_MAX` for their current state.
+
+    A list up to the present or to a router's snapshot therefore never shows the effect of a transfer that it omits.
+    """
 
 
 class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
-    """Reads short pages of many accounts' transfers together."""
+    """Reads pages of transfers by account, by reference or metadata, or by code and time."""
 
     def __init__(self, replica: Replica, statements: StatementReader) -> None:
         super().__init__(replica, statements, ListTransfersRequest)
-        self._searches = SearchBatchReader(replica, statements)
 
-    async def _serve(self, reads: list[Read], requests: list[ListTransfersRequest]) -> None:
-        is_list = [request.only_refusals or not is_term_search(request) for request in requests]
-        if all(is_list):
-            await super()._serve(reads, requests)
-            return
-        parts = [
-            self._searches.serve([(reads[item], requests[item]) for item in range(len(reads)) if not is_list[item]])
-        ]
-        if any(is_list):
-            parts.append(super()._serve([*compress(reads, is_list)], [*compress(requests, is_list)]))
-        await asyncio.gather(*parts)
-
-    def _parse(self, request: ListTransfersRequest, snapshot_ns: int) -> _ListQuery | None:
-        account = request.account
-        if len(account) != ID_BYTES or account == NO_ID or request.ByteSize() > FILTER_BYTES_MAX:
-            return None
-        arguments = token_arguments(request)
-        criteria = _parse_filter(cast(bytes, arguments[0])[len(_ANY_ACCOUNT) :], *request.visible_ledgers[:])
-        if criteria is None or ((page := parse_page_request(request, arguments)).cursor and page.limit >= DEPTH_MAX):
-            return None
-        until_ns = (request.to_time or TIME_MAX) - 1
-        return _ListQuery(account, until_ns, request.from_time, page, criteria, arguments, bool(snapshot_ns))
-
-    async def _read_together(
-        self, queries: list[_ListQuery], accounts: FinalAccounts, consistency: Consistency, deadline_s: float
-    ) -> dict[int, bytes]:
-        remaining, responses, ledgers = (
-            list[tuple[int, int, _PageKind]](),
-            dict[int, bytes](),
-            accounts.ledgers.tolist(),
+    def _parse(self, request: ListTransfersRequest, snapshot_ns: int) -> _ListQuery:
+        account, terms = request.account, _NO_TERMS
+        is_search = request.reference or request.reference_text or request.metadata or request.in_place_of
+        if is_search or len(account) != ID_BYTES or account == NO_ID or request.ByteSize() > FILTER_BYTES_MAX:
+            account, terms, criteria = _parse_filter(request)
+            del request.in_place_of[:]  # Other groups may be unavailable when the next page is requested.
+            arguments = token_arguments(request)
+        else:
+            arguments = token_arguments(request)
+            fields = cast(bytes, arguments[0])[len(_ANY_ACCOUNT) :]
+            criteria = _parse_account_filter(fields, *request.visible_ledgers[:])
+        page, has_terms = parse_page_request(request, arguments), terms != _NO_TERMS
+        if account == NO_ID:
+            is_slow = not has_terms or page.cursor is not None
+        else:
+            is_slow = has_terms or (page.cursor is not None and page.limit >= DEPTH_MAX)
+        return _ListQuery(
+            account,
+            (request.to_time or TIME_MAX) - 1,
+            find_awaited=find_chains_with_own_originals if terms.references and account == NO_ID else None,
+            is_slow=is_slow or bool(criteria.substituted_groups),
+            visible_ledgers=criteria.visible_ledgers,
+            from_ns=request.from_time,
+            terms=terms,
+            criteria=criteria,
+            page=page,
+            token_arguments=arguments,
+            has_snapshot=bool(snapshot_ns),
         )
+
+    async def _read(self, queries: list[_ListQuery], accounts: FinalAccounts, attempt: Attempt) -> dict[int, bytes]:
+        remaining, responses = [], dict[int, bytes]()
+        is_search = queries[0].account == NO_ID
         for item, (query, final_ns) in enumerate(zip(queries, accounts.times_ns.tolist(), strict=True)):
-            if not query.criteria.visible_ledgers or ledgers[item] in query.criteria.visible_ledgers:
-                moment_ns = final_ns if query.has_snapshot or final_ns < query.until_ns else TIME_MAX
-                kind = _PageKind(query.criteria, query.page.newest_first, moment_ns)
-                remaining.append((item, min(query.page.limit + 1, FIRST_DEPTH_MAX), kind))
+            moment_ns = final_ns if query.has_snapshot or final_ns < query.until_ns else TIME_MAX
+            depth = 1 if is_search else min(query.page.limit + 1, FIRST_DEPTH_MAX)
+            remaining.append((item, depth, _PageKind(query.criteria, query.page.newest_first, moment_ns)))
         while remaining:
             for items, depth, kind in plan_jobs(remaining):
-                selected = accounts if len(items) == len(queries) else accounts.select(np.array(items))
-                job = [queries[item] for item in items], selected, depth, kind
-                pages = await self._read_pages(*job, consistency, deadline_s)
-                responses |= {items[index]: page for index, page in pages.items()}
+                job = [queries[item] for item in items], accounts.select(items)
+                if attempt.is_slow:
+                    found: TransferPages | None = await self._search(queries[0], accounts, attempt)
+                elif is_search:
+                    find = partial(_find_by_rare_terms, *job)
+                    found = await self._statements.run_on_thread(find, accounts, attempt)
+                else:
+                    found = await self._find_by_accounts(*job, depth, kind)
+                if found is not None:
+                    for index, response in (await self._build_responses(*job, found, kind, attempt)).items():
+                        responses[items[index]] = response
             remaining = [
                 (item, FIRST_DEPTH_MAX if depth < FIRST_DEPTH_MAX else DEPTH_MAX, kind)
                 for item, depth, kind in remaining
-                if item not in responses and depth < DEPTH_MAX
+                if item not in responses and depth < DEPTH_MAX and not is_search
             ]
         return responses
 
-    async def _read_pages(
+    async def _build_responses(
         self,
         queries: list[_ListQuery],
         accounts: FinalAccounts,
-        depth: int,
+        found: TransferPages,
         kind: _PageKind,
-        consistency: Consistency,
-        deadline_s: float,
+        attempt: Attempt,
     ) -> dict[int, bytes]:
-        if (found := await self._find_rows(queries, accounts, depth, kind)) is None:
+        if is_search := queries[0].account == NO_ID:
+            references = [query.terms.references for query in queries]
+            found = await confirm_inherited_references(self._replica, found, references, attempt.deadline_s)
+        if (messages := await encode_listed(self._replica, found, kind.criteria, kind.moment_ns, attempt)) is None:
             return {}
-        if found.covered.log_index < accounts.log_index:  # The views were reopened after they had caught up.
-            return {}
-        pages, listed = found.filter(kind.criteria, accounts.ids).cut_pages([query.page.limit for query in queries])
-        messages, columns = list[bytes](), (listed.rows, listed.positions)
-        if len(listed.rows):
-            encoded = await self._replica.read(CURRENT_STATE, deadline_s, partial(self._encode, listed), is_short=True)
-            if encoded is None or encoded.may_be_outdated:
-                return {}
-            messages = await select_listed_messages(
-                self._replica, encoded, columns, kind.criteria, kind.moment_ns, deadline_s
-            )
-        point, responses = self._statements.build_read_point(listed.covered, consistency), {}
+        point, responses = self._statements.build_read_point(found.covered, attempt.consistency), {}
         point.as_of = point.as_of if kind.moment_ns == TIME_MAX else kind.moment_ns
-        ending = ListTransfersResponse(read_at=[point])
-        for item, (page, has_more) in pages.items():
-            ending.is_split, ending.next_page_token = accounts.is_bucket.item(item), ""
-            if has_more:
-                cursor = listed.rows.item(page.stop - 1, TIMESTAMP), listed.positions.item(page.stop - 1)
-                ending.next_page_token = make_token(queries[item].token_arguments, cursor)
+        ending = ListTransfersResponse(read_at=[point], has_only_refusals=kind.criteria.only_refusals)
+        is_split = accounts.mask_split().tolist()
+        for item, (page, cursor) in found.pages.items():
+            if not is_search:
+                ending.is_split = is_split[item]
+            ending.next_page_token = "" if cursor is None else make_token(queries[item].token_arguments, cursor)
             responses[item] = b"".join(messages[page]) + ending.SerializeToString()
         return responses
 
-    async def _find_rows(
+    async def _find_by_accounts(
         self, queries: list[_ListQuery], accounts: FinalAccounts, depth: int, kind: _PageKind
-    ) -> AccountRows | None:
-        bounds, source, is_long = list[int](), RowSource.TRANSFERS, False
+    ) -> TransferPages | None:
+        """Find the pages that lie within the first `depth` entries of their accounts' ranges."""
+        bounds, is_long = [], False
         for query, final_ns in zip(queries, accounts.times_ns.tolist(), strict=True):
             start, end = query.page.clip(query.from_ns, final_ns + 1)
-            bounds += start[0], max(0, start[1]), end[0], max(0, end[1])
+            bounds.append((start[0], max(0, start[1]), end[0], max(0, end[1])))
+        source = RowSource.WITHOUT_MOVEMENTS if kind.criteria.only_refusals else RowSource.TRANSFERS
         if kind.criteria.only_open_reservations:
-            source = RowSource.OPEN_RESERVATIONS
-            is_long = (
-                self._replica.machine.ledger_state.tables.counters[RESERVATION_HIGH_WATER] > INLINE_RESERVATIONS_MAX
-            )
-        ranges = AccountRanges(accounts.ids, accounts.known.rows, np.array(bounds, np.uint64).reshape(-1, 4))
+            source, counters = RowSource.OPEN_RESERVATIONS, self._replica.machine.ledger_state.tables.counters
+            is_long = counters[RESERVATION_HIGH_WATER] > INLINE_RESERVATIONS_MAX
+        ranges = AccountRanges(accounts.ids, accounts.rows, np.array(bounds, np.uint64))
         job = partial(
             Views.read_account_rows, ranges=ranges, depth=depth, source=source, newest_first=kind.newest_first
         )
-        return await self._statements.run_short(job, on_thread=is_long)
-
-    def _encode(self, listed: AccountRows) -> EncodedTransfers | None:
-        """Encode the transfers, or return None if that needs cold storage. Runs on the apply thread."""
-        try:
-            return encode_transfers_at(self._replica, listed.positions, listed.rows[:, TIMESTAMP])
-        except ChunksMissing:
+        found = await self._statements.run_short(job, on_thread=is_long)
+        if found is None or found.covered.log_index < accounts.applied.log_index:  # The views may have been reopened.
             return None
+        pages, listed = found.filter(kind.criteria, accounts.ids).cut_pages([query.page.limit for query in queries])
+        return TransferPages(listed.rows, listed.positions, pages, listed.covered, listed.copy_stored)
 
-    async def _read_alone(
-        self, request: ListTransfersRequest, deadline_s: float, snapshot_ns: int
-    ) -> ListTransfersResponse:
-        return await list_transfers(self._replica, self._statements, request, deadline_s, snapshot_ns)
+    async def _search(self, query: _ListQuery, accounts: FinalAccounts, attempt: Attempt) -> TransferPages:
+        """Find the page of a slow read. No transfer can be booked before its end, so paging cannot skip a transfer."""
+        (references, pairs), final_ns = query.terms, accounts.times_ns.item(0)
+        criteria = query.criteria._replace(
+            account=query.criteria.account if query.account == NO_ID else query.account,
+            reference=references[0] if references else None,
+            reference_forms=references[1:],
+            with_dependents=True,
+            metadata=pairs,
+            from_ns=query.from_ns,
+            to_ns=final_ns + 1,
+        )
+        job = partial(find_transfer_page, criteria, query.page, to_monotonic(attempt.deadline_s))
+        page = await self._statements.run_on_thread(job, accounts, attempt)
+        if page.may_miss_undecided and not attempt.consistency.HasField("stale"):
+            # The coordinator may have booked and acknowledged such a transfer. One wait is enough, because a
+            # transaction that is prepared after `final_ns` is also booked after it.
+            scope = ReadScope(NO_ID, final_ns, find_awaited=_find_all_waiting)
+            attempt = Attempt(CURRENT_STATE, attempt.deadline_s, is_slow=True)
+            accounts = await read_final_accounts(self._replica, [scope], attempt)
+            await self._statements.cover(accounts, attempt)
+            page = await self._statements.run_on_thread(job, accounts, attempt)
+        return TransferPages(page.rows, page.positions, {0: (slice(0, len(page.rows)), page.next_cursor)}, page.covered)
+
+
+def _find_all_waiting(machine: StateMachine, until_ns: int) -> OpenReferences:
+    return machine.open_queries.find_waiting(until_ns)
+
+
+def _find_by_rare_terms(queries: list[_ListQuery], accounts: FinalAccounts, views: Views) -> TransferPages | None:
+    """Find the results of the searches that fit on one page and need no cold history. Runs on a reader thread."""
+    try:
+        with limit_fetching({}):
+            matches, covered = views.find_by_terms([query.terms for query in queries], queries[0].criteria)
+    except ChunksMissing:
+        return None
+    if matches is None:
+        return None
+    times, pages = matches.rows[:, TIMESTAMP].tolist(), {}
+    for item, indexes in matches.indexes.items():
+        query, final_ns = queries[item], accounts.times_ns.item(item)
+        if len(page := [index for index in indexes if query.from_ns <= times[index] <= final_ns]) <= query.page.limit:
+            pages[item] = page[::-1] if query.page.newest_first else page, None
+    return TransferPages(matches.rows, matches.positions, {}, covered).select(pages)
+
+
+def _parse_filter(request: ListTransfersRequest) -> tuple[bytes, SearchTerms, TransferSearchQuery]:
+    """Return the `account`, `terms` and `criteria` of a request's query. Raises `CallFailed`."""
+    forms = resolve_search_reference(request)
+    criteria = parse_transfer_criteria(request)
+    account, other_account = (None, criteria.account) if criteria.is_by_reference else (criteria.account, None)
+    shared = criteria._replace(account=other_account, reference=None, metadata=frozenset(), from_ns=0, to_ns=TIME_MAX)
+    return account or NO_ID, SearchTerms((*criteria.references, *forms), criteria.metadata), shared
 
 
 @lru_cache(256)
-def _parse_filter(fields: bytes, *visible_ledgers: int) -> TransferSearchQuery | None:
-    """Validate a request's serialized filters, apart from its account. Returns None if they need the search index."""
-    request = ListTransfersRequest.FromString(_ANY_ACCOUNT + fields)
-    if request.reference or request.reference_text or request.metadata or request.in_place_of or request.only_refusals:
-        return None
-    criteria = parse_transfer_criteria(request)
-    return criteria._replace(account=None, from_ns=0, to_ns=TIME_MAX, visible_ledgers=frozenset(visible_ledgers))
+def _parse_account_filter(fields: bytes, *visible_ledgers: int) -> TransferSearchQuery:
+    """Return the `criteria` of a list by account, given its other serialized filters. Raises `CallFailed`."""
+    _, _, criteria = _parse_filter(ListTransfersRequest.FromString(_ANY_ACCOUNT + fields))
+    return criteria._replace(visible_ledgers=frozenset(visible_ledgers))

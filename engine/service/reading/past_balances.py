@@ -1,98 +1,117 @@
-"""Reads the balances of many accounts at points in booking order, such as right after a transfer."""
+"""Serves GetBalanceAt (`view_batches`): the balances at points in time, or right after transfers."""
 
-from enum import IntEnum
+import struct
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
-import numpy.typing as npt
 
+from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import Words
-from engine.service.reading.atomic_reads import CURRENT_STATE
-from engine.service.reading.final_accounts import read_final_accounts
-from engine.service.reading.snapshot_reads import advance_log_time
-from engine.service.reading.statements import StatementReader
-from engine.service.reading.view_batches import plan_jobs
+from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.service.reading.finality import Attempt, FinalAccounts
+from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
+from engine.service.reading.statements import StatementReader, parse_basis, require_account_id, require_found
+from engine.service.reading.view_batches import HistoryQuery, ViewBatchReader, plan_jobs
 from engine.service.replica import Replica
-from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, Mask
-from engine.storage.views.past_totals import BalancePoints, KnownTotals, PastTotals, subtract_amounts
+from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX
+from engine.storage.views.past_totals import BalancePoints, KnownTotals, PastTotals
+from engine.storage.views.query_types import TIME_MAX, SideTotals, StatementBasis, ViewsProgress, encode_side_totals
+from engine.storage.views.statements import subtract_amounts
 from engine.storage.views.views import Views
+from postingengine.amounts import uint128
+from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, GetBalanceAtResponse
+from postingengine.v1.statement_pb2 import PostedBalance
 from postingengine.v1.types_pb2 import Consistency
 
 OLDER_POINTS_MAX: Final = 128
 """Maximum number of points before the views' tail that one batch computes, because each reads journal rows."""
+_BALANCE: Final = struct.Struct("<5sQcQ 3sQcQ 3sQcQ")
+"""GetBalanceAtResponse.balance with its first three amounts, each as tags and two words."""
 
 
-class PointState(IntEnum):
-    """Whether the balance at a point was read, or why not."""
-
-    FOUND = 0
-    DEFERRED = 1
-    """The balance needs a wait or a long computation, which the caller did not allow."""
-    NO_ACCOUNT = 2
-    ELSEWHERE = 3
-    """Another group owns the account."""
+class _BalanceQuery(HistoryQuery, kw_only=True):
+    transfer_id: bytes
+    with_reserved: bool
+    snapshot_ns: int
+    """The booking time after which a balance by value date excludes entries, or 0."""
 
 
-class PastBalances(NamedTuple):
-    """The results for n points. `PastTotals` describes `totals` and `has_entry`."""
+class BalanceBatchReader(ViewBatchReader[GetBalanceAtRequest, _BalanceQuery]):
+    """Reads past balances by booking time or by value date."""
 
-    states: npt.NDArray[np.uint8]
-    totals: Words
-    has_entry: Mask
-    is_bucket: Mask
-    """Whether the account is split, so that the totals cover only this group's entries."""
+    def __init__(self, replica: Replica, statements: StatementReader) -> None:
+        super().__init__(replica, statements, GetBalanceAtRequest)
 
-    @property
-    def balances(self) -> Words:
-        """The credits minus the debits, as the low and high words of signed amounts. Shape (n, 2)."""
-        return subtract_amounts(self.totals[:, 2:], self.totals[:, :2])
-
-
-async def read_past_balances(
-    replica: Replica,
-    statements: StatementReader,
-    points: BalancePoints,
-    deadline_s: float,
-    *,
-    may_wait: bool,
-) -> PastBalances:
-    """Return the balances at one or more points, after no more transfers can be booked up to them.
-
-    Unless `may_wait` is set, a point is deferred if it needs the clock to advance, old history, or the outcome of an
-    open transaction. Raises `CallFailed`.
-    """
-    if may_wait:
-        for time_ns in np.unique(points.times_ns[points.times_ns > replica.now_ns()])[::-1].tolist():
-            await advance_log_time(replica, time_ns, deadline_s)
-    # A final balance never changes, so any replica whose log has passed its time may report it.
-    has_passed = int(points.times_ns.max()) <= replica.machine.ledger_state.last_timestamp_ns
-    read_accounts = partial(read_final_accounts, replica, points.accounts)
-    consistency = CURRENT_STATE if has_passed else Consistency()
-    accounts = await read_accounts(points.times_ns, consistency, deadline_s, 0.0)
-    if may_wait and len(accounts.undecided):
-        await replica.transaction_waiter.require_finished(accounts.undecided, deadline_s)
-        accounts = await read_accounts(accounts.times_ns, CURRENT_STATE, deadline_s, 0.0)
-    points = points._replace(times_ns=accounts.times_ns)
-    result, rows = PastTotals.allocate(len(points.accounts)), accounts.known.rows
-    if await statements.catch_up(accounts.log_index):
-        result = await compute_short_totals(statements, points, accounts.known)
-    if may_wait and not result.is_computed[rows >= 0].all():
-        result = await statements.read_views(
-            None,
-            0,
-            CURRENT_STATE,
-            deadline_s,
-            lambda views, _: views.compute_past_totals(points, accounts.known),
-            needs_save=False,
+    def _parse(self, request: GetBalanceAtRequest, snapshot_ns: int) -> _BalanceQuery:
+        account, transfer_id = require_account_id(request.account), request.after_transfer
+        is_by_value = parse_basis(request.basis) is StatementBasis.VALUE
+        if transfer_id and (is_by_value or len(transfer_id) != ID_BYTES):
+            message = (
+                f"after_transfer works only in a statement by booking time, and must be a transfer id of {ID_BYTES} "
+                f"bytes; got {len(transfer_id)} bytes"
+            )
+            raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="after_transfer"))
+        return _BalanceQuery(
+            account,
+            min(request.time, TIME_MAX - 1),
+            is_by_value,
+            is_slow=is_by_value or request.with_reserved or snapshot_ns not in (0, request.time),
+            transfer_id=transfer_id or NO_ID,
+            with_reserved=request.with_reserved and not is_by_value,
+            snapshot_ns=snapshot_ns,
         )
-    is_found = result.is_computed & (accounts.is_final | may_wait)
-    states = np.where(is_found, PointState.FOUND, PointState.DEFERRED).astype(np.uint8)
-    states[rows < 0] = PointState.NO_ACCOUNT
-    states[rows < -1] = PointState.ELSEWHERE
-    if replica.machine.ledger_state.reshard_view is not None:  # A cutover during the read may have hidden entries.
-        states[replica.machine.ledger_state.locate_accounts(points.accounts) < -1] = PointState.ELSEWHERE
-    return PastBalances(states, result.totals, result.has_entry, accounts.is_bucket)
+
+    async def _read_slowly(self, query: _BalanceQuery, consistency: Consistency, deadline_s: float) -> bytes:
+        await advance_log_time(self._replica, query.snapshot_ns, deadline_s)
+        return await super()._read_slowly(query, consistency, deadline_s)
+
+    async def _read(self, queries: list[_BalanceQuery], accounts: FinalAccounts, attempt: Attempt) -> dict[int, bytes]:
+        points = BalancePoints(accounts.ids, accounts.times_ns, ids_to_words([query.transfer_id for query in queries]))
+        progress, reserved = accounts.applied, None
+        if attempt.is_slow:
+            job = partial(_compute_slow_totals, queries[0], points, accounts)
+            result, progress, reserved = await self._statements.run_on_thread(job, accounts, attempt)
+        else:
+            result = await compute_short_totals(self._statements, points, accounts.known)
+        ending = GetBalanceAtResponse(read_at=self._statements.build_read_point(progress, attempt.consistency))
+        if reserved is not None:
+            debits, credits = map(uint128, reserved)
+            ending.balance.CopyFrom(PostedBalance(debits_reserved=debits, credits_reserved=credits))
+        balances, has_entry, responses = _encode_balances(result.totals), result.has_entry.tolist(), {}
+        is_split = accounts.mask_split().tolist()
+        for item in result.is_computed.nonzero()[0].tolist():
+            ending.is_split = is_split[item]
+            ending.ledger, ending.has_entry = accounts.get_ledger(item), has_entry[item] and not is_split[item]
+            responses[item] = balances[item] + ending.SerializeToString()
+        if reserved is not None:  # Some protobuf libraries do not merge two occurrences of a message field.
+            responses[0] = GetBalanceAtResponse.FromString(responses[0]).SerializeToString()
+        if queries[0].is_by_value and 0 < queries[0].snapshot_ns <= accounts.applied.timestamp_ns:
+            responses[0] = await self._rewind_to_snapshot(queries[0], responses[0], attempt.deadline_s)
+        return responses
+
+    async def _rewind_to_snapshot(self, query: _BalanceQuery, data: bytes, deadline_s: float) -> bytes:
+        response = GetBalanceAtResponse.FromString(data)
+        changes = await find_changes_after(self._replica, [query.account], query.snapshot_ns, deadline_s)
+        subtract_later_changes(changes[query.account], query.until_ns, response.balance, response.read_at)
+        response.read_at.as_of = query.snapshot_ns
+        return response.SerializeToString()
+
+
+def _compute_slow_totals(
+    query: _BalanceQuery, points: BalancePoints, accounts: FinalAccounts, views: Views
+) -> tuple[PastTotals, ViewsProgress, SideTotals | None]:
+    """Return one query's posted totals, the part of the log that they cover, and any reserved amounts."""
+    reserved = views.reserved_at(query.account, points.times_ns.item(0)) if query.with_reserved else None
+    if accounts.required_index and not query.is_by_value:
+        return views.compute_past_totals(points, accounts.known), accounts.applied, reserved
+    # Later bookings can change a balance by value date or a stale balance, so it needs the views' exact progress.
+    basis = StatementBasis.VALUE if query.is_by_value else StatementBasis.BOOKED
+    posted, progress = require_found(views.balance_at(query.account, basis, query.until_ns), query.account)
+    result = PastTotals.allocate(1)
+    result.totals[0], result.is_computed[0] = encode_side_totals(posted), True
+    return result, progress, reserved
 
 
 async def compute_short_totals(statements: StatementReader, points: BalancePoints, known: KnownTotals) -> PastTotals:
@@ -108,3 +127,15 @@ async def compute_short_totals(statements: StatementReader, points: BalancePoint
         for items, _, _ in plan_jobs((item, depth, None) for item in remaining.tolist()):
             await statements.run_short(partial(fill, items=items))
     return result
+
+
+def _encode_balances(totals: Words) -> list[bytes]:
+    """Return a serialized GetBalanceAtResponse with only a balance for each row of `totals`, shape (n, 4)."""
+    return [
+        _BALANCE.pack(
+            b"\x0a\x3c\x0a\x12\x09", words[0], b"\x11", words[1],
+            b"\x12\x12\x09", words[2], b"\x11", words[3],
+            b"\x1a\x12\x09", words[4], b"\x11", words[5],
+        )
+        for words in np.hstack((totals, subtract_amounts(totals[:, 2:], totals[:, :2]))).tolist()
+    ]  # fmt: skip

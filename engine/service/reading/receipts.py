@@ -1,96 +1,110 @@
 """Serves a batch of GetTransferBalances requests in a cluster's only group, with one lookup and one balance read."""
 
 import struct
-from collections.abc import Callable, Coroutine
+from functools import partial
+from itertools import chain, compress
 from typing import Any, Final
 
-import numpy as np
 from google.protobuf.message import DecodeError
 
-from engine.core.code_sets import is_one_of
-from engine.core.formats.records import CALLER_TRANSFER_KINDS, CREDIT, DEBIT, ID, RECORD_DTYPE, TIMESTAMP, Words
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import CALLER_TRANSFER_KINDS
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.rpc.faults import CallFailed, unreadable
+from engine.rpc.internal_reads import ReadRpc
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.reads.queue import DivideBatch, Read
-from engine.rpc.security.callers import may_read_all_ledgers
-from engine.rpc.transfer_balances import check_balances_request
+from engine.rpc.security.callers import denied_read
+from engine.rpc.transfer_balances import Point, Receipts, check_balances_request, get_transfer_balances
 from engine.service.reading.account_batches import BATCH_IDS_MAX
 from engine.service.reading.accounts import require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import run_shared_job
-from engine.service.reading.past_balances import PointState, read_past_balances
+from engine.service.reading.finality import Attempt, ReadScope, read_final_accounts
+from engine.service.reading.past_balances import compute_short_totals
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.transfer_lookup import look_up_ids
 from engine.storage.views.past_totals import BalancePoints
-from postingengine.v1.posting_service_pb2 import GetTransferBalancesRequest
+from engine.storage.views.statements import subtract_amounts
+from postingengine.v1.posting_service_pb2 import GetTransferBalancesRequest, GetTransfersRequest, GetTransfersResponse
 
-_TRANSFER_KINDS: Final = tuple(sorted(CALLER_TRANSFER_KINDS))
-_pack_balances: Final = struct.Struct("<5sQcQ3sQcQ").pack
-_DEBIT_START, _CREDIT_START, _HIGH_TAG = b"\x0a\x28\x0a\x12\x09", b"\x12\x12\x09", b"\x11"
-"""The protobuf tags and sizes that precede the words of one entry of `GetTransferBalancesResponse.balances`."""
+_ROW: Final = struct.Struct("<16s16s16s16s40xQI6xBxH2x")
+"""A journal row's id, accounts, amount, time, ledger, kind and outcome."""
+_ZERO_AMOUNT: Final = bytes(16)
 
 
-async def serve_receipts(
-    replica: Replica,
-    statements: StatementReader,
-    read_alone: Callable[[GetTransferBalancesRequest, Read], Coroutine[Any, Any, bytes]],
-    reads: list[Read],
-) -> None:
-    """Finish the reads whose transfers took effect and whose balances are available without waiting.
+async def serve_receipts(replica: Replica, statements: StatementReader, read_rpc: ReadRpc, reads: list[Read]) -> None:
+    """Supply the reads' `Receipts` with the transfers that took effect, and with the balances that need no wait.
 
-    These values never change, so they need no leadership confirmation. Any other read continues with `read_alone`,
-    which may wait, checks ledger roles, and explains why a transfer has no balances.
+    These values never change, so they need no leadership confirmation. The lookup of any other transfer needs one.
     """
-    batch, ids = list[tuple[Read, GetTransferBalancesRequest, int, int]](), list[bytes]()
+    ids_by_read, count = dict[Read, list[bytes]](), 0
     for read in reads:
         try:
             request = GetTransferBalancesRequest.FromString(read.request)
             check_balances_request(request)
-            require_ids(own_ids := request.ids[:])
+            require_ids(ids := request.ids[:])
         except DecodeError:
             read.finish(unreadable(GetTransferBalancesRequest.DESCRIPTOR.name))
         except CallFailed as error:
             read.finish(error.fault)
         else:
-            if may_read_all_ledgers(read.context):
-                batch.append((read, request, len(ids), len(ids) + len(own_ids)))
-                ids += own_ids
-            else:
-                read.continue_with(read_alone(request, read))
-    if len(ids) > BATCH_IDS_MAX and len(batch) > 1:
+            ids_by_read[read], count = ids, count + len(ids)
+    if count > BATCH_IDS_MAX and len(ids_by_read) > 1:
         raise DivideBatch
-    results = list[bytes]()
+    transfers = await _find_effective_transfers(replica, reads, [*chain.from_iterable(ids_by_read.values())])
+    batch = dict[Read, Receipts]()
+    for read, ids in ids_by_read.items():
+        if not all(map(transfers.__contains__, ids)):
+            read.continue_with(_respond_after_lookup(ids, read, read_rpc))
+            continue
+        receipts = batch[read] = Receipts(partial(denied_read, read.context))
+        for transfer_id, debit, credit, amount, time_ns, ledger, kind, outcome in map(transfers.__getitem__, ids):
+            receipts.add((transfer_id, debit, credit, ledger, kind), outcome, time_ns, has_moved=amount != _ZERO_AMOUNT)
+    wanted = [(receipts, point) for receipts in batch.values() for point in receipts.balances]
+    attempt = Attempt(CURRENT_STATE, max([read.deadline_s for read in reads]))
+    for first in range(0, len(wanted), 2 * BATCH_IDS_MAX):
+        await _supply_balances(replica, statements, wanted[first : first + 2 * BATCH_IDS_MAX], attempt)
+    for read, receipts in batch.items():
+        receipts.finish(read, read_rpc)
+
+
+async def _find_effective_transfers(
+    replica: Replica, reads: list[Read], ids: list[bytes]
+) -> dict[bytes, tuple[Any, ...]]:
+    """Return the fields of `_ROW` for the transfers that took effect, by id."""
+    transfers = {}
     for first in range(0, len(ids), BATCH_IDS_MAX):
-        results += await _encode_balances(replica, statements, reads, ids_to_words(ids[first : first + BATCH_IDS_MAX]))
-    for read, request, start, end in batch:
-        if all(own_results := results[start:end]):
-            read.finish(b"".join(own_results))
-        else:
-            read.continue_with(read_alone(request, read))
+        job = partial(_read_rows, replica, ids[first : first + BATCH_IDS_MAX])
+        for fields in _ROW.iter_unpack(await run_shared_job(replica, reads, CURRENT_STATE, job)):
+            if fields[-1] <= EFFECTIVE_OUTCOME_MAX and fields[-2] in CALLER_TRANSFER_KINDS:
+                transfers[fields[0]] = fields
+    return transfers
 
 
-async def _encode_balances(replica: Replica, statements: StatementReader, reads: list[Read], ids: Words) -> list[bytes]:
-    """Return the serialized balances after each transfer, or empty bytes if they are not readily available."""
-    records = await run_shared_job(replica, reads, CURRENT_STATE, lambda: look_up_ids(replica.machine, ids))
-    results, fields = [b""] * len(ids), records.rows.view(RECORD_DTYPE).reshape(-1)
-    took_effect = (fields["outcome"] <= EFFECTIVE_OUTCOME_MAX) & is_one_of(fields["kind"], _TRANSFER_KINDS)
-    rows = records.rows[took_effect]
-    if not len(rows):
-        return results
-    accounts = np.ascontiguousarray(rows[:, DEBIT : CREDIT + 2]).reshape(-1, 2)
-    points = BalancePoints(accounts, rows[:, TIMESTAMP].repeat(2), rows[:, ID : ID + 2].repeat(2, axis=0))
-    deadline_s = max([read.deadline_s for read in reads])
-    past = await read_past_balances(replica, statements, points, deadline_s, may_wait=False)
-    is_known = (past.states == PointState.FOUND.value) & ~past.is_bucket
-    is_complete = is_known[::2] & is_known[1::2]
-    items, balances = (
-        records.items[took_effect][is_complete].tolist(),
-        past.balances.reshape(-1, 4)[is_complete].tolist(),
-    )
-    for item, (debit_low, debit_high, credit_low, credit_high) in zip(items, balances, strict=True):
-        results[item] = _pack_balances(
-            _DEBIT_START, debit_low, _HIGH_TAG, debit_high, _CREDIT_START, credit_low, _HIGH_TAG, credit_high
-        )
-    return results
+def _read_rows(replica: Replica, ids: list[bytes]) -> bytes:
+    return look_up_ids(replica.machine, ids_to_words(ids)).rows.tobytes()
+
+
+async def _respond_after_lookup(ids: list[bytes], read: Read, read_rpc: ReadRpc) -> bytes:
+    lookup = await read_rpc("GetTransfers", GetTransfersRequest(ids=ids), GetTransfersResponse, read.deadline_s)
+    return await get_transfer_balances(lookup.transfers, read, read_rpc)
+
+
+async def _supply_balances(
+    replica: Replica, statements: StatementReader, wanted: list[tuple[Receipts, Point]], attempt: Attempt
+) -> None:
+    """Supply the balances that are final and need only short jobs. Raises `CallFailed`."""
+    epoch = replica.placement_epoch
+    accounts = await read_final_accounts(replica, [ReadScope(point[0], point[1]) for _, point in wanted], attempt)
+    if accounts.waiting or not await statements.cover(accounts, attempt):
+        return
+    points = BalancePoints(accounts.ids, accounts.times_ns, ids_to_words([point[2] or NO_ID for _, point in wanted]))
+    totals, has_entry, is_computed = await compute_short_totals(statements, points, accounts.known)
+    if replica.placement_epoch != epoch:  # A cutover during the read may have hidden entries.
+        return
+    balances, is_known = subtract_amounts(totals[:, 2:], totals[:, :2]), is_computed & ~accounts.mask_split()
+    results = zip(wanted, balances.tolist(), has_entry.tolist(), strict=True)
+    for (receipts, point), balance, is_at_entry in compress(results, is_known.tolist()):
+        receipts.accept(point, balance, has_entry=is_at_entry)

@@ -29,7 +29,7 @@ from engine.service.reading.packed_transfers import encode_records
 from engine.service.replica import Replica
 from engine.storage import transfer_status as status
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_prepared_until
-from engine.storage.journal.row_reader import COORDINATOR
+from engine.storage.journal.row_reader import COORDINATOR, RowBuffers
 from engine.storage.transfer_lookup import TransferRecords, look_up_ids, look_up_positions
 from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import ListTransfersResponse
@@ -119,15 +119,11 @@ def encode_ignoring_locks(replica: Replica, ids: Words) -> EncodedTransfers:
 
 
 def encode_transfers_at(
-    replica: Replica, positions: npt.NDArray[np.uint64], times_ns: npt.NDArray[np.uint64] | None = None
+    replica: Replica, positions: npt.NDArray[np.uint64], times_ns: npt.NDArray[np.uint64], stored: RowBuffers | None
 ) -> EncodedTransfers:
-    """Look up and encode the transfers that have a row of any step at `positions`. Runs on the apply thread.
-
-    `times_ns` replaces the transfers' timestamps.
-    """
-    records = look_up_positions(replica.machine, positions)
-    if times_ns is not None:
-        records.rows[:, TIMESTAMP] = times_ns[records.items]
+    """Encode the transfers that `look_up_positions` finds, with the timestamps `times_ns`. Runs on the apply thread."""
+    records = look_up_positions(replica.machine, positions, stored)
+    records.rows[:, TIMESTAMP] = times_ns[records.items]
     return _encode(replica, records, len(positions))
 
 

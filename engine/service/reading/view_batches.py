@@ -1,32 +1,30 @@
-"""Serves batches of the reads that each cover the history of one account: lists, statements and past balances.
+"""The path of every list of transfers, statement and past balance on a replica.
 
-1. One leadership confirmation and one job find the accounts whose bookings are final (`final_accounts`).
+1. One leadership confirmation and one job find the reads whose times are final (`finality`).
 2. The views index the applied blocks that they are missing.
-3. The reads of the final accounts are served together, in jobs of about a millisecond.
+3. The final reads are served together, in jobs of about a millisecond.
 4. The other reads wait together for their open transactions, and then repeat these steps without a confirmation.
 
-A read leaves its batch if that wait is long, if the read needs much work or cold history, or if it will fail. It is
-then served on a reader thread. For example, an account with a transfer to an unavailable group delays the other waiting
-reads by `SHARED_WAIT_S_MAX`, and only its own read fails at its deadline.
+A read is *slow* if that wait is long, or if it needs much work or cold history. It takes the same steps as a batch of
+one, which waits until its deadline and runs its jobs on a reader thread. For example, an account with a transfer to an
+unavailable group delays the other waiting reads by `SHARED_WAIT_S_MAX`, and only its own read fails at its deadline.
 """
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, TypeVar
 
-import numpy as np
-from google.protobuf.message import Message
-
+from engine.core.formats.record_objects import NO_ID
+from engine.core.kernel.u128 import ALL_ONES
 from engine.host.shared_tasks import join_shared_task, start_shared_task
-from engine.rpc.faults import CallFailed
-from engine.rpc.message_codec import ids_to_words
-from engine.rpc.reads.queue import Read
+from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.reads.queue import Read, ReadResult
+from engine.service.reading.account_encoding import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import get_snapshot_ns, parse_batches
-from engine.service.reading.final_accounts import FinalAccounts, read_final_accounts
-from engine.service.reading.statements import StatementReader
+from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts
+from engine.service.reading.statements import StatementReader, account_not_found_fault
 from engine.service.replica import Replica
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
@@ -37,20 +35,17 @@ JOB_ROWS_MAX: Final = 768
 """Approximate number of journal rows that one job reads or encodes."""
 
 
-class AccountQuery(Protocol):
-    """A validated request for the history of one account."""
+class HistoryQuery(ReadScope, kw_only=True):
+    """A validated request for history."""
 
-    @property
-    def account(self) -> bytes:
-        """The account's id."""
-
-    @property
-    def until_ns(self) -> int:
-        """The inclusive end of the requested booking times, which may be in the future."""
+    is_slow: bool
+    """Whether the request itself shows that the read is slow."""
+    visible_ledgers: frozenset[int] = frozenset()
+    """The ledgers whose accounts exist for the caller, or empty for all."""
 
 
 Request = TypeVar("Request", ListTransfersRequest, ListEntriesRequest, GetBalanceAtRequest)
-Query = TypeVar("Query", bound=AccountQuery)
+Query = TypeVar("Query", bound=HistoryQuery)
 Key = TypeVar("Key", bound=Hashable)
 
 
@@ -62,91 +57,116 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
         self.handler = parse_batches(request_type, lambda _: None, self._serve)
 
     @abstractmethod
-    def _parse(self, request: Request, snapshot_ns: int) -> Query | None:
-        """Return the query, or None if the request cannot share a batch. Raises `CallFailed` if it is invalid."""
+    def _parse(self, request: Request, snapshot_ns: int) -> Query:
+        """Return the query of a request, which this may change. Raises `CallFailed` if the request is invalid."""
 
     @abstractmethod
-    async def _read_together(
-        self, queries: list[Query], accounts: FinalAccounts, consistency: Consistency, deadline_s: float
-    ) -> dict[int, bytes]:
-        """Return the responses for existing accounts with final times, by index. Omitted reads leave the batch."""
+    async def _read(self, queries: list[Query], accounts: FinalAccounts, attempt: Attempt) -> dict[int, bytes]:
+        """Return the responses for existing accounts with final times, by index. Raises `CallFailed`.
 
-    @abstractmethod
-    async def _read_alone(self, request: Request, deadline_s: float, snapshot_ns: int) -> Message:
-        """Serve a request that may take long. Raises `CallFailed`."""
+        Either all queries have an account, or none has. Only an attempt that is not slow may omit responses.
+        """
 
     async def _serve(self, reads: list[Read], requests: list[Request]) -> None:
         snapshot_ns, consistency = get_snapshot_ns(reads[0]), requests[0].consistency
-        batch, queries = list[tuple[Read, Request]](), list[Query]()
+        by_account: dict[Read, Query] = {}
+        searches: dict[Read, Query] = {}
         for read, request in zip(reads, requests, strict=True):
             try:
                 query = self._parse(request, snapshot_ns)
             except CallFailed as error:
                 read.finish(error.fault)
                 continue
-            if query is None:
-                read.continue_with(self._leave(read, request))
+            if query.is_slow:
+                read.continue_with(self._read_slowly(query, consistency, read.deadline_s))
             else:
-                batch.append((read, request))
-                queries.append(query)
-        if not batch:
-            return
-        responses, waiting = await self._read_final(queries, consistency, max(read.deadline_s for read in reads), 0.0)
-        if waiting:
-            self._serve_after_wait([batch[index] for index in waiting], [queries[index] for index in waiting])
-        for index, (read, request) in enumerate(batch):
-            if index in responses:
-                read.finish(responses[index])
-            elif read.is_pending:
-                read.continue_with(self._leave(read, request))
+                (searches if query.account == NO_ID else by_account)[read] = query
+        if by_account and searches:  # A search visits every run, and must not delay the accounts' pages.
+            await asyncio.gather(self._serve_batch(by_account, consistency), self._serve_batch(searches, consistency))
+        elif by_account or searches:
+            await self._serve_batch(by_account or searches, consistency)
 
-    def _serve_after_wait(self, batch: list[tuple[Read, Request]], queries: list[Query]) -> None:
-        now_s, deadline_s = asyncio.get_running_loop().time(), min(read.deadline_s for read, _ in batch)
-        wait_until_s, responses = now_s + min(SHARED_WAIT_S_MAX, (deadline_s - now_s) / 4), dict[int, bytes]()
+    async def _serve_batch(self, batch: dict[Read, Query], consistency: Consistency) -> None:
+        reads, queries = [*batch], [*batch.values()]
+        attempt = Attempt(consistency, max([read.deadline_s for read in reads]))
+        results, waiting = await self._read_final(queries, attempt)
+        if waiting:
+            self._serve_after_wait([reads[item] for item in waiting], [queries[item] for item in waiting], consistency)
+        for item, read in enumerate(reads):
+            if item in results:
+                read.finish(results[item])
+            elif read.is_pending:
+                read.continue_with(self._read_slowly(queries[item], consistency, read.deadline_s))
+
+    def _serve_after_wait(self, reads: list[Read], queries: list[Query], consistency: Consistency) -> None:
+        now_s, deadline_s = asyncio.get_running_loop().time(), min(read.deadline_s for read in reads)
+        attempt = Attempt(CURRENT_STATE, deadline_s, now_s + min(SHARED_WAIT_S_MAX, (deadline_s - now_s) / 4))
+        results = dict[int, ReadResult]()
 
         async def read_all() -> None:
-            responses.update((await self._read_final(queries, CURRENT_STATE, deadline_s, wait_until_s))[0])
+            results.update((await self._read_final(queries, attempt))[0])
 
         task = start_shared_task(read_all())
 
-        async def finish(index: int) -> bytes:
+        async def finish(item: int) -> bytes:
             try:
                 await join_shared_task(task)
             except CallFailed:  # The cause may be another read, or its deadline.
-                responses.clear()
-            return responses.get(index) or await self._leave(*batch[index])
+                results.clear()
+            if isinstance(result := results.get(item), bytes):
+                return result
+            return await self._read_slowly(queries[item], consistency, reads[item].deadline_s)
 
-        for index, (read, _) in enumerate(batch):
-            read.continue_with(finish(index))
+        for item, read in enumerate(reads):
+            read.continue_with(finish(item))
 
-    async def _read_final(
-        self, queries: list[Query], consistency: Consistency, deadline_s: float, wait_until_s: float
-    ) -> tuple[dict[int, bytes], list[int]]:
-        """Return the responses by index, and the indexes of the queries whose times are not final."""
-        ids, epoch = ids_to_words([query.account for query in queries]), self._replica.placement_epoch
-        until_ns = np.array([query.until_ns for query in queries], np.uint64)
-        accounts = await read_final_accounts(self._replica, ids, until_ns, consistency, deadline_s, wait_until_s)
-        is_final = accounts.is_final.tolist()
-        indexes = [index for index, row in enumerate(accounts.known.rows.tolist()) if row >= 0 and is_final[index]]
-        waiting = [index for index in range(len(queries)) if not is_final[index]]
-        if not indexes or not await self._statements.catch_up(accounts.log_index):
-            return {}, waiting
-        if len(indexes) < len(queries):
-            queries, accounts = [queries[index] for index in indexes], accounts.select(np.array(indexes))
-        responses = await self._read_together(queries, accounts, consistency, deadline_s)
-        if self._replica.placement_epoch != epoch:  # A cutover during the read may have left responses incomplete.
-            return {}, []
-        return {indexes[item]: response for item, response in responses.items()}, waiting
+    async def _read_slowly(self, query: Query, consistency: Consistency, deadline_s: float) -> bytes:
+        with self._statements.admit_slow_read():
+            results, _ = await self._read_final([query], Attempt(consistency, deadline_s, is_slow=True))
+        if isinstance(result := results[0], Fault):
+            raise CallFailed(result)
+        return result
 
-    async def _leave(self, read: Read, request: Request) -> bytes:
-        return (await self._read_alone(request, read.deadline_s, get_snapshot_ns(read))).SerializeToString()
+    async def _read_final(self, queries: list[Query], attempt: Attempt) -> tuple[dict[int, ReadResult], list[int]]:
+        """Return the results by index, and the indexes of the queries whose times are not final."""
+        replica = self._replica
+        accounts = await read_final_accounts(replica, queries, attempt)
+        results = self._find_missing_accounts(queries, accounts)
+        waiting = [item for item in accounts.waiting if item not in results]
+        items = [item for item in range(len(queries)) if item not in results and item not in waiting]
+        if items and await self._statements.cover(accounts, attempt):
+            responses = await self._read([queries[item] for item in items], accounts.select(items), attempt)
+            for index, response in responses.items():
+                results[items[index]] = response
+            if replica.machine.ledger_state.reshard_view is not None:
+                # A cutover during the read may have hidden the entries of an account that it moved.
+                rows = replica.machine.ledger_state.locate_accounts(accounts.ids)
+                accounts.rows[rows < -1] = -2
+                results |= self._find_missing_accounts(queries, accounts)
+        return results, waiting
+
+    def _find_missing_accounts(self, queries: list[Query], accounts: FinalAccounts) -> dict[int, ReadResult]:
+        """Return a fault for each query whose account is unknown, hidden from the caller, or in another group."""
+        faults: dict[int, ReadResult] = {}
+        for item, row in enumerate(accounts.rows.tolist()):
+            account, ledgers = queries[item].account, queries[item].visible_ledgers
+            is_hidden = ledgers and (accounts.get_ledger(item) not in ledgers or accounts.ids[item, 0] == ALL_ONES)
+            if account == NO_ID or (row >= 0 and not is_hidden):
+                continue
+            state = self._replica.machine.ledger_state
+            # A bucket of a hidden account must look like any other id that this group does not own.
+            is_home = state.tables.slot_is_ours[state.compute_slots(accounts.ids)[item]] if ledgers else row == -1
+            faults[item] = (
+                account_not_found_fault(account) if is_home else placed_elsewhere_fault(state.group, "account")
+            )
+        return faults
 
 
 def plan_jobs(items: Iterable[tuple[int, int, Key]]) -> Iterator[tuple[list[int], int, Key]]:
     """Group (index, rows to read, key) triples by their last two values, into jobs of about `JOB_ROWS_MAX` rows."""
-    indexes_by_kind = defaultdict[tuple[int, Key], list[int]](list)
+    indexes_by_kind: dict[tuple[int, Key], list[int]] = {}
     for index, depth, key in items:
-        indexes_by_kind[depth, key].append(index)
+        indexes_by_kind.setdefault((depth, key), []).append(index)
     for (depth, key), indexes in indexes_by_kind.items():
         count = max(1, JOB_ROWS_MAX // depth)
         for first in range(0, len(indexes), count):

@@ -9,23 +9,25 @@ that moved nothing. A search at *depth* d works as follows:
 4. Sort the candidates, and cut them off after the d-th entry of either list. No entry is missing before that cut.
 
 The work per account is bounded, because a batch may run on the event loop. An account that needs more work, or needs
-cold history, is *abandoned*. The caller then reads it alone with `TransferSearcher` or `StatementReader`.
+cold history, is *abandoned*. A slow read then uses `TransferSearcher` or `StatementReader`.
 """
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import DEBIT, LAST_WORD, OPEN, Kind, Words, extract_kinds
+from engine.core.formats.records import DEBIT, LAST_WORD, OPEN, TIMESTAMP, Kind, Words, extract_kinds
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel import reservations
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.storage.journal.journal import Journal
+from engine.storage.journal.row_reader import RowBuffers
 from engine.storage.views import run as run_format
 from engine.storage.views.entry_loops import (
     CANDIDATE_WORDS,
@@ -48,9 +50,11 @@ from engine.storage.views.query_types import ViewsProgress, ViewsSnapshot
 from engine.storage.views.run_list import ViewRunInfo
 from engine.storage.views.run_store import CACHED_RUNS_MAX, ViewRunReader
 from engine.storage.views.search_index import ACCOUNT_SALT
-from engine.storage.views.transfer_search import TransferSearchQuery, iterate_segments, match_rows
+from engine.storage.views.transfer_search import SearchSortKey, TransferSearchQuery, iterate_segments, match_rows
 
 Mask = npt.NDArray[np.bool_]
+PageSlices: TypeAlias = dict[int, tuple[slice, SearchSortKey | None]]
+"""The rows of each query's page by the query's index, and the sort key after which any further page starts."""
 
 FIRST_DEPTH_MAX: Final = 64
 """The depth at which a long page is tried first, because most accounts have fewer entries than a page holds."""
@@ -68,6 +72,7 @@ class RowSource(Enum):
 
     TRANSFERS = auto()
     MOVEMENTS = auto()
+    WITHOUT_MOVEMENTS = auto()
     OPEN_RESERVATIONS = auto()
     """These come from one scan of the reservation table. Reservations that open or end meanwhile may be included."""
 
@@ -95,11 +100,22 @@ class AccountRows(NamedTuple):
     covered: ViewsProgress
     are_movements: bool
     """Whether all rows come from the lists of movements, which have no refusal and no hash collision."""
+    stored: RowBuffers
+    """All candidates as the journal stores them. They have their details unless the source is `MOVEMENTS`."""
+    stored_indexes: I64Array
+    """The index of each row in `stored`. Shape (m,)."""
+
+    def copy_stored(self, part: slice) -> RowBuffers:
+        """Return a copy of some rows with their details, so that a lookup need not read the journal again."""
+        indexes = self.stored_indexes[part]
+        return RowBuffers(*[column.take(indexes, 0) for column in self.stored])
 
     def select(self, is_kept: Mask) -> "AccountRows":
         """Return the rows that a mask keeps."""
         columns = self.items[is_kept], self.rows.compress(is_kept, axis=0), self.positions[is_kept]
-        return AccountRows(*columns, self.is_complete, self.covered, self.are_movements)
+        return AccountRows(
+            *columns, self.is_complete, self.covered, self.are_movements, self.stored, self.stored_indexes[is_kept]
+        )
 
     def filter(self, query: TransferSearchQuery, account_ids: Words) -> "AccountRows":
         """Return the rows that match a filter without a reference or metadata, given each query's account."""
@@ -113,20 +129,29 @@ class AccountRows(NamedTuple):
         is_debit: Mask = names_debit != (extract_kinds(self.rows[:, LAST_WORD]) == Kind.REVERSE.value)
         return is_debit
 
-    def cut_pages(self, limits: Sequence[int]) -> tuple[dict[int, tuple[slice, bool]], "AccountRows"]:
-        """Return each query's page as a slice and whether more rows follow, and the rows of all those pages.
+    def cut_pages(self, limits: Sequence[int]) -> tuple[PageSlices, "AccountRows"]:
+        """Return the queries' pages, and the rows of all those pages.
 
         A query has no page if the rows neither exceed its limit nor complete its range.
         """
-        starts, is_kept = self.items.searchsorted(np.arange(len(limits) + 1)).tolist(), np.zeros(len(self.items), bool)
-        pages, kept_count = {}, 0
+        pages: PageSlices = {}
+        items, dropped, end, kept_count = self.items.data, [], 0, 0
         for item, (limit, is_complete) in enumerate(zip(limits, self.is_complete.tolist(), strict=True)):
-            count = starts[item + 1] - starts[item]
-            if is_complete or count > limit:
-                length = min(count, limit)
-                is_kept[starts[item] : starts[item] + length] = True
-                pages[item], kept_count = (slice(kept_count, kept_count + length), count > limit), kept_count + length
-        return pages, self if kept_count == len(is_kept) else self.select(is_kept)
+            start, end, length = end, bisect_right(items, item, end), 0
+            if end - start > limit:
+                length, last = limit, start + limit - 1
+                cursor = self.rows.item(last, TIMESTAMP), self.positions.item(last)
+                pages[item] = slice(kept_count, kept_count + length), cursor
+            elif is_complete:
+                length = end - start
+                pages[item] = slice(kept_count, kept_count + length), None
+            dropped += [*range(start + length, end)]
+            kept_count += length
+        if not dropped:
+            return pages, self
+        is_kept = np.ones(end, np.bool_)
+        is_kept[dropped] = False
+        return pages, self.select(is_kept)
 
 
 def have_plain_history(ledger_state: LedgerState, ids: Words) -> Mask:
@@ -156,19 +181,22 @@ class AccountPageReader:
         if self._snapshot.runs.unindexed:
             is_served[:] = False
         first_ns, last_ns = fill_queries(*ranges, is_served, seed, queries)
+        if source is RowSource.WITHOUT_MOVEMENTS:
+            queries[:, MOVEMENTS] = LOW_32_MASK  # No account has this row.
         if source is RowSource.OPEN_RESERVATIONS:
             candidates = self._collect_reservations(queries, flip)
         else:
             candidates = self._collect(queries, int(first_ns), int(last_ns), depth, flip, source)
         positions, is_complete = candidates[:, POSITION] ^ flip, np.empty(len(queries), np.bool_)
-        rows = self._journal.rows_at(positions)
-        scratch, order, items = (np.empty(len(queries) + len(rows), np.int64) for _ in range(3))
+        stored = self._journal.read(positions, with_details=source is not RowSource.MOVEMENTS)
+        rows, (scratch, order, items) = stored.rows.copy(), np.empty((3, len(queries) + len(positions)), np.int64)
         count, search_count = order_candidates(
             queries, candidates, rows, flip, depth, scratch, order, items, is_complete
         )
-        columns = items[:count], rows.take(order[:count], 0), positions.take(order[:count])
+        order = order[:count]
+        columns = items[:count], rows.take(order, 0), positions.take(order)
         are_movements = not search_count and source is not RowSource.OPEN_RESERVATIONS
-        return AccountRows(*columns, is_complete, self._snapshot.covered, are_movements)
+        return AccountRows(*columns, is_complete, self._snapshot.covered, are_movements, stored, order)
 
     def _collect_reservations(self, queries: Words, flip: np.uint64) -> Words:
         """Do the work of `_collect` for all open reservations of the accounts."""
@@ -198,7 +226,9 @@ class AccountPageReader:
             times = np.uint64(first_ns), np.uint64(last_ns)
             if is_exhausted := segment_count >= CACHED_RUNS_MAX:  # Treat all remaining segments as one.
                 times = (ZERO, times[1]) if flip else (times[0], ALL_ONES)
-            if not count_wanted(queries, candidates, flip, *times, depth, source is RowSource.TRANSFERS, wanted_counts):
+            if not count_wanted(
+                queries, candidates, flip, *times, depth, source is not RowSource.MOVEMENTS, wanted_counts
+            ):
                 break
             if is_exhausted or (run is not None and run.first_position < self._journal.hot_start.position):
                 queries[wanted_counts[:, MOVEMENTS] > 0, IS_SERVED] = False

@@ -22,7 +22,7 @@ from engine.storage.views.query_types import (
     ViewsSnapshot,
     encode_side_totals,
 )
-from engine.storage.views.statements import StatementReader, fill_running_totals
+from engine.storage.views.statements import StatementReader, fill_running_totals, subtract_amounts
 
 UNDONE_ENTRIES_MAX: Final = 1 << 14
 """Maximum number of one account's entries that a short job subtracts, in addition to one per point."""
@@ -62,13 +62,6 @@ class PastTotals(NamedTuple):
     def allocate(cls, count: int) -> "PastTotals":
         """Return the totals of `count` points, none of which is computed."""
         return cls(np.zeros((count, 4), np.uint64), np.zeros(count, np.bool_), np.zeros(count, np.bool_))
-
-
-def subtract_amounts(minuends: Words, subtrahends: Words) -> Words:
-    """Subtract 128-bit amounts modulo 2^128. Each pair of columns holds a low and a high word."""
-    differences = minuends - subtrahends
-    differences[:, 1::2] -= minuends[:, ::2] < subtrahends[:, ::2]
-    return differences
 
 
 def compute_fresh_totals(

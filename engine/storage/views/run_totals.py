@@ -19,9 +19,9 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.range_reader import read_in_steps
 from engine.storage.journal.row_reader import Mask
 from engine.storage.read_ahead import read_ahead
-from engine.storage.views.past_totals import subtract_amounts
 from engine.storage.views.run import SUMMED_ENTRIES_MIN, RunSection, RunSections, U32Array
 from engine.storage.views.run_list import ViewRunInfo
+from engine.storage.views.statements import subtract_amounts
 
 ACCOUNTS_PER_STEP: Final = 1 << 12
 _PREFETCH_DISTANCE: Final = 24

@@ -111,6 +111,29 @@ def fill_running_totals(total: U64Array, rows: Words, is_debit: npt.NDArray[np.b
             sums[line, word] = total[word]
 
 
+def subtract_amounts(minuends: Words, subtrahends: Words) -> Words:
+    """Subtract 128-bit amounts modulo 2^128. Each pair of columns holds a low and a high word."""
+    differences = minuends - subtrahends
+    differences[:, 1::2] -= minuends[:, ::2] < subtrahends[:, ::2]
+    return differences
+
+
+def fill_page_totals(
+    total: U64Array, rows: Words, is_debit: npt.NDArray[np.bool_], sums: Words, *, newest_first: bool
+) -> None:
+    """Do the work of `fill_running_totals` for a page in either direction, and advance `total` to the next page.
+
+    If the newest line comes first, `total` holds the closing totals.
+    """
+    if not newest_first:
+        fill_running_totals(total, rows, is_debit, sums)
+        return
+    later_totals = np.zeros((len(rows) + 1, 4), np.uint64)
+    fill_running_totals(np.zeros(4, np.uint64), rows, is_debit, later_totals[1:])
+    totals = subtract_amounts(total[None], later_totals)
+    sums[:], total[:] = totals[:-1], totals[-1]
+
+
 def read_lines(journal: Journal, first_position: int, entries: U32Array, basis: StatementBasis) -> StatementLines:
     """Read from the journal the statement lines that an account's index `entries` point to.
 
@@ -289,16 +312,7 @@ class StatementReader:
             end_position = min(end_position, cursor.end_position)
         start_key = (cursor.time_ns, cursor.position) if cursor else (query.from_ns, -1)
         lines = self._collect_lines(query, _TIME_BASES[query.basis], start_key, end_position)
-        has_more = len(lines.positions) > query.limit
-        lines = lines.first(query.limit)
-        sums = np.empty((len(lines.positions), 4), np.uint64)
-        fill_running_totals(encode_side_totals(opening_totals), lines.rows, lines.debited, sums)
-        next_cursor = None
-        if has_more:
-            next_cursor = StatementCursor(
-                int(lines.times[-1]), int(lines.positions[-1]), end_position, decode_side_totals(sums[-1])
-            )
-        return StatementPage(lines.rows, lines.positions, lines.debited, sums, next_cursor, self._snapshot.covered)
+        return self._build_page(query.limit, lines, opening_totals, end_position, newest_first=False)
 
     def read_page_backwards(self, query: StatementQuery) -> StatementPage:
         """Return one page of an account's statement with the newest line first, and with running totals.
@@ -310,17 +324,18 @@ class StatementReader:
         end_position = min(end_position, cursor.end_position) if cursor else end_position
         end_key = (cursor.time_ns, cursor.position) if cursor else (query.to_ns, 0)
         lines = self._collect_earlier_lines(query, _TIME_BASES[query.basis], end_key, end_position)
-        has_more, lines = len(lines.positions) > query.limit, lines.last(query.limit)
-        sums, page_totals = np.empty((len(lines.positions), 4), np.uint64), np.zeros(4, np.uint64)
-        fill_running_totals(page_totals, lines.rows, lines.debited, sums)
-        sides = zip(closing, decode_side_totals(page_totals), strict=True)
-        opening = SideTotals(*((total - on_page) % (1 << 128) for total, on_page in sides))
-        fill_running_totals(encode_side_totals(opening), lines.rows, lines.debited, sums)
-        next_cursor = None
-        if has_more:
-            next_cursor = StatementCursor(int(lines.times[0]), int(lines.positions[0]), end_position, opening)
-        rows, positions, debited, _ = StatementLines._make(values[::-1].copy() for values in lines)
-        return StatementPage(rows, positions, debited, sums[::-1].copy(), next_cursor, self._snapshot.covered)
+        lines = StatementLines._make(values[::-1].copy() for values in lines)
+        return self._build_page(query.limit, lines, closing, end_position, newest_first=True)
+
+    def _build_page(
+        self, limit: int, lines: StatementLines, start: SideTotals, end_position: int, *, newest_first: bool
+    ) -> StatementPage:
+        (rows, positions, debited, times), total, next_cursor = lines.first(limit), encode_side_totals(start), None
+        sums = np.empty((len(rows), 4), np.uint64)
+        fill_page_totals(total, rows, debited, sums, newest_first=newest_first)
+        if len(lines.rows) > limit:
+            next_cursor = StatementCursor(int(times[-1]), int(positions[-1]), end_position, decode_side_totals(total))
+        return StatementPage(rows, positions, debited, sums, next_cursor, self._snapshot.covered)
 
     def _position_at(self, time_ns: int) -> int:
         """Return the journal position after all indexed rows whose timestamp is before `time_ns`."""

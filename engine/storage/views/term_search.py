@@ -48,9 +48,10 @@ class TermMatches(NamedTuple):
     """The rows with booking times and the callers' references. Shape (m, 16)."""
     positions: U64Array
     indexes: dict[int, list[int]]
-    """The indexes of each search's matches in `rows`, in booking order. A search without a result is omitted."""
-    first_dependent: int
-    """The rows from this index on match only if the caller confirms that they inherit the reference."""
+    """The indexes of each search's matches in `rows`, in booking order. A search without a result is omitted.
+
+    The caller must confirm that the dependent transfers without a reference inherit the search's reference.
+    """
 
 
 class _Entry(NamedTuple):
@@ -103,7 +104,7 @@ class TermSearcher:
             if item in matches and has_pairs and (index >= first_dependent or (has_reference and entry.is_reported)):
                 matches[item][entry._replace(is_reported=True)] = index  # Two terms can lead to the same row.
         indexes = {item: [index for _, index in sorted(entries.items())] for item, entries in matches.items()}
-        return TermMatches(rows, positions, indexes, first_dependent)
+        return TermMatches(rows, positions, indexes)
 
     def _look_up_searches(self, searches: Sequence[SearchTerms]) -> dict[int, list[_Entry]]:
         entries = dict[int, list[_Entry]]()

@@ -307,7 +307,7 @@ async def test_concurrent_post_transfer_balance_lookups_on_one_group_are_served_
     server, bank, _, shop = await servers.accounts("node")
     batch = [pay(bank, shop, 5), pay(bank, shop, 9, kind=transfers.TRANSFER_KIND_RESERVE), pay(shop, bank, 2)]
     await server.post(*batch)
-    monkeypatch.setattr(PostingServicer, "_read_receipt_alone", None)
+    monkeypatch.setattr(PostingServicer, "_read", None)
     requests = (api.GetTransferBalancesRequest(ids=[transfer.id]) for transfer in batch)
     responses = await asyncio.gather(
         *(server.posting.GetTransferBalances(request, timeout=CALL_S) for request in requests)

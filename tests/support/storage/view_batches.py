@@ -34,9 +34,9 @@ def check_account_rows(views, machine, random):
         assert found_keys
         pages, lines = found.cut_pages([limit] * len(cases))
         for item, (_, _, keys) in enumerate(cases):
-            expected, (page, has_more) = sorted(keys, reverse=newest_first), pages[item]
+            expected, (page, cursor) = sorted(keys, reverse=newest_first), pages[item]
             assert lines.positions[page].tolist() == [position for _, position in expected[:limit]]
-            assert has_more == (len(expected) > limit)
+            assert cursor == (expected[limit - 1] if len(expected) > limit else None)
             start, end = found.items.searchsorted([item, item + 1])  # A filter may need the rows beyond the page too.
             assert found_keys[start:end] == expected[: end - start]
 
