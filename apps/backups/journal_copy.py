@@ -26,6 +26,8 @@ from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
 from engine.storage.archive.tail import TailRecord, log_progress
 from engine.storage.archive.writer import ArchiveWriter, GroupArchiveWriter, build_diverged_error
+from engine.storage.journal.block_span import scan_blocks
+from engine.storage.journal.pages import JournalCopyCursor
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -332,9 +334,9 @@ class JournalCopier:
         writer.discard_partial_block()
         if not writer.cursor.log_index and not self._copies_cold:
             await self._refer_to_cold_objects(address, group, writer)
-        page = await self._prefetch_page(address, group, writer, 0, until_index)
+        page = await self._prefetch_page(address, group, writer.cursor, until_index)
         while page.blocks:
-            next_page = self._prefetch_page(address, group, writer, len(page.blocks), until_index)
+            next_page = self._prefetch_page(address, group, _advance_cursor(writer.cursor, page.blocks), until_index)
             try:
                 await asyncio.to_thread(writer.add, page.blocks)
                 page = await next_page
@@ -365,19 +367,15 @@ class JournalCopier:
             request.position, request.after_log_index = objects[-1].end
 
     def _prefetch_page(
-        self, address: str, group: int, writer: GroupArchiveWriter, pending_bytes: int, until_index: int
+        self, address: str, group: int, offset: JournalCopyCursor, until_index: int
     ) -> "asyncio.Future[_JournalPage]":
-        """Start fetching the next journal page from a replica.
-
-        The page begins `pending_bytes` after the end of the archive, because those bytes are about to be written.
-        """
-        offset = writer.cursor
+        """Start fetching the journal page after `offset` from a replica."""
         request = ReadJournalRequest(
             cluster_id=self._cluster_id,
             group=group,
             after_log_index=offset.log_index,
             position=offset.position,
-            skip_bytes=offset.skip_bytes + pending_bytes,
+            skip_bytes=offset.skip_bytes,
             until_log_index=until_index,
         )
         return asyncio.ensure_future(self._fetch_page(address, group, request))
@@ -397,6 +395,13 @@ class JournalCopier:
 
     def _call_read_journal(self, address: str, group: int, request: ReadJournalRequest) -> Coroutine[None, None, bytes]:
         return self._clients[group].call_replica(address, READ_JOURNAL, request.SerializeToString(), PAGE_TIMEOUT_S)
+
+
+def _advance_cursor(cursor: JournalCopyCursor, page: memoryview) -> JournalCopyCursor:
+    """Return the cursor after an unverified page. It names a block if it can, because skipped bytes are read again."""
+    if cursor.skip_bytes or not (span := scan_blocks(page)) or min(span.log_indexes[-1], span.end_position) < 0:
+        return cursor._replace(skip_bytes=cursor.skip_bytes + len(page))
+    return JournalCopyCursor(span.log_indexes.item(-1), span.end_position, len(page) - len(span.data))
 
 
 def _build_unreachable_error(problem: str) -> EngineStopped:

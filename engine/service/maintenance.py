@@ -14,6 +14,7 @@ from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.rpc.faults import CallFailed
 from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep
 from engine.service.health_monitors import QuorumMonitor
+from engine.service.pack_permit import PackPermit
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
 
@@ -38,6 +39,7 @@ class Maintenance:
         self._quorum_monitor = QuorumMonitor(
             replica.log, replica.identity.group, replica.members.peers, self._loop.time
         )
+        self._pack_permit = PackPermit(replica)
         self._task: asyncio.Task[None] | None = None
         self._initial_settings_task: asyncio.Task[None] | None = None
 
@@ -90,6 +92,7 @@ class Maintenance:
             self._quorum_monitor.check()
             self.ensure_settings()
             self._expire_due()
+            self._pack_permit.check(self._loop.time())
             self._on_tick()
             replica.batcher.fail_overdue(
                 RECORD_WAIT_S_MAX if replica.leads_log or replica.is_stopping else EX_LEADER_PROPOSAL_TIMEOUT_S

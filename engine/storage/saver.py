@@ -95,7 +95,8 @@ class Saver:
         store, checkpoints, stored_runs = self._store, self._checkpoints, self._ids.stored_runs
         head, unsaved_bytes = self._writer.head, self._writer.unsaved_bytes
         is_map_nearly_full = store.is_map_nearly_full  # The remaining space is reserved for journal blocks.
-        if checkpoints.is_due(self._ledger_state) and not is_map_nearly_full:
+        self._ids.limit_backlog(head.log_index)
+        if checkpoints.is_due(self._ledger_state, head.log_index) and not is_map_nearly_full:
             checkpoints.begin(self._ledger_state)
         checkpoints.continue_copy(self._ledger_state, head, CHUNKS_COPIED_PER_SAVE)
         checkpoints.queue_for_writing()

@@ -25,8 +25,8 @@ import lmdb
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.core.formats.records import Words
+from engine.core.formats.log_record import RecordKind
+from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.host.paths import is_dir
@@ -40,8 +40,8 @@ from engine.storage.environment import (
     write_transaction,
 )
 from engine.storage.ids.run_store import IdRunStore
-from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA, decode_block
-from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.block import EXTRA_SIZE_BYTES, NO_EXTRA
+from engine.storage.journal.block_span import BlockSpan, join_blocks
 from engine.storage.journal.journal import (
     Journal,
     JournalHead,
@@ -51,6 +51,7 @@ from engine.storage.journal.journal import (
     write_head,
     write_origin,
 )
+from engine.storage.journal.packs import enables_packs
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.padding import GapPadding
@@ -111,6 +112,7 @@ sixteenth of the map's size.
 """
 DISK_BYTES_SPARE: Final = 256 << 20
 _SPARE_DIVISOR: Final = 16
+USES_PACKS_KEY: Final = b"uses packs"
 
 
 class StoreRole(NamedTuple):
@@ -166,6 +168,9 @@ class Store:
             self.account_metadata = AccountMetadataStore(self.environment, folder)
             self.runs = IdRunStore(self.environment, self.state, folder)
             self.padding = GapPadding(self.environment)
+            with self.environment.begin(db=self.state) as transaction:
+                self.uses_packs = transaction.get(USES_PACKS_KEY) is not None
+                """Whether the journal has a block that allows packs (`engine.storage.journal.packs.enables_packs`)."""
 
     def head(self) -> JournalHead:
         """Return the end of the journal on disk: its last log index, next position and last block's hash."""
@@ -201,7 +206,10 @@ class Store:
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append journal blocks, with their transfer descriptions and account metadata, in the caller's transaction."""
-        self.journal.append(transaction, blocks)
+        if not self.uses_packs and any(map(enables_packs, join_blocks(block.data for block in blocks))):
+            transaction.put(USES_PACKS_KEY, b"", db=self.state)
+            self.uses_packs = True
+        self.journal.append(transaction, blocks, uses_packs=self.uses_packs)
         blocks_with_payload = [block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA]
         self.texts.save(transaction, blocks_with_payload)
         self.account_metadata.save(transaction, blocks_with_payload)
@@ -221,16 +229,26 @@ class Store:
             head = JournalHead(last.log_index, last.term, last.end_position, last.hash)
             self.append_archived([block for span in spans for block in span.packed_blocks()], head)
 
+    def _note_archived(self, span: BlockSpan) -> None:
+        """Update the texts and the catalog of cold history in memory, as applying these blocks would."""
+        command_rows = np.flatnonzero(extract_kinds(span.rows[:, LAST_WORD]) >= Kind.CREATE_ACCOUNT)
+        is_wanted = np.isin(span.kinds, (RecordKind.COLD, RecordKind.TEXTS))
+        is_wanted[span.row_starts.searchsorted(command_rows, "right") - 1] = True
+        indexes = np.flatnonzero(is_wanted)
+        for index, kind, extra in zip(
+            indexes.tolist(), span.kinds[indexes].tolist(), span.extras(indexes), strict=True
+        ):
+            if kind == RecordKind.TEXTS:
+                self.texts.add_payload(extra)
+            elif kind == RecordKind.COLD:
+                self.cold.apply(span.log_indexes.item(index), extra)
+            elif self.texts.has_any and kind == RecordKind.EVENTS:
+                self.note_applied_rows(span.rows[span.row_starts[index] : span.row_starts[index + 1]])
+
     def append_archived(self, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
         """Write journal blocks that no state machine has applied to this store, and the journal's new end."""
-        for packed_block in blocks:
-            kind = read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:])
-            if kind == RecordKind.COLD:
-                self.cold.apply(packed_block.log_index, decode_block(packed_block.data).extra)
-            elif kind == RecordKind.TEXTS:
-                self.texts.add_payload(decode_block(packed_block.data).extra)
-            elif self.texts.has_any and kind == RecordKind.EVENTS:
-                self.note_applied_rows(decode_block(packed_block.data).rows)
+        for span in join_blocks(block.data for block in blocks):
+            self._note_archived(span)
         self.begin_save()
         with write_transaction(self.environment, self.folder) as transaction:
             self.append(transaction, blocks)

@@ -81,7 +81,13 @@ class JournalServicer:
         store = self._replica.machine.store
         if request.list_cold and store.cold_storage is not None and store.cold.hot_start.position:
             after, settings = Boundary(request.position, request.after_log_index), self._replica.settings()
-            list_page = partial(list_cold_objects, after=after, settings=settings, storage=store.cold_storage.config)
+            list_page = partial(
+                list_cold_objects,
+                after=after,
+                settings=settings,
+                storage=store.cold_storage.config,
+                uses_packs=store.uses_packs,
+            )
             page = await self._feed.run_on_journal(list_page)
             return ReadJournalResponse(cold_objects=msgspec.msgpack.encode(page)).SerializeToString()
         loop, deadline = asyncio.get_running_loop(), deadline_s(context, self._default_timeout_s)

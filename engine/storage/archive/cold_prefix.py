@@ -55,9 +55,13 @@ class ColdPrefix(msgspec.Struct, frozen=True):
     cutovers: tuple[tuple[SlotCutover, int], ...] = ()
     """The resharding cutovers among the cold blocks, each with its block's timestamp."""
     storage: ColdHistoryConfig | None = None
+    uses_packs: bool = False
+    """Whether the journal allows packs. The block that enabled them may be cold."""
 
 
-def list_cold_objects(journal: Journal, after: Boundary, settings: Settings, storage: ColdHistoryConfig) -> ColdPrefix:
+def list_cold_objects(
+    journal: Journal, after: Boundary, settings: Settings, storage: ColdHistoryConfig, uses_packs: bool = False
+) -> ColdPrefix:
     """Return the page of a replica's cold prefix that follows `after`. This fetches nothing from cold storage.
 
     The prefix ends with the last object that this replica has dropped, because it has read those back from `storage`.
@@ -81,7 +85,7 @@ def list_cold_objects(journal: Journal, after: Boundary, settings: Settings, sto
     )
     if not storage.location.startswith(S3_SCHEME):
         storage = msgspec.structs.replace(storage, location=str(Path(storage.location).absolute()))
-    return ColdPrefix(tuple(objects.values()), last_hash, changes[0].header.timestamp_ns, cutovers, storage)
+    return ColdPrefix(tuple(objects.values()), last_hash, changes[0].header.timestamp_ns, cutovers, storage, uses_packs)
 
 
 def write_prefix(archive: Path, group: int, prefix: ColdPrefix) -> ColdReference:

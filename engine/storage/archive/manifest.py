@@ -4,7 +4,7 @@
     The manifest, which is replaced atomically. Data that it does not list is ignored. Copy it last when copying an
     archive.
 ``group-N/blocks-000001`` and so on
-    The journal of group N: its blocks in sequence, exactly as in the store. Only the last file grows.
+    The journal of group N: its blocks and packs in sequence (`block_files.py`). Only the last file grows.
 ``group-N/cold-objects`` and ``cold-history.yml``
     The objects that precede the group's first block file, and their location (`cold_prefix.py`). A complete archive
     has neither file.
@@ -85,6 +85,8 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """For a group that resharding added, the time of the cutover that gave it accounts."""
     cold: ColdReference | None = None
     """The cold blocks that precede `parts`, if there are any. `ahead` omits their spans."""
+    uses_packs: bool = False
+    """Whether the files may hold packs (`engine.storage.journal.packs.enables_packs`)."""
 
 
 class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -10,12 +10,13 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.log_record import RecordKind, read_encoded_marks, read_record_kind
+from engine.core.formats.log_record import read_encoded_marks, read_record_kind
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.formatting import NS_PER_US, format_timestamp
 from engine.storage.archive.block_files import read_file_span
+from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import fetch_cold_spans, read_prefix
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
 from engine.storage.archive.partial_commits import OpenPartialCommits, mask_partial_commits
@@ -24,7 +25,6 @@ from engine.storage.journal.block import (
     BlockDamaged,
     BlockHeader,
     check_block,
-    decode_block,
 )
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.journal import JournalHead
@@ -37,11 +37,6 @@ _USE_ANOTHER_COPY: Final = "use another copy of the archive"
 def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
     """Yield the blocks of `read_spans` one by one."""
     return _split_spans(read_spans(archive, group, until_ns))
-
-
-def read_held_blocks(archive: Path, group: ArchivedGroup) -> BlockIterator:
-    """Yield the blocks of `read_held_spans` one by one."""
-    return _split_spans(read_held_spans(archive, group))
 
 
 def _split_spans(spans: Iterable[BlockSpan]) -> BlockIterator:
@@ -73,15 +68,21 @@ def read_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None)
 
 def read_held_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Iterator[BlockSpan]:
     """Yield the blocks of `read_spans` that follow any cold prefix. Raises `EngineStopped(DATA_DAMAGED)`."""
+    return (span for span, _ in _read_files(archive, group, until_ns))
+
+
+def _read_files(archive: Path, group: ArchivedGroup, until_ns: int | None) -> Iterator[tuple[BlockSpan, int]]:
+    """Yield the spans of `read_held_spans`, each with the number of bytes that were read for it."""
     previous_head, previous_ns = _head_before_files(group), 0
     for block_file in group.parts:
         path, offset = group_folder(archive, group.group) / block_file.name, 0
         try:
             while offset < block_file.bytes:
+                start = offset
                 unverified, offset = _read_span(path, offset, block_file, previous_head)
                 for span in verify_next_span(unverified, previous_head, path):
                     if wanted := span.until(until_ns):
-                        yield wanted
+                        yield wanted, offset - start
                     if len(wanted) < len(span):
                         return
                     previous_head, previous_ns = head_after_block(span.last_header), span.timestamps_ns.item(-1)
@@ -99,24 +100,6 @@ def read_held_spans(archive: Path, group: ArchivedGroup, until_ns: int | None = 
 def _head_before_files(group: ArchivedGroup) -> JournalHead:
     cold = group.cold
     return JournalHead() if cold is None else JournalHead(cold.log_index, 0, cold.position, bytes.fromhex(cold.hash))
-
-
-def find_inconsistent_span(data: bytes | memoryview, header: BlockHeader) -> tuple[int, int] | None:
-    """Return the time span to which a restore would be inconsistent because of this journal block, or None.
-
-    The span runs from the block's time to the later time of another group's record that the block depends on. There is
-    no such span if the groups' clocks are within seconds of each other (`engine.service.writing.clock`).
-    """
-    steps = decode_block_steps(decode_block(data)) if header.extra_bytes else None
-    remote_ns = 0 if steps is None else int(read_remote_times(steps).max(initial=0))
-    return (header.timestamp_ns, remote_ns) if remote_ns > header.timestamp_ns else None
-
-
-def list_inconsistent_periods(span: BlockSpan) -> list[tuple[int, int]]:
-    """Return the results of `find_inconsistent_span` for many blocks."""
-    indexes = np.flatnonzero(span.kinds == RecordKind.STEPS).tolist()
-    periods = (find_inconsistent_span(bytes(span.encoded(index)), span.header(index)) for index in indexes)
-    return [period for period in periods if period is not None]
 
 
 def _require_consistent_at(span: BlockSpan, time_ns: int) -> None:
@@ -246,19 +229,19 @@ class ArchivedJournalReader:
             self._file_index, self._offset = self._file_index + 1, 0
         if self._file_index >= len(parts) or self._offset >= parts[self._file_index].bytes:
             return None
-        span, self._offset = self._read(parts[self._file_index], self._offset, SPAN_BYTES)
+        span, self._offset = self._read(parts[self._file_index], self._offset, SPAN_BYTES, self._log_index)
         return span
 
     def _can_leave(self, part: BlockFile, next_part: BlockFile) -> bool:
         """Return whether the current file is exhausted, or the next file starts with a block that was already read."""
         if self._offset or not part.bytes or not next_part.bytes:
             return self._offset >= part.bytes
-        return self._read(next_part, 0, 1)[0].log_indexes.item(0) <= self._log_index
+        return self._read(next_part, 0, 1, -1)[0].log_indexes.item(0) <= self._log_index
 
-    def _read(self, part: BlockFile, offset: int, bytes_max: int) -> tuple[BlockSpan, int]:
+    def _read(self, part: BlockFile, offset: int, bytes_max: int, after_log_index: int) -> tuple[BlockSpan, int]:
         path = self._folder / part.name
         try:
-            return read_file_span(path, offset, part.bytes, bytes_max)
+            return read_file_span(path, offset, part.bytes, bytes_max, after_log_index)
         except (OSError, BlockDamaged) as error:
             message = f"{path} cannot be read after log index {self._log_index} ({error})"
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: use another copy of the archive") from error
@@ -268,14 +251,13 @@ class ArchivedJournalReader:
 
 
 def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
-    """Verify all journal blocks and unapplied log records in an archive, yielding each span's size.
+    """Verify all journal blocks and unapplied log records in an archive, yielding the size of each read.
 
     Cold objects are not read, because the replicas check them. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     for group in manifest.groups:
         read_prefix(archive, group)
-        for span in read_held_spans(archive, group):
-            yield len(span.data)
+        yield from (size for _, size in _read_files(archive, group, None))
         read_tail(archive, group)
 
 

@@ -10,17 +10,21 @@ import fcntl
 import mmap
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from functools import reduce
 from pathlib import Path
 from typing import IO, Final
 
 import msgspec
+import numpy as np
 
-from engine.core.formats.log_record import read_record_kind
+from engine.core.formats.log_record import RecordKind
 from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.files import set_direct_io
 from engine.host.paths import is_file
+from engine.storage.archive.block_files import pack_small_blocks
+from engine.storage.archive.clock_skew import list_inconsistent_periods
 from engine.storage.archive.cold_prefix import ColdPrefix, read_prefix, write_prefix
 from engine.storage.archive.manifest import (
     MANIFEST_FILE,
@@ -35,19 +39,19 @@ from engine.storage.archive.manifest import (
     read_manifest,
     write_manifest,
 )
-from engine.storage.archive.reader import find_inconsistent_span, read_held_blocks, verify_next_block
+from engine.storage.archive.reader import read_held_spans, verify_next_span
 from engine.storage.archive.tail import TailRecord, decode_cutover, write_tail
 from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
-    BlockHeader,
     compute_block_hash,
-    decode_block,
     peek_header,
     peek_length,
 )
+from engine.storage.journal.block_span import BlockSpan, scan_blocks
 from engine.storage.journal.journal import JournalHead
+from engine.storage.journal.packs import enables_packs
 from engine.storage.journal.pages import JournalCopyCursor
 
 # Block files are written with direct I/O if the file system supports it.
@@ -159,6 +163,7 @@ class GroupArchiveWriter:
             hash=cold.hash,
             first_ns=prefix.first_ns,
             cold=cold,
+            uses_packs=prefix.uses_packs,
         )
         for cutover, time_ns in prefix.cutovers:
             self.cold_cutovers.append(cutover)
@@ -170,11 +175,21 @@ class GroupArchiveWriter:
         Raises `EngineStopped` if it does not continue the journal or cannot be written.
         """
         view = memoryview(b"".join((self._partial_block, data)) if self._partial_block else data)
+        span = scan_blocks(view)
+        self.add_span(span)
+        self._check_partial_block(partial_block := view[len(span.data) :])
+        self._partial_block = bytes(partial_block)
+
+    def add_span(self, span: BlockSpan) -> None:
+        """Append complete blocks, up to any that is damaged. Raises `EngineStopped`, as `add` does."""
         with translate_archive_errors(self.folder):
-            while (size := self._peek_block_size(view)) <= len(view):
-                self._add_block(view[:size])
-                view = view[size:]
-        self._partial_block = bytes(view)
+            for intact in _verify_received_span(span, self.archived):
+                unwritten = intact
+                while unwritten:
+                    file = self._open_block_file()
+                    blocks = next(unwritten.split(self._part_bytes - self.archived.parts[-1].bytes))
+                    self._write(file, blocks)
+                    unwritten = unwritten.slice(len(blocks), len(unwritten))
 
     def discard_partial_block(self) -> None:
         """Discard the partly received block, so that the next data must start at a block boundary."""
@@ -193,38 +208,38 @@ class GroupArchiveWriter:
                 self._file.close()
             self._file = None
 
-    def _peek_block_size(self, view: memoryview) -> int:
-        """Return the length of the first journal block in the buffer `view`.
-
-        If the block's header is incomplete, return a length greater than the buffer's.
-        """
+    def _check_partial_block(self, view: memoryview) -> None:
+        """Raise `EngineStopped` if these bytes cannot be the start of a block."""
         try:
-            return peek_length(view) if len(view) >= HEADER_BYTES else HEADER_BYTES
+            if len(view) >= HEADER_BYTES:
+                peek_length(view)
         except BlockDamaged as error:
             message = (
                 f"group {self.archived.group} sent an invalid journal block after log index {self.archived.log_index}"
             )
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): run `verify` on that replica") from error
 
-    def _add_block(self, data: memoryview) -> None:
-        previous_state = self.archived
-        header = _verify_received_block(data, previous_state)
-        self._open_block_file().write(data)
-        *earlier_files, last_file = self.archived.parts
+    def _write(self, file: DirectAppendFile, span: BlockSpan) -> None:
+        before, header, periods = self.archived, span.last_header, list_inconsistent_periods(span)
+        uses_packs, file_bytes = before.uses_packs or enables_packs(span), before.parts[-1].bytes
+        for data in pack_small_blocks(span) if uses_packs else (span.data,):
+            file.write(data)
+            file_bytes += len(data)
         self.archived = msgspec.structs.replace(
-            self.archived,
-            parts=(*earlier_files, BlockFile(last_file.name, last_file.bytes + len(data))),
+            before,
+            parts=(*before.parts[:-1], BlockFile(before.parts[-1].name, file_bytes)),
             log_index=header.log_index,
             term=header.term,
             position=header.end_position,
             hash=header.hash.hex(),
-            first_ns=previous_state.first_ns or header.timestamp_ns,
+            first_ns=before.first_ns or span.timestamps_ns.item(0),
             last_ns=header.timestamp_ns,
-            ahead=append_span(previous_state.ahead, find_inconsistent_span(data, header)),
+            ahead=reduce(append_span, periods, before.ahead),
+            uses_packs=uses_packs,
         )
-        if (cutover := _find_cutover(data, header)) is not None:
+        for index, cutover in _list_cutovers(span):
             self.cutovers.append(cutover)
-            self._note_cutover(cutover, header.timestamp_ns)
+            self._note_cutover(cutover, span.timestamps_ns.item(index))
 
     def _note_cutover(self, cutover: SlotCutover, time_ns: int) -> None:
         if cutover.group == self.archived.group:
@@ -249,15 +264,18 @@ class GroupArchiveWriter:
         return self._file
 
 
-def _verify_received_block(data: memoryview, archived_group: ArchivedGroup) -> BlockHeader:
-    """Verify that a received block is intact and continues the archived journal. Raises `EngineStopped`."""
-    group, log_index = archived_group.group, archived_group.log_index
+def _verify_received_span(span: BlockSpan, archived_group: ArchivedGroup) -> Iterator[BlockSpan]:
+    """Yield the received blocks that are intact and continue the archive. Raises `EngineStopped` at any other block."""
+    group, log_index, intact_count = archived_group.group, archived_group.log_index, 0
     previous_head = JournalHead(
         log_index, archived_group.term, archived_group.position, bytes.fromhex(archived_group.hash)
     )
     try:
-        return verify_next_block(data, previous_head, f"the data that group {group} sent")
+        for intact in verify_next_span(span, previous_head, f"the data that group {group} sent"):
+            log_index, intact_count = intact.log_indexes.item(-1), len(intact)
+            yield intact
     except EngineStopped as error:
+        data = span.encoded(intact_count)
         if compute_block_hash(data) == peek_header(data).hash:
             raise build_diverged_error(
                 f"the history of group {group} differs from its archive after log index {log_index}"
@@ -275,12 +293,12 @@ def build_diverged_error(problem: str) -> EngineStopped:
     return EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
 
 
-def _find_cutover(data: memoryview, header: BlockHeader) -> SlotCutover | None:
-    """Return the resharding cutover that a journal block records, or None."""
-    if header.row_count != 1 or not header.extra_bytes:
-        return None
-    block = decode_block(data)
-    return decode_cutover(read_record_kind(block.preamble), block.extra)
+def _list_cutovers(span: BlockSpan) -> Iterator[tuple[int, SlotCutover]]:
+    """Yield the resharding cutovers that these blocks record, each after its block's index."""
+    indexes = np.flatnonzero((span.kinds == RecordKind.CHANGE) & (span.row_counts == 1) & (span.extra_sizes > 0))
+    for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
+        if (cutover := decode_cutover(RecordKind.CHANGE, payload)) is not None:
+            yield index, cutover
 
 
 class ArchiveWriter:
@@ -313,7 +331,7 @@ class ArchiveWriter:
         return group in committed_groups or (archived.own_ns > 0 and bool(archived.parts))
 
     def seed_new_groups(self) -> Iterator[int]:
-        """Start the journal of each new group that has received accounts, and yield the size of each block copied.
+        """Start the journal of each new group that has received accounts, and yield the size of each span copied.
 
         A new group's journal equals its source group's journal up to the cutover, so it is copied within the archive.
         The backup therefore need not wait for the new group's replicas.
@@ -344,9 +362,10 @@ class ArchiveWriter:
         try:
             if source.archived.cold is not None:
                 writer.start_after(read_prefix(self.folder, source.archived))
-            for _, data in read_held_blocks(self.folder, source.archived):
-                writer.add(data)
-                yield len(data)
+            for span in read_held_spans(self.folder, source.archived):
+                ends = (index + 1 for index, cutover in _list_cutovers(span) if cutover.group == group)
+                writer.add_span(span.slice(0, next(ends, len(span))))
+                yield len(span.data)
                 if writer.archived.own_ns:
                     self._groups[group] = writer
                     return

@@ -20,6 +20,7 @@ from engine.storage.journal.block import (
     view_block_rows,
 )
 from engine.storage.journal.block_span import BlockSpan, scan_blocks
+from engine.storage.journal.packs import SMALL_BLOCK_BYTES_MAX, has_stripped_hashes, restore_hashes, strip_hashes
 
 CHUNK_BYTES: Final = 256 << 10
 """Uncompressed size at which a chunk ends. Reading one cold row fetches its whole chunk."""
@@ -33,7 +34,7 @@ class UnpackedChunk:
 
     def __init__(self, compressed: bytes) -> None:
         """Decompress a chunk whose digest the caller has verified."""
-        self.span = scan_blocks(zstandard.decompress(compressed))
+        self.span = _scan_content(zstandard.decompress(compressed), are_hashes_checked=True)
 
     @cached_property
     def blocks(self) -> list[memoryview]:
@@ -47,11 +48,17 @@ class UnpackedChunk:
 
     def block_at(self, position: int) -> memoryview:
         """Return the block that holds `position`, which must be in the chunk."""
-        return self.span.encoded(int(self.span.first_positions.searchsorted(position, "right")) - 1)
+        return self.span.encoded(self.span.index_at(position))
 
 
 def pack_object(
-    blocks: Iterable[memoryview], start: Boundary, end_position: int, prefix: str, chunk_bytes: int = CHUNK_BYTES
+    blocks: Iterable[memoryview],
+    start: Boundary,
+    end_position: int,
+    prefix: str,
+    chunk_bytes: int = CHUNK_BYTES,
+    *,
+    uses_packs: bool = False,
 ) -> tuple[tuple[Chunk, ...], bytes]:
     """Pack the `blocks` after `start` that end by `end_position`, and return the object's chunks and bytes.
 
@@ -60,12 +67,28 @@ def pack_object(
     """
     chunks, data = list[Chunk](), bytearray()
     for content, end, last_ns in _group_blocks(blocks, start, end_position, chunk_bytes):
-        frame = zstandard.compress(content, COMPRESSION_LEVEL)
+        frame = compress_chunk(content, uses_packs=uses_packs)
         chunks.append(Chunk("", len(data), len(frame), blake3(frame).digest(), start, end, last_ns))
         data += frame
         start = end
     name = prefix + format_name_suffix(data)
     return tuple(msgspec.structs.replace(chunk, name=name) for chunk in chunks), bytes(data)
+
+
+def compress_chunk(content: bytearray, *, uses_packs: bool) -> bytes:
+    """Compress intact blocks. With `uses_packs`, a chunk of mostly small blocks omits the hashes that a pack omits."""
+    if uses_packs and len(content) <= len(span := scan_blocks(content)) * SMALL_BLOCK_BYTES_MAX:
+        content = strip_hashes(span)
+    return zstandard.compress(content, COMPRESSION_LEVEL)
+
+
+def _scan_content(content: bytes, *, are_hashes_checked: bool) -> BlockSpan:
+    span = scan_blocks(content, are_hashes_checked=are_hashes_checked)
+    try:
+        return restore_hashes(content) if span and has_stripped_hashes(span) else span
+    except BlockDamaged as error:
+        message = f"the cold blocks from position {span.first_position} on are damaged ({error})"
+        raise JournalDamaged(f"{message}: restore their object from a copy") from error
 
 
 def matches_name(name: str, data: bytes) -> bool:
@@ -76,7 +99,7 @@ def matches_name(name: str, data: bytes) -> bool:
 def unpack_object(data: bytes) -> Iterator[BlockSpan]:
     """Yield the blocks of a whole object whose digest the caller has verified."""
     content = zstandard.ZstdDecompressor().stream_reader(data, read_across_frames=True).readall()
-    return scan_blocks(content).split()
+    return _scan_content(content, are_hashes_checked=False).split()
 
 
 def format_name_suffix(data: bytes | bytearray) -> str:

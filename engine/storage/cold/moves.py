@@ -34,7 +34,9 @@ def pack_next_object(
     start = store.cold.state.end
     with closing(store.journal.raw_blocks_after(*start)) as blocks:
         prefix = f"{folder}/{start.position:016d}-{term}"
-        return pack_object((block for _, block in blocks), start, end_position, prefix, chunk_bytes)
+        return pack_object(
+            (block for _, block in blocks), start, end_position, prefix, chunk_bytes, uses_packs=store.uses_packs
+        )
 
 
 def repack_chunk(store: Store, chunk: Chunk) -> bytes | None:
@@ -46,12 +48,15 @@ def repack_chunk(store: Store, chunk: Chunk) -> bytes | None:
     """
     if chunk.start.position < store.cold.dropping_end:
         return None
-    with closing(store.journal.raw_blocks_after(*chunk.start)) as keyed_blocks:
-        blocks = (block for _, block in takewhile(lambda keyed_block: keyed_block[0] <= chunk.end, keyed_blocks))
-        repacked, data = pack_object(blocks, chunk.start, chunk.end.position, "", OBJECT_BYTES)
-    if not repacked or repacked[0].end != chunk.end:
-        return None
-    return data if repacked[0].digest == chunk.digest or max(chunk.size, len(data)) <= PIECE_BYTES else None
+    for uses_packs in (True, False) if store.uses_packs else (False,):  # The chunk may be older than the first pack.
+        with closing(store.journal.raw_blocks_after(*chunk.start)) as keyed_blocks:
+            blocks = (block for _, block in takewhile(lambda keyed_block: keyed_block[0] <= chunk.end, keyed_blocks))
+            chunks, data = pack_object(blocks, chunk.start, chunk.end.position, "", OBJECT_BYTES, uses_packs=uses_packs)
+        if not chunks or chunks[0].end != chunk.end:
+            return None
+        if chunks[0].digest == chunk.digest:
+            return data
+    return data if max(chunk.size, len(data)) <= PIECE_BYTES else None
 
 
 def list_droppable_chunks(catalog: ColdCatalog) -> list[Chunk]:

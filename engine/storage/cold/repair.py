@@ -3,17 +3,16 @@
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-import zstandard
 from blake3 import blake3
 
-from engine.core.formats.log_record import RecordKind, read_record_kind
-from engine.exit_codes import EngineStopped, ExitCode, require
+from engine.core.formats.log_record import RecordKind
+from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import BlockIterator, read_held_blocks
-from engine.storage.cold.chunks import COMPRESSION_LEVEL
+from engine.storage.archive.reader import read_held_spans
+from engine.storage.cold.chunks import compress_chunk
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.records import AddObject, Boundary, Chunk, decode_cold_change
-from engine.storage.journal.block import HEADER_BYTES
+from engine.storage.journal.block_span import BlockSpan
 
 
 def repair_objects(archive: Path, storage: ColdStorage) -> Iterator[tuple[str, bool]]:
@@ -22,21 +21,38 @@ def repair_objects(archive: Path, storage: ColdStorage) -> Iterator[tuple[str, b
     Objects to which the archive only refers are skipped. Raises `EngineStopped`.
     """
     for group in read_manifest(archive).groups:
-        blocks = read_held_blocks(archive, group)
+        reader = _ChunkReader(read_held_spans(archive, group))
         start = Boundary() if group.cold is None else Boundary(group.cold.position, group.cold.log_index)
-        for chunks in _list_objects(read_held_blocks(archive, group), start):
+        for chunks in _list_objects(read_held_spans(archive, group), start):
             if is_damaged := not _is_intact(storage, chunks):
                 try:
-                    storage.write_verified(chunks[0].name, b"".join(_rebuild_chunk(chunk, blocks) for chunk in chunks))
+                    storage.write_verified(chunks[0].name, b"".join(_rebuild_chunk(chunk, reader) for chunk in chunks))
                 except ColdStorageFailed as error:
                     raise EngineStopped(ExitCode.UNREACHABLE, str(error)) from error
             yield chunks[0].name, is_damaged
 
 
-def _list_objects(blocks: BlockIterator, end: Boundary) -> Iterator[Sequence[Chunk]]:
-    for header, data in blocks:
-        if header.extra_bytes and read_record_kind(memoryview(data)[HEADER_BYTES:]) == RecordKind.COLD:
-            change = decode_cold_change(bytes(data[header.extra_offset :]))
+class _ChunkReader:
+    """Cuts the blocks of ascending chunks out of an archived journal."""
+
+    def __init__(self, spans: Iterator[BlockSpan]) -> None:
+        self._spans, self._span = spans, next(spans, None)
+
+    def read(self, chunk: Chunk) -> bytearray:
+        """Return the chunk's full blocks."""
+        content = bytearray()
+        while self._span is not None:
+            first, end = self._span.log_indexes.searchsorted((chunk.start.log_index, chunk.end.log_index), "right")
+            content += self._span.slice(first, end).data
+            if end < len(self._span):
+                break
+            self._span = next(self._spans, None)
+        return content
+
+
+def _list_objects(spans: Iterator[BlockSpan], end: Boundary) -> Iterator[Sequence[Chunk]]:
+    for span in spans:
+        for change in map(decode_cold_change, filter(None, span.extras(span.kinds == RecordKind.COLD))):
             if isinstance(change, AddObject) and change.chunks[0].start == end:
                 end = change.chunks[-1].end
                 yield change.chunks
@@ -50,18 +66,13 @@ def _is_intact(storage: ColdStorage, chunks: Sequence[Chunk]) -> bool:
     return True
 
 
-def _rebuild_chunk(chunk: Chunk, blocks: BlockIterator) -> bytes:
-    """Return a chunk's compressed bytes, and leave `blocks` at the chunk's end."""
-    content = bytearray()
-    for header, data in blocks:
-        if header.log_index > chunk.start.log_index:
-            content += data
-        if header.log_index >= chunk.end.log_index:
-            break
-    frame = zstandard.compress(content, COMPRESSION_LEVEL)
-    require(
-        blake3(frame).digest() == chunk.digest,
+def _rebuild_chunk(chunk: Chunk, reader: _ChunkReader) -> bytes:
+    """Return a chunk's compressed bytes, in the form that matches its digest."""
+    content = reader.read(chunk)
+    for uses_packs in (True, False):
+        if blake3(frame := compress_chunk(content, uses_packs=uses_packs)).digest() == chunk.digest:
+            return frame
+    raise EngineStopped(
         ExitCode.CHECK_FAILED,
         f"{chunk.name} was compressed by another version of Zstandard: repair it with the release that wrote it",
     )
-    return frame

@@ -60,6 +60,8 @@ BLOCK_BYTES_MAX: Final = 2 * (LOG_RECORD_BYTES_MAX + EXPIRIES_PER_RECORD_MAX * R
 It is twice the space for the log record and for the reservation expiries that it can trigger, because their rows take
 more space than all other sections.
 """
+KEY: Final = struct.Struct(">QQ")
+"""The LMDB key of a block: its first position and its log index."""
 _ALIGNMENT: Final = 8
 
 if HEADER.size != HEADER_BYTES:
@@ -263,9 +265,9 @@ def encode_block(
     return b"".join((header_prefix, digest, *pieces)), digest
 
 
-def encode_single_row_block(
+def encode_small_block(
     preamble: bytes,
-    row: bytes,
+    rows: bytes,
     log_index: int,
     term: int,
     time_ns: int,
@@ -273,13 +275,17 @@ def encode_single_row_block(
     previous_hash: bytes,
     extra: bytes = b"",
 ) -> tuple[bytes, bytes]:
-    """Return the same bytes and hash as `encode_block`, for a block that has one row and no optional section."""
+    """Return the same bytes and hash as `encode_block`, for a block of packed rows without an optional section."""
+    sizes = len(rows) // RECORD_BYTES, 0, len(extra), 0
     header_prefix = _HEADER_PREFIX.pack(
-        MAGIC, FORMAT_VERSION, 0, len(preamble), log_index, term, time_ns, position, 1, 0, len(extra), 0, previous_hash
+        MAGIC, FORMAT_VERSION, 0, len(preamble), log_index, term, time_ns, position, *sizes, previous_hash
     )
-    body = preamble + row + extra
+    body = preamble + rows + extra
     digest = blake3(header_prefix + body).digest()
     return b"".join((header_prefix, digest, body)), digest
+
+
+encode_single_row_block = encode_small_block
 
 
 def _fills_buffer(buffer: BlockBuffer, rows: Words) -> bool:

@@ -5,7 +5,7 @@ A live ledger has about one payment per block, and decoding a block in Python co
 
 from collections.abc import Iterable, Iterator
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -38,15 +38,25 @@ JOINED_BYTES_MAX: Final = COPIED_BYTES_MAX
 """A larger block is a span of its own, because copying it would cost more than joining saves."""
 
 
+class BlockRun(NamedTuple):
+    """The bytes of consecutive verified blocks, for a read that needs only a few rows and no arrays of headers."""
+
+    data: bytes | memoryview
+    first_position: int
+    end_position: int
+
+
 class BlockSpan:
     """Consecutive full blocks in one buffer, with each header field as an array of shape (n,).
 
     The offsets count bytes from the start of `data`. A block need not start at a multiple of 8.
     """
 
-    def __init__(self, data: memoryview, table: Indexes) -> None:
+    def __init__(self, data: memoryview, table: Indexes, are_hashes_checked: bool = False) -> None:
         """Wrap read-only bytes and their `span_loops.scan_headers` table. Call `scan_blocks` instead."""
         self.data, self._table = data, table
+        self.are_hashes_checked = are_hashes_checked
+        """Whether the contents were verified while unpacking, so that only the links remain to be checked."""
         self.offsets: Indexes = table[span_loops.OFFSET]
         self.rows_offsets: Indexes = table[span_loops.ROWS_OFFSET]
         self.extra_offsets: Indexes = table[span_loops.EXTRA_OFFSET]
@@ -107,7 +117,8 @@ class BlockSpan:
         """Return all rows with their requested amounts and the details of their steps. Raises `BlockDamaged`."""
         positions = np.arange(self.first_position, self.end_position)
         output = allocate_row_buffers(len(positions), with_details=True)
-        if (position := copy_span_rows([self.data], positions, np.arange(len(positions)), output)) is not None:
+        run = BlockRun(self.data, self.first_position, self.end_position)
+        if (position := copy_run_rows([run], positions, np.arange(len(positions)), output)) is not None:
             raise BlockDamaged(f"the journal block at position {position} is malformed")
         return output
 
@@ -153,7 +164,7 @@ class BlockSpan:
             return BlockSpan(self.data[:0], table)
         start, stop = table.item(span_loops.OFFSET, 0), table.item(span_loops.END, -1)
         table[: span_loops.END + 1] -= start
-        return BlockSpan(self.data[start:stop], table)
+        return BlockSpan(self.data[start:stop], table, self.are_hashes_checked)
 
     def split(self, bytes_max: int = SPAN_BYTES) -> Iterator["BlockSpan"]:
         """Yield the blocks as spans that end after reaching `bytes_max`."""
@@ -167,17 +178,27 @@ class BlockSpan:
         """Return the blocks from the first one whose log index is above `log_index`."""
         return self.slice(_count_leading(self.log_indexes <= log_index), len(self))
 
+    def from_key(self, key: tuple[int, int]) -> "BlockSpan":
+        """Return the blocks from the first one whose (first position, log index) is at least `key`."""
+        positions = self.first_positions
+        is_earlier = (positions < key[0]) | ((positions == key[0]) & (self.log_indexes < key[1]))
+        return self.slice(_count_leading(is_earlier), len(self))
+
+    def index_at(self, position: int) -> int:
+        """Return the index of the last block that starts at or before `position`."""
+        return int(self.first_positions.searchsorted(position, "right")) - 1
+
     def until(self, time_ns: int | None) -> "BlockSpan":
         """Return the blocks before the first one that is later than `time_ns`, or all blocks if that is None."""
         return self if time_ns is None else self.slice(0, _count_leading(self.timestamps_ns <= time_ns))
 
 
-def scan_blocks(data: bytes | bytearray | memoryview) -> BlockSpan:
+def scan_blocks(data: bytes | bytearray | memoryview, *, are_hashes_checked: bool = False) -> BlockSpan:
     """Return the unverified blocks that start `data`, up to the first that is incomplete or has an invalid header."""
     view = memoryview(data).toreadonly()
     address = find_buffer_address(view)
     table = np.empty((span_loops.COLUMN_COUNT, span_loops.count_blocks(address, len(view))), np.int64)
-    return BlockSpan(view[: span_loops.scan_headers(address, table)], table)
+    return BlockSpan(view[: span_loops.scan_headers(address, table)], table, are_hashes_checked)
 
 
 def join_blocks(blocks: Iterable[bytes | memoryview], bytes_max: int = SPAN_BYTES) -> Iterator[BlockSpan]:
@@ -204,19 +225,18 @@ def _scan_all(data: bytes | bytearray | memoryview) -> Iterator[BlockSpan]:
             raise BlockDamaged("a journal block is shorter than its header specifies")
 
 
-def verify_span(span: BlockSpan, previous_hash: bytes | None, needs_hash: Mask | None = None) -> Iterator[BlockSpan]:
+def verify_span(span: BlockSpan, previous_hash: bytes | None) -> Iterator[BlockSpan]:
     """Yield the intact blocks that start a span, if there are any, and then raise `BlockDamaged` if others remain.
 
     An intact block matches its hash, and follows the previous block in hash, position and log index. `previous_hash`
-    is None if the block before the span is unknown. `needs_hash` may exempt blocks whose contents are already verified.
+    is None if the block before the span is unknown.
     """
     if not span:
         return
     first_link = bytes(span.data[PREVIOUS_HASH_OFFSET:HASH_OFFSET])
     count = span_loops.count_linked(span.address, span.offsets) if previous_hash in (None, first_link) else 0
-    indexes = np.arange(count) if needs_hash is None else np.flatnonzero(needs_hash[:count])
-    if len(indexes) and (matching_count := _count_matching_hashes(span, indexes)) < len(indexes):
-        count = indexes.item(matching_count)
+    if not span.are_hashes_checked:
+        count = min(count, _count_matching_hashes(span))
     if count:
         yield span.slice(0, count)
     if count < len(span):
@@ -224,11 +244,11 @@ def verify_span(span: BlockSpan, previous_hash: bytes | None, needs_hash: Mask |
         raise BlockDamaged("a block's position or log index does not follow the previous block")
 
 
-def _count_matching_hashes(span: BlockSpan, indexes: Indexes) -> int:
-    """Return how many of the selected blocks precede the first whose hash does not match its contents."""
+def _count_matching_hashes(span: BlockSpan) -> int:
+    """Return how many blocks precede the first whose hash does not match its contents."""
     if len(span) == 1:
         return int(compute_block_hash(span.data) == span.data[HASH_OFFSET:HEADER_BYTES])
-    starts, ends = span.offsets[indexes], span.ends[indexes]
+    starts, ends = span.offsets, span.ends
     sizes = np.column_stack((np.full(len(starts), HASH_OFFSET), ends - starts - HEADER_BYTES)).reshape(-1)
     contents = span.gather(np.column_stack((starts, starts + HEADER_BYTES)).reshape(-1), sizes).tobytes()
     bounds = sizes.cumsum()[1::2].tolist()
@@ -241,16 +261,17 @@ def _count_leading(mask: Mask) -> int:
     return len(mask) if mask.all() else int(mask.argmin())
 
 
-def copy_span_rows(
-    buffers: list[bytes | memoryview],
+def copy_run_rows(
+    runs: list[BlockRun],
     positions: Indexes,
     targets: Indexes,
     output: RowBuffers,
     *,
     are_sources: bool = False,
 ) -> int | None:
-    """Do the work of `RowReader` for verified buffers, in journal order, that each hold consecutive full blocks."""
-    ranges = np.array([list(map(find_buffer_address, buffers)), list(map(len, buffers))], np.int64)
+    """Do the work of `RowReader` for runs of blocks in journal order."""
+    buffers, _, ends = zip(*runs, strict=True)
+    ranges = np.array([list(map(find_buffer_address, buffers)), list(map(len, buffers)), ends], np.int64)
     table = np.empty((len(positions), 4), np.int64)
     block_count, located_count = span_loops.locate_rows(ranges, positions, table)
     if located_count < len(positions):

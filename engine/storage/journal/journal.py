@@ -34,6 +34,7 @@ from engine.storage.journal.block import (
 )
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, join_blocks, verify_span
 from engine.storage.journal.compact_block import Indexes
+from engine.storage.journal.packs import is_pack
 from engine.storage.journal.row_reader import BOOKED_NS, RECORD_VERSION, RowBuffers, RowReader, allocate_row_buffers
 from engine.storage.journal.rows import (
     PackedBlock,
@@ -41,7 +42,7 @@ from engine.storage.journal.rows import (
     StoredRows,
     decode_block_at,
 )
-from engine.storage.journal.saved_blocks import KEY, SavedBlocks, seek_position
+from engine.storage.journal.saved_blocks import KEY, SavedBlocks, seek_key, seek_position
 from engine.storage.journal.step_rows import (
     StepRows,
     describe_steps,
@@ -57,6 +58,7 @@ BLOCKS_PER_READ_TRANSACTION: Final = 1024
 
 RawBlocks: TypeAlias = Generator[tuple[tuple[int, int], memoryview], None, None]
 """A generator of encoded blocks, as ((first position, log index), bytes)."""
+RawValues: TypeAlias = Generator[tuple[tuple[int, int], memoryview | BlockSpan], None, None]
 Spans: TypeAlias = Generator[BlockSpan, None, None]
 
 
@@ -87,7 +89,9 @@ class Journal:
 
     def delete_before(self, transaction: lmdb.Transaction, key: bytes) -> None:
         """Delete the blocks before `key`, which must be in cold storage, within the caller's transaction."""
-        delete_keys_before(transaction.cursor(self._database), key)
+        cursor = transaction.cursor(self._database)
+        is_in_pack = key and seek_key(cursor, KEY.unpack(key)) and is_pack(cursor.value())
+        delete_keys_before(cursor, bytes(cursor.key()) if is_in_pack else key)  # That pack may hold hot blocks too.
         self._saved.page_checksums.delete_before(transaction, key)
 
     def reset_verified_pages(self) -> None:
@@ -97,12 +101,13 @@ class Journal:
         """
         self._saved.page_checksums.reset_verified_pages()
 
-    def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
+    def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], *, uses_packs: bool = False) -> None:
         """Append blocks in order, within the caller's transaction.
 
-        A block with `settled_ranges` is stored in compact form (`engine.storage.journal.compact_block`).
+        A block with `settled_ranges` is stored in compact form (`engine.storage.journal.compact_block`). With
+        `uses_packs`, small blocks are stored in packs (`engine.storage.journal.pack_writer`).
         """
-        self._saved.append(transaction, blocks, self.recent.cached)
+        self._saved.append(transaction, blocks, self.recent.cached, uses_packs)
 
     def spans_after(
         self,
@@ -112,18 +117,22 @@ class Journal:
         applied: bool = False,
         previous_hash: bytes | None = None,
         bytes_max: int = SPAN_BYTES,
+        needs_hashes: bool = True,
     ) -> Spans:
         """Yield the verified saved blocks after `log_index`, and with `applied` the unsaved blocks too.
 
         `position` is the end of the journal as of that log index, and `previous_hash` is its hash if that is known. A
         span is valid only until the next is requested. Close the generator if you stop early. Raises `JournalDamaged`
         after yielding all blocks before the damage.
+
+        Without `needs_hashes`, packs are verified only by their checksums, which is several times as fast. The hashes
+        in the headers may then be zeros, except for the hash of a span's last block.
         """
         log_index = max(log_index, 0)
         list_cached = self.recent.blocks_after if applied else self.recent.saved_blocks_after
         while (cached_blocks := list_cached(log_index)) is None:
             start_index = log_index
-            with closing(self._read_span(position, log_index, previous_hash, bytes_max)) as spans:
+            with closing(self.read_stored_span(position, log_index, previous_hash, bytes_max, needs_hashes)) as spans:
                 for span in spans:
                     header = span.last_header
                     position, log_index, previous_hash = header.end_position, header.log_index, header.hash
@@ -133,13 +142,21 @@ class Journal:
         yield from join_blocks((block.data for block in cached_blocks), bytes_max)
 
     def spans_from(
-        self, position: int, end: int | None = None, *, applied: bool = False, bytes_max: int = SPAN_BYTES
+        self,
+        position: int,
+        end: int | None = None,
+        *,
+        applied: bool = False,
+        bytes_max: int = SPAN_BYTES,
+        needs_hashes: bool = True,
     ) -> Spans:
         """Like `spans_after`, yield the blocks that hold `position` or start at or after it, and start before `end`.
 
         A scan from a hot position omits any cold blocks without rows, because it must not need cold storage.
         """
-        with closing(self.spans_after(*self._find_boundary(position), applied=applied, bytes_max=bytes_max)) as spans:
+        boundary = self._find_boundary(position)
+        spans = self.spans_after(*boundary, applied=applied, bytes_max=bytes_max, needs_hashes=needs_hashes)
+        with closing(spans):
             for span in spans:
                 starts = span.first_positions
                 first = int((starts + np.maximum(span.row_counts, 1)).searchsorted(position, "right"))
@@ -163,17 +180,18 @@ class Journal:
             first_position, log_index = KEY.unpack(cursor.key())
             return max(hot_start, Boundary(first_position, log_index - 1))
 
-    def _read_span(self, position: int, log_index: int, previous_hash: bytes | None, bytes_max: int) -> Spans:
-        """Yield the next saved blocks from one short transaction, because a reader keeps LMDB from reusing pages."""
+    def read_stored_span(
+        self, position: int, log_index: int, previous_hash: bytes | None, bytes_max: int, needs_hashes: bool = True
+    ) -> Spans:
+        """Yield the first span of `spans_after` from disk or cold storage, even if its blocks are cached."""
         key = position, log_index + 1
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             if key > self.hot_start:
-                if (cursor := transaction.cursor()).set_range(KEY.pack(*key)):
-                    yield from self._saved.read_span(cursor, previous_hash, bytes_max)
+                yield from self._saved.read_span(transaction.cursor(), key, previous_hash, bytes_max, needs_hashes)
                 return
         span = self._cold.unpack(self.cold_catalog.find_chunk(*key)).span.after(log_index)
         try:
-            yield from verify_span(span, previous_hash, np.zeros(len(span), np.bool_))  # The chunk has a digest.
+            yield from verify_span(span, previous_hash)
         except BlockDamaged as error:
             raise self._saved.build_damaged_block_error(key, error) from error
 
@@ -182,7 +200,7 @@ class Journal:
 
         A block's arrays are valid only until the next block is requested. Close the generator if you stop early.
         """
-        for _, data in self._scan((position, LOG_INDEX_MAX), lambda cursor: seek_position(cursor, position)):
+        for _, data in self._scan((position, LOG_INDEX_MAX), includes_holder=True):
             yield self._saved.decode(data)
 
     def verified_blocks_from(self, position: int) -> Generator[Block, None, None]:
@@ -190,13 +208,8 @@ class Journal:
 
         If blocks start exactly at `position`, all of them are included, even those without rows.
         """
-
-        def seek(cursor: lmdb.Cursor) -> bool:
-            is_boundary = cursor.set_range(KEY.pack(position, 0)) and KEY.unpack(cursor.key())[0] == position
-            return is_boundary or seek_position(cursor, position)
-
         previous_hash = b""
-        for key, data in self._scan((position, 0), seek):
+        for key, data in self._scan((position, 0), includes_holder=True):
             try:
                 previous_hash = check_block(data, previous_hash or decode_header(data).previous_hash).hash
                 block = decode_block(data)
@@ -269,47 +282,55 @@ class Journal:
 
         `position` is the end of the journal as of that log index.
         """
-        return self._scan((position, log_index + 1), None)
+        return self._scan((position, log_index + 1), includes_holder=False)
 
-    def _scan(self, key: tuple[int, int], seek: Callable[[lmdb.Cursor], bool] | None) -> RawBlocks:
-        """Yield the cold and hot blocks from `key` on.
+    def raw_values_after(self, position: int, log_index: int) -> RawValues:
+        """Yield the blocks of `raw_blocks_after`, but those of a pack or of a cold chunk as one span."""
+        return self._scan_values((position, log_index + 1), includes_holder=False)
 
-        With `seek`, which finds the first block in LMDB, the block that holds the key's position is included too.
-        """
-        is_cold = True
+    def _scan(self, key: tuple[int, int], *, includes_holder: bool) -> RawBlocks:
+        return _split_values(self._scan_values(key, includes_holder=includes_holder))
 
-        def seek_if_hot(cursor: lmdb.Cursor) -> bool:
-            nonlocal is_cold
-            is_cold = key <= self.hot_start
-            return not is_cold and (bool(cursor.set_range(KEY.pack(*key))) if seek is None else seek(cursor))
-
-        yield from self.raw_blocks(seek_if_hot)
-        while is_cold:
+    def _scan_values(self, key: tuple[int, int], *, includes_holder: bool) -> RawValues:
+        """Yield the cold and hot blocks from `key` on, and optionally the block that holds the key's position."""
+        while True:
+            with self._environment.begin(db=self._database, buffers=True) as transaction:
+                if key > self.hot_start:
+                    cursor = transaction.cursor()
+                    if includes_holder:
+                        key = min(key, self._saved.find_block_key(cursor, key[0]) or key)
+                    if self._saved.seek_block(cursor, key):
+                        yield from self._read_values(transaction, cursor, key)
+                    return
             chunk = self.cold_catalog.find_chunk(*key)
-            unpacked = self._cold.unpack(chunk)
-            for header, block in zip(unpacked.headers, unpacked.blocks, strict=True):
-                block_key = header.first_position, header.log_index
-                if block_key >= key or (seek is not None and header.end_position > key[0]):
-                    yield block_key, block
-            key, seek = (chunk.end.position, chunk.end.log_index + 1), None
-            yield from self.raw_blocks(seek_if_hot)
+            span = self._cold.unpack(chunk).span
+            if includes_holder and (holder := span.header(span.index_at(key[0]))).end_position > key[0]:
+                key = min(key, (holder.first_position, holder.log_index))
+            yield key, span.from_key(key)
+            key, includes_holder = (chunk.end.position, chunk.end.log_index + 1), False
 
     def raw_blocks(self, seek: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
         """Yield ((first position, log index), bytes) for each journal block in LMDB, without verifying it.
 
-        The function `seek` moves the LMDB cursor to the block to start from. A compact block is expanded, which raises
-        `JournalDamaged` if damage makes that impossible.
+        The function `seek` moves the LMDB cursor to the value to start from. A compact block or a pack is expanded,
+        which raises `JournalDamaged` if damage makes that impossible.
         """
         with self._environment.begin(db=self._database, buffers=True) as transaction:
-            cursor, source_cursor = transaction.cursor(), transaction.cursor()
-            has_block = seek(cursor)
-            if has_block:
-                self._saved.prefetcher.prefetch(cursor)
-            while has_block:
-                key, value = KEY.unpack(cursor.key()), memoryview(cursor.value())
-                has_block = cursor.next()
-                if has_block:
-                    self._saved.prefetcher.prefetch(cursor)  # Fetch the next block while the caller works on this one.
+            if seek(cursor := transaction.cursor()):
+                yield from _split_values(self._read_values(transaction, cursor, (0, 0)))
+
+    def _read_values(self, transaction: lmdb.Transaction, cursor: lmdb.Cursor, start: tuple[int, int]) -> RawValues:
+        """Yield the expanded values from the cursor on, without a pack's blocks before the key `start`."""
+        source_cursor, has_value = transaction.cursor(), True
+        self._saved.prefetcher.prefetch(cursor)
+        while has_value:
+            key, value = KEY.unpack(cursor.key()), memoryview(cursor.value())
+            if has_value := cursor.next():
+                self._saved.prefetcher.prefetch(cursor)  # Fetch the next value while the caller works on this one.
+            if is_pack(value):
+                span = self._saved.expand_pack(key, value)
+                yield key, span.from_key(start) if key < start else span
+            else:
                 yield key, self._saved.expand(source_cursor, key, value)
 
     def block_at(self, position: int) -> Block | None:
@@ -326,7 +347,8 @@ class Journal:
                 return decode_block_at(self._cold.locate_block, position)
             if not seek_position(cursor, position):
                 return None
-            block = self._saved.copy_block(cursor)
+            span = self._saved.expand_if_pack(cursor)
+            block = self._saved.copy_block(cursor) if span is None else span.block(span.index_at(position))
         return block if position < block.header.end_position else None
 
     def verify_blocks_at(self, positions: npt.NDArray[np.uint64]) -> None:
@@ -339,7 +361,7 @@ class Journal:
                 seek_position(cursor, position)
                 if (key := bytes(cursor.key())) not in verified_keys:
                     verified_keys.add(key)
-                    self._saved.verify_hash(self._saved.read_block(cursor))
+                    self._saved.verify_value(cursor)
 
     def block_for_log_index(self, log_index: int) -> Block | None:
         """Return a copy of the saved block for log record `log_index`, or None if that record has no block.
@@ -364,10 +386,11 @@ class Journal:
             return self._read_exact_block(cursor, low, log_index)
 
     def _read_exact_block(self, cursor: lmdb.Cursor, first_position: int, log_index: int) -> Block | None:
-        has_block = cursor.set_range(KEY.pack(first_position, log_index))
-        if not has_block or KEY.unpack(cursor.key()) != (first_position, log_index):
+        if not self._saved.seek_block(cursor, (first_position, log_index)):
             return None
-        return self._saved.copy_block(cursor)
+        if (span := self._saved.expand_if_pack(cursor)) is not None:
+            return next(map(span.block, np.flatnonzero(span.log_indexes == log_index).tolist()), None)
+        return self._saved.copy_block(cursor) if KEY.unpack(cursor.key())[1] == log_index else None
 
     def position_after_time(self, time_ns: int) -> int:
         """Return the position after the last saved row whose timestamp is at or before `time_ns`.
@@ -395,7 +418,8 @@ class Journal:
     def count_rows_in_blocks(self, positions: range, blocks_max: int) -> int:
         """Return how many of `positions` lie in the first `blocks_max` blocks of that range, reading only keys.
 
-        The count omits the last saved block, whose end no key shows. It is 0 if the range starts in cold history.
+        A pack counts as one block. The count omits the last saved block, whose end no key shows. It is 0 if the range
+        starts in cold history.
         """
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
@@ -411,7 +435,10 @@ class Journal:
         """Return the header of the last saved block, or None if the journal is empty."""
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
-            return self._saved.read_header(cursor) if cursor.last() else None
+            if not cursor.last():
+                return None
+            span = self._saved.expand_if_pack(cursor)
+            return self._saved.read_header(cursor) if span is None else span.last_header
 
     def read(self, positions: npt.NDArray[np.uint64] | Indexes, *, with_details: bool = False) -> RowBuffers:
         """Return the journal rows at `positions`, shape (m,), in the same order, whether they are saved or not.
@@ -483,6 +510,16 @@ class Journal:
         Each comes with its requested amount and with whether it is the last leg of its chain of linked transfers.
         """
         return StoredRows(*self.read(positions)[:3])
+
+
+def _split_values(values: RawValues) -> RawBlocks:
+    with closing(values):
+        for key, value in values:
+            if isinstance(value, BlockSpan):
+                for block in value.packed_blocks():
+                    yield (block.first_position, block.log_index), memoryview(block.data)
+            else:
+                yield key, value
 
 
 # The head marks the end of the journal. It is written in the same transaction as the blocks.

@@ -7,8 +7,10 @@ from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import translate_storage_errors
-from engine.storage.journal.block import BlockDamaged, check_block, decode_header
+from engine.storage.jit import COPIED_BYTES_MAX
+from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan
 from engine.storage.journal.journal import Journal
+from engine.storage.journal.saved_blocks import SavedBlockDamaged
 
 
 class JournalCopyCursor(NamedTuple):
@@ -40,18 +42,20 @@ def open_page(journal: Journal, cursor: JournalCopyCursor, bytes_max: int) -> It
     """
     last_header, skip_bytes, bytes_left = journal.last_header(), cursor.skip_bytes, bytes_max
     pieces: list[memoryview] = []
-    with closing(journal.raw_blocks_after(cursor.position, cursor.log_index)) as blocks:
-        for _, block in blocks:
-            piece = block[skip_bytes:]
-            if journal.may_drop_blocks:  # The pieces can outlive the scan's transaction.
-                piece = memoryview(bytes(piece[: bytes_left + 1]))
-            skip_bytes = max(0, skip_bytes - len(block))
-            if len(piece) > bytes_left:
-                pieces += () if pieces else (piece[:bytes_left],)
+    with closing(journal.raw_values_after(cursor.position, cursor.log_index)) as values:
+        for _, value in values:
+            data = value.data if isinstance(value, BlockSpan) else value
+            end = min(len(data), skip_bytes + bytes_left)
+            if end < len(data):
+                block_end = int(value.ends[value.ends <= end].max(initial=0)) if isinstance(value, BlockSpan) else 0
+                end = block_end if pieces or block_end > skip_bytes else end
+            if piece := data[skip_bytes:end]:
+                # The pieces can outlive the scan's transaction, and a save may then delete small or cold blocks.
+                is_stable = len(data) > COPIED_BYTES_MAX and not journal.may_drop_blocks
+                pieces.append(piece if is_stable else memoryview(bytes(piece)))
+            if end < len(data):
                 break
-            if piece:
-                pieces.append(piece)
-                bytes_left -= len(piece)
+            skip_bytes, bytes_left = max(0, skip_bytes - len(data)), bytes_left - len(piece)
         yield (
             JournalPage(pieces, 0, 0)
             if last_header is None
@@ -84,14 +88,17 @@ def scrub_journal(journal: Journal, folder: Path, after: ScrubCursor, bytes_max:
     if (after.position, after.log_index) < (hot_start := journal.hot_start):
         after = ScrubCursor(*hot_start, read_bytes=after.read_bytes)
     cursor = after
-    with translate_storage_errors(folder), closing(journal.raw_blocks_after(after.position, after.log_index)) as blocks:
-        for (_, log_index), data in blocks:
-            try:
-                header = check_block(data, cursor.hash or decode_header(data).previous_hash)
-            except BlockDamaged as error:
-                message = f"the journal in {folder} is damaged at log index {log_index} ({error})"
-                raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
-            cursor = ScrubCursor(header.end_position, log_index, header.hash, cursor.read_bytes + len(data))
-            if cursor.read_bytes - after.read_bytes >= bytes_max:
-                return cursor
-    return cursor._replace(is_end=True)
+    while True:
+        start, bytes_left = cursor, bytes_max - (cursor.read_bytes - after.read_bytes)
+        try:
+            with translate_storage_errors(folder):
+                for span in journal.read_stored_span(*start[:3], min(bytes_left, SPAN_BYTES)):
+                    last = span.last_header
+                    cursor = ScrubCursor(
+                        last.end_position, last.log_index, last.hash, start.read_bytes + len(span.data)
+                    )
+        except SavedBlockDamaged as error:
+            message = f"the journal in {folder} is damaged at log index {error.log_index} ({error.__cause__})"
+            raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
+        if cursor is start or cursor.read_bytes - after.read_bytes >= bytes_max:
+            return cursor._replace(is_end=cursor is start)

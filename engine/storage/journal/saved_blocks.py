@@ -1,14 +1,14 @@
-"""Writes, locates and verifies the LMDB values that hold journal blocks, in their full or compact form.
+"""Writes, locates and verifies the LMDB values that hold journal blocks.
 
-A *value* is the stored bytes of a block. It is either the block itself or its compact form (`compact_block`), which
-this module expands for its callers.
+A *value* is a full block, the compact form of a block (`compact_block`), or a pack of small blocks (`packs`). A pack
+has the key of its first block. This module expands every form for its callers.
 """
 
 import logging
-import struct
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
+from contextlib import contextmanager
+from functools import lru_cache, partial
 from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -25,6 +25,7 @@ from engine.storage.journal.block import (
     FORMAT_VERSION,
     HASH_OFFSET,
     HEADER_BYTES,
+    KEY,
     MAGIC,
     Block,
     BlockDamaged,
@@ -34,10 +35,18 @@ from engine.storage.journal.block import (
     compute_block_hash,
     decode_block,
     decode_header,
+    peek_header,
     read_block_layout,
     view_block_rows,
 )
-from engine.storage.journal.block_span import JOINED_BYTES_MAX, BlockSpan, scan_blocks, verify_span
+from engine.storage.journal.block_span import (
+    JOINED_BYTES_MAX,
+    BlockRun,
+    BlockSpan,
+    copy_run_rows,
+    scan_blocks,
+    verify_span,
+)
 from engine.storage.journal.compact_block import (
     CompactBlock,
     Indexes,
@@ -48,6 +57,9 @@ from engine.storage.journal.compact_block import (
     is_compact,
     saves_space,
 )
+from engine.storage.journal.pack_cache import PackCache
+from engine.storage.journal.pack_writer import PackWriter
+from engine.storage.journal.packs import SMALL_BLOCK_BYTES_MAX, check_pack, expand_pack, is_pack, read_pack
 from engine.storage.journal.page_checksums import HASHED_BYTES_MAX, PAGE_BYTES, PageChecksums
 from engine.storage.journal.row_reader import RowBuffers, RowReader
 from engine.storage.journal.rows import CachedBlocks, PackedBlock
@@ -56,9 +68,10 @@ from engine.storage.read_ahead import ValuePrefetcher, find_buffer_address, read
 if TYPE_CHECKING:
     from lmdb import _Database
 
+__all__ = ["KEY", "SavedBlockDamaged", "SavedBlocks", "seek_key", "seek_position"]
+
 LOG: Final = logging.getLogger(__name__)
 
-KEY: Final = struct.Struct(">QQ")
 PLAIN_PREFIX: Final = MAGIC + FORMAT_VERSION.to_bytes(4, "little")
 """The first bytes of a full block without origins."""
 CACHED_BLOCK_ADDRESSES_MAX: Final = 1 << 16
@@ -71,6 +84,18 @@ SOURCE_SEARCH_BLOCKS: Final = 4096
 
 A block whose source rows are further back is stored in full, because reading it must not need cold storage.
 """
+PACKS_PER_COPY_MAX: Final = 256
+"""A read of scattered rows copies them after unpacking this many packs, which bounds its memory to 16 MiB."""
+
+_expand_recent_pack: Final = lru_cache(maxsize=8)(expand_pack)
+"""Expands the bytes of a pack for reads of single blocks, which often return to the same pack."""
+
+
+class SavedBlockDamaged(JournalDamaged):
+    """Raised for a damaged value whose key is known. Its cause is a `BlockDamaged`."""
+
+    log_index = 0
+    """The log index of the value's first block."""
 
 
 class MappedValue(NamedTuple):
@@ -78,6 +103,11 @@ class MappedValue(NamedTuple):
 
     key: bytes
     data: memoryview
+
+
+class _LocatedValue(NamedTuple):
+    value: MappedValue
+    end_position: int
 
 
 class SavedBlocks:
@@ -93,14 +123,24 @@ class SavedBlocks:
         self._folder = folder
         self.prefetcher = ValuePrefetcher(environment)
         self.page_checksums = PageChecksums(environment)
+        self._pack_writer, self._pack_cache = PackWriter(), PackCache()
         self._block_views: dict[bytes, memoryview] = {}
         self._mapped_values: dict[bytes, MappedValue] = {}
         """The large values that were located without reading all their pages, by key."""
 
-    def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], cached: CachedBlocks) -> None:
+    def append(
+        self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], cached: CachedBlocks, uses_packs: bool
+    ) -> None:
         """Append blocks in order, within the caller's transaction. `cached` holds the journal's newest blocks."""
+        small_blocks = list[PackedBlock]()
         with transaction.cursor(self._database) as cursor:
             for block in blocks:
+                if uses_packs:
+                    if len(block.data) <= SMALL_BLOCK_BYTES_MAX:
+                        small_blocks.append(block)
+                        continue
+                    self._pack_writer.append(cursor, small_blocks, is_closed=True)
+                    small_blocks = []
                 key = KEY.pack(block.first_position, block.log_index)
                 # Single requests leave thousands of small blocks per save, so those skip the calls below.
                 if block.settled_ranges is None and len(block.data) <= HASHED_BYTES_MAX:
@@ -110,6 +150,8 @@ class SavedBlocks:
                 cursor.put(key, value, append=True)
                 if len(value) > HASHED_BYTES_MAX or is_compact(value):
                     self.page_checksums.append(transaction, key, value)
+            if small_blocks:
+                self._pack_writer.append(cursor, small_blocks, is_closed=False)
 
     def _encode_value(
         self, block: PackedBlock, new_blocks: Sequence[PackedBlock], cached: CachedBlocks, writer: lmdb.Transaction
@@ -171,51 +213,122 @@ class SavedBlocks:
         except BlockDamaged as error:
             raise self.build_damaged_block_error(key, error) from error
 
-    def read_span(self, cursor: lmdb.Cursor, previous_hash: bytes | None, bytes_max: int) -> Iterator[BlockSpan]:
-        """Yield one span of intact blocks from the cursor on. Raises `JournalDamaged` at a damaged block."""
-        keys, values = [cursor.key()], [self.read_value(cursor)]
-        if is_compact(values[0]) or (size := len(values[0])) > JOINED_BYTES_MAX:
+    def seek_block(self, cursor: lmdb.Cursor, key: tuple[int, int]) -> bool:
+        """Move the cursor to the value with the first block at or after `key`. Return False if there is none."""
+        if not seek_key(cursor, key):
+            return bool(cursor.first())
+        if (value_key := KEY.unpack(cursor.key())) == key:
+            return True
+        value = self._map_value(cursor).data
+        with self._locate_damage(value_key):  # A pack with a damaged magic must not be skipped as a single block.
+            return (value[: len(MAGIC)] != MAGIC and check_pack(value).last_key >= key) or bool(cursor.next())
+
+    def find_block_key(self, cursor: lmdb.Cursor, position: int) -> tuple[int, int] | None:
+        """Return the key of the last block that starts at or before `position`, or None if there is none."""
+        if not seek_position(cursor, position):
+            return None
+        if (span := self.expand_if_pack(cursor)) is None:
+            return KEY.unpack(cursor.key())
+        return span.first_positions.item(index := span.index_at(position)), span.log_indexes.item(index)
+
+    def expand_if_pack(self, cursor: lmdb.Cursor) -> BlockSpan | None:
+        """Return the verified blocks of the pack under the cursor, or None if the value is not a pack."""
+        key, value = self._map_value(cursor)
+        return self.expand_pack(KEY.unpack(key), value) if is_pack(value) else None
+
+    def expand_pack(self, key: tuple[int, int], pack: memoryview) -> BlockSpan:
+        """Return the verified blocks of a pack. They stay valid after the transaction. Raises `JournalDamaged`."""
+        with self._locate_damage(key):
+            return _expand_recent_pack(bytes(pack))
+
+    def read_span(
+        self,
+        cursor: lmdb.Cursor,
+        start: tuple[int, int],
+        previous_hash: bytes | None,
+        bytes_max: int,
+        needs_hashes: bool,
+    ) -> Iterator[BlockSpan]:
+        """Yield one span of intact blocks from the key `start` on, if there are any. Raises `JournalDamaged`."""
+        if not self.seek_block(cursor, start):
+            return
+        keys, pieces, are_packs = self._collect_values(cursor, bytes_max, needs_hashes)
+        span = scan_blocks(b"".join(pieces) if len(pieces) > 1 else pieces[0], are_hashes_checked=are_packs)
+        first_indexes = span.offsets.searchsorted(np.cumsum([0, *map(len, pieces[:-1])]))
+        span = _cut_at_wrong_key(span, first_indexes, keys)
+        wanted = span.from_key(start)
+        end = len(span) - len(wanted)
+        try:
+            for intact in verify_span(wanted, previous_hash):
+                end += len(intact)
+                yield intact
+            if end <= first_indexes[-1]:
+                header = peek_header(piece := pieces[first_indexes.searchsorted(end)])
+                if not are_packs:
+                    check_block(piece, header.previous_hash)
+                raise BlockDamaged(
+                    f"it has a header for position {header.first_position} (log index {header.log_index})"
+                )
+        except BlockDamaged as error:
+            index = min(first_indexes.searchsorted(end), first_indexes.searchsorted(end, "right") - 1)
+            raise self.build_damaged_block_error(KEY.unpack(keys[index]), error) from error
+
+    def _collect_values(
+        self, cursor: lmdb.Cursor, bytes_max: int, needs_hashes: bool
+    ) -> tuple[list[bytes], list[bytes | memoryview], bool]:
+        """Return the keys and the expanded bytes of the next span's values, and whether all of them are packs."""
+        keys, first_value = [cursor.key()], self.read_value(cursor)
+        if is_compact(first_value) or len(first_value) > JOINED_BYTES_MAX:
             if cursor.next():
                 self.prefetcher.prefetch(cursor)  # Fetch the next block while the caller works on this one.
-            span = scan_blocks(block := self.expand(cursor, KEY.unpack(keys[0]), values[0]))
-            values = [block]
-        else:
-            for key, value in cursor.iternext() if cursor.next() else ():
-                if size >= bytes_max or len(value) > JOINED_BYTES_MAX or is_compact(value):
-                    break
-                keys.append(key)
-                values.append(value)
-                size += len(value)
-            span = scan_blocks(b"".join(values))
-        intact_count = 0
-        try:
-            for intact in verify_span(span, previous_hash):
-                intact_count = len(intact)
-                yield intact
-            if intact_count < len(keys):
-                decode_header(values[intact_count])
-                raise BlockDamaged("the previous block is longer than its header specifies")
-        except BlockDamaged as error:
-            raise self.build_damaged_block_error(KEY.unpack(keys[intact_count]), error) from error
+            return keys, [self.expand(cursor, KEY.unpack(keys[0]), first_value)], False
+        are_packs = is_pack(first_value)
+        piece: bytes | memoryview = (
+            self.expand_pack(KEY.unpack(keys[0]), first_value).data if are_packs else first_value
+        )
+        pieces, size = [piece], len(piece)
+        for key, piece in cursor.iternext() if size < bytes_max and cursor.next() else ():
+            if is_pack(piece):
+                try:
+                    blocks = expand_pack(piece).data if needs_hashes or not are_packs else read_pack(piece)[1]
+                except BlockDamaged:
+                    break  # The next span starts with this pack, and reports the damage.
+            elif len(piece) > JOINED_BYTES_MAX or is_compact(piece) or (are_packs and not needs_hashes):
+                break
+            else:
+                blocks, are_packs = piece, False
+            keys.append(key)
+            pieces.append(blocks)
+            if (size := size + len(blocks)) >= bytes_max:
+                break
+        return keys, pieces, are_packs
 
-    def read_block(self, cursor: lmdb.Cursor) -> memoryview:
-        """Return the unverified block under the cursor. It is valid only until the cursor's transaction ends."""
-        return self.expand(cursor, KEY.unpack(cursor.key()), self.read_value(cursor))
+    def verify_value(self, cursor: lmdb.Cursor) -> None:
+        """Verify the hashes of the blocks under the cursor. Raises `JournalDamaged`."""
+        if self.expand_if_pack(cursor) is None:
+            self.verify_hash(self.expand(cursor, KEY.unpack(cursor.key()), self.read_value(cursor)))
 
     def copy_block(self, cursor: lmdb.Cursor) -> Block:
-        """Return the verified block under the cursor. It stays valid after the cursor's transaction ends."""
+        """Return the verified block under the cursor, which is not a pack. It stays valid after the transaction."""
         key, value = KEY.unpack(cursor.key()), self.read_value(cursor)
         return self.decode(self.expand(cursor, key, value) if is_compact(value) else memoryview(bytes(value)))
 
     def read_header(self, cursor: lmdb.Cursor) -> BlockHeader:
-        """Return the unverified header of the block under the cursor, reading only the value's first page."""
+        """Return the unverified header of the first block under the cursor, reading only the value's first page.
+
+        The header has no hash if the value is a pack.
+        """
         value = self._map_value(cursor)
+        if is_pack(value.data):
+            return peek_header(self._load_pack(value).data)
         return self._decode_compact(value).header if is_compact(value.data) else self._decode_header(value.data)
 
     def count_rows_until(self, cursor: lmdb.Cursor, time_ns: int) -> int:
-        """Return the number of rows in the block under the cursor whose timestamp is at or before `time_ns`."""
+        """Return the number of rows under the cursor whose timestamp is at or before `time_ns`."""
         value = self.read_value(cursor)
-        if is_compact(value):
+        if is_pack(value):
+            timestamps = scan_blocks(self._load_pack(self._map_value(cursor)).data).rows[:, TIMESTAMP]
+        elif is_compact(value):
             block = self._decode_compact(self._map_value(cursor))
             omitted_timestamps = block.omitted_timestamps(block.omitted_positions())
             timestamps = np.concatenate((block.stored_rows()[:, TIMESTAMP], omitted_timestamps))
@@ -246,35 +359,77 @@ class SavedBlocks:
 
         Raises `EngineStopped(DATA_DAMAGED)`.
         """
-        self._read_verified(cursor, RowReader(positions, targets), output, are_sources=False)
+        self._read_verified(cursor, positions, targets, output, are_sources=False)
         if len(omitted := targets[output.source_positions[targets] >= 0]):
             omitted = omitted[output.source_positions[omitted].argsort(kind="stable")]
-            self._read_verified(cursor, RowReader(output.source_positions[omitted], omitted), output, are_sources=True)
+            self._read_verified(cursor, output.source_positions[omitted], omitted, output, are_sources=True)
 
-    def _read_verified(self, cursor: lmdb.Cursor, reader: RowReader, output: RowBuffers, *, are_sources: bool) -> None:
-        values = [self._add_block(cursor, position, reader) for position in reader.iterate_unlocated_positions()]
+    def _read_verified(
+        self, cursor: lmdb.Cursor, positions: Indexes, targets: Indexes, output: RowBuffers, *, are_sources: bool
+    ) -> None:
+        start, position_view, find_pack = 0, positions.data, self._pack_cache.find
+        while start < len(positions):
+            runs, values, value_indexes, end = list[BlockRun](), list[_LocatedValue](), list[slice](), start
+            while end < len(positions) and len(runs) < PACKS_PER_COPY_MAX:
+                source = find_pack(position_view[end]) or self._locate(cursor, position_view[end])
+                first, end = end, bisect_left(position_view, source.end_position, end + 1)
+                if isinstance(source, BlockRun):
+                    runs.append(source)
+                else:
+                    values.append(source)
+                    value_indexes.append(slice(first - start, end - start))
+            run_rows = value_rows = positions[start:end], targets[start:end]
+            if runs and values:
+                is_in_run = np.ones(end - start, np.bool_)
+                for indexes in value_indexes:
+                    is_in_run[indexes] = False
+                run_rows = run_rows[0][is_in_run], run_rows[1][is_in_run]
+                value_rows = value_rows[0][~is_in_run], value_rows[1][~is_in_run]
+            if runs and (position := copy_run_rows(runs, *run_rows, output, are_sources=are_sources)) is not None:
+                raise self.build_missing_row_error(position)
+            if values:
+                self._copy_value_rows(cursor, values, RowReader(*value_rows), output, are_sources)
+            start = end
+
+    def _copy_value_rows(
+        self, cursor: lmdb.Cursor, values: list[_LocatedValue], reader: RowReader, output: RowBuffers, are_sources: bool
+    ) -> None:
+        """Copy rows out of full and compact blocks, and then verify the pages that were read."""
+        for (_, data), end_position in values:
+            row_count = reader.add_block(data, end_position)
+            if 2 * PAGE_BYTES < len(data) <= row_count * PREFETCHED_BYTES_PER_ROW:
+                read_ahead(find_buffer_address(data), len(data))
         failed_position = reader.copy_rows(output, are_sources=are_sources)
-        for value, pages in zip(values, reader.list_read_pages(), strict=True):
-            if value is not None:
-                self._verify_pages(cursor, value, pages)
+        for (value, _), pages in zip(values, reader.list_read_pages(), strict=True):
+            self._verify_pages(cursor, value, pages)
         if failed_position is not None:
             raise self.build_missing_row_error(failed_position)
 
-    def _add_block(self, cursor: lmdb.Cursor, position: int, reader: RowReader) -> MappedValue | None:
-        """Give a reader the block that holds `position`. Return its value, or None if it came from cold storage."""
+    def _locate(self, cursor: lmdb.Cursor, position: int) -> BlockRun | _LocatedValue:
+        """Return the verified pack or cold block that holds `position`, or else its unverified value."""
         has_next = cursor.set_range(KEY.pack(position + 1, 0))
         end_position = KEY.unpack(cursor.key())[0] if has_next else POSITION_INFINITY
         if not (cursor.prev() if has_next else cursor.last()):
             if position >= self._cold.catalog.hot_start.position:
                 raise self.build_missing_row_error(position)
             layout, data = self._cold.locate_block(position)
-            reader.add_block(data, layout.end_position)
-            return None
+            return BlockRun(data, layout.first_position, layout.end_position)
         value = self._map_value(cursor)
-        row_count = reader.add_block(value.data, end_position)
-        if 2 * PAGE_BYTES < len(value.data) <= row_count * PREFETCHED_BYTES_PER_ROW:
-            read_ahead(find_buffer_address(value.data), len(value.data))
-        return value
+        return self._unpack(value) if is_pack(value.data) else _LocatedValue(value, end_position)
+
+    def _load_pack(self, value: MappedValue) -> BlockRun:
+        """Return the content of a pack, from the cache if possible."""
+        position, log_index = KEY.unpack(value.key)
+        run = self._pack_cache.find(position)
+        return run if run is not None and peek_header(run.data).log_index == log_index else self._unpack(value)
+
+    def _unpack(self, value: MappedValue) -> BlockRun:
+        try:
+            header, content = read_pack(value.data)
+        except BlockDamaged as error:
+            raise self.build_damaged_block_error(KEY.unpack(value.key), error) from error
+        self._pack_cache.add(run := BlockRun(content, read_block_layout(content).first_position, header.end_position))
+        return run
 
     def _locate_unverified_source(self, cursor: lmdb.Cursor, sources: Positions) -> tuple[BlockLayout, memoryview]:
         """Locate a source block for a caller that compares or hashes the restored rows. Raises `BlockDamaged`."""
@@ -282,6 +437,9 @@ class SavedBlocks:
             return self._cold.locate_block(int(sources[0]))
         if not seek_position(cursor, int(sources[0])) or len(data := self.read_value(cursor)) < HEADER_BYTES:
             raise BlockDamaged(f"the journal block commits a reservation at position {sources[0]}, which is not stored")
+        if is_pack(data):
+            span = _expand_recent_pack(bytes(data))
+            data = span.encoded(span.index_at(int(sources[0])))
         return read_block_layout(data), data
 
     def _verify_pages(self, cursor: lmdb.Cursor, value: MappedValue, pages: Iterable[int]) -> None:
@@ -335,7 +493,16 @@ class SavedBlocks:
     def build_damaged_block_error(self, key: tuple[int, int], error: BlockDamaged) -> JournalDamaged:
         """Return the error for the damaged block whose key is (first position, log index)."""
         message = f"the journal block at position {key[0]} (log index {key[1]}) is damaged ({error})"
-        return self._build_damaged_error(message)
+        damage = SavedBlockDamaged(str(self._build_damaged_error(message)))
+        damage.log_index = key[1]
+        return damage
+
+    @contextmanager
+    def _locate_damage(self, key: tuple[int, int]) -> Iterator[None]:
+        try:
+            yield
+        except BlockDamaged as error:
+            raise self.build_damaged_block_error(key, error) from error
 
     def _decode_compact(self, value: MappedValue) -> CompactBlock:
         try:
@@ -353,8 +520,21 @@ class SavedBlocks:
         return JournalDamaged(f"{self._folder}: {error}; replace this replica or restore its folder")
 
 
+def _cut_at_wrong_key(span: BlockSpan, first_indexes: Indexes, keys: list[bytes]) -> BlockSpan:
+    """Return the blocks before the first value whose key is not that of its first block."""
+    indexes = first_indexes[first_indexes < len(span)]
+    positions, log_indexes = np.frombuffer(b"".join(keys[: len(indexes)]), ">i8").reshape(-1, 2).T
+    is_wrong = (span.first_positions[indexes] != positions) | (span.log_indexes[indexes] != log_indexes)
+    return span.slice(0, int(indexes[is_wrong].min(initial=len(span))))
+
+
+def seek_key(cursor: lmdb.Cursor, key: tuple[int, int]) -> bool:
+    """Move the cursor to the last value whose key is at most `key`. Return False if there is none."""
+    return bool(cursor.prev() if cursor.set_range(KEY.pack(*key) + b"\0") else cursor.last())
+
+
 def seek_position(cursor: lmdb.Cursor, position: int) -> bool:
-    """Move the cursor to the last block that starts at or before `position`. Return False if the journal is empty."""
+    """Move the cursor to the last value that starts at or before `position`. Return False if the journal is empty."""
     if cursor.set_range(KEY.pack(position + 1, 0)):
         return bool(cursor.prev())
     return bool(cursor.last())

@@ -52,31 +52,32 @@ def _copy_memory(typing_context: Any, target: Any, source: Any, size: Any) -> An
     return types.void(types.int64, types.int64, types.int64), generate
 
 
-_load_i64: Final[Callable[[int], int]] = cast(Any, _load_unaligned)
+load_i64: Final[Callable[[int], int]] = cast(Any, _load_unaligned)
 _copy_bytes: Final[Callable[[int, int, int], None]] = cast(Any, _copy_memory)
 
 
 @helper
-def _load_u32(address: int) -> int:
-    return _load_i64(address) & 0xFFFF_FFFF
+def load_u32(address: int) -> int:
+    """Load an unsigned field that at least 4 more bytes follow. Only compiled code may call this."""
+    return load_i64(address) & 0xFFFF_FFFF
 
 
 @helper
 def _measure_block(block: int) -> int:
     """Return the length that the header at address `block` specifies."""
-    requested_count = _load_u32(block + _REQUESTED_COUNT_AT)
-    optional_bytes = 8 * ((requested_count + 1) // 2) + 16 * (requested_count + _load_u32(block + _ORIGIN_COUNT_AT))
-    rows_end = HEADER_BYTES + _load_u32(block + _PREAMBLE_SIZE_AT) + _load_u32(block + _ROW_COUNT_AT) * RECORD_BYTES
-    return rows_end + optional_bytes + _load_u32(block + _EXTRA_SIZE_AT)
+    requested_count = load_u32(block + _REQUESTED_COUNT_AT)
+    optional_bytes = 8 * ((requested_count + 1) // 2) + 16 * (requested_count + load_u32(block + _ORIGIN_COUNT_AT))
+    rows_end = HEADER_BYTES + load_u32(block + _PREAMBLE_SIZE_AT) + load_u32(block + _ROW_COUNT_AT) * RECORD_BYTES
+    return rows_end + optional_bytes + load_u32(block + _EXTRA_SIZE_AT)
 
 
 @helper
 def _is_complete(block: int, end: int) -> bool:
     """Return whether a full block with a valid header lies between the addresses `block` and `end`."""
-    if end - block < HEADER_BYTES or _load_i64(block) != _MAGIC_WORD:
+    if end - block < HEADER_BYTES or load_i64(block) != _MAGIC_WORD:
         return False
-    version = _load_u32(block + _VERSION_AT)
-    is_plain = version == FORMAT_VERSION and _load_u32(block + _ORIGIN_COUNT_AT) == 0
+    version = load_u32(block + _VERSION_AT)
+    is_plain = version == FORMAT_VERSION and load_u32(block + _ORIGIN_COUNT_AT) == 0
     return (is_plain or version == FORMAT_VERSION_WITH_ORIGINS) and _measure_block(block) <= end - block
 
 
@@ -94,14 +95,14 @@ def scan_headers(address: int, table: Indexes) -> int:
     """Fill `table`, shape (`COLUMN_COUNT`, n), for n complete blocks, and return their total length."""
     end = 0
     for index in range(table.shape[1]):
-        block, preamble_bytes = address + end, _load_u32(address + end + _PREAMBLE_SIZE_AT)
+        block, preamble_bytes = address + end, load_u32(address + end + _PREAMBLE_SIZE_AT)
         table[OFFSET, index], table[ROWS_OFFSET, index] = end, end + HEADER_BYTES + preamble_bytes
         for field in range(4):
-            table[LOG_INDEX + field, index] = _load_i64(block + _LOG_INDEX_AT + 8 * field)
-            table[ROW_COUNT + field, index] = _load_u32(block + _ROW_COUNT_AT + 4 * field)
+            table[LOG_INDEX + field, index] = load_i64(block + _LOG_INDEX_AT + 8 * field)
+            table[ROW_COUNT + field, index] = load_u32(block + _ROW_COUNT_AT + 4 * field)
         end += _measure_block(block)
         table[END, index], table[EXTRA_OFFSET, index] = end, end - table[EXTRA_SIZE, index]
-        record_type = _load_u32(block + HEADER_BYTES + 8) if preamble_bytes // 16 else 0
+        record_type = load_u32(block + HEADER_BYTES + 8) if preamble_bytes // 16 else 0
         table[RECORD_VERSION, index], table[RECORD_KIND, index] = record_type & 0xFFFF, record_type >> 16
     return end
 
@@ -111,11 +112,11 @@ def count_linked(address: int, offsets: Indexes) -> int:
     """Return the index of the first block that does not follow its predecessor, or else the number of blocks."""
     for index in range(1, len(offsets)):
         previous, block = address + offsets[index - 1], address + offsets[index]
-        end_position = _load_i64(previous + _POSITION_AT) + _load_u32(previous + _ROW_COUNT_AT)
-        differences = end_position ^ _load_i64(block + _POSITION_AT)
+        end_position = load_i64(previous + _POSITION_AT) + load_u32(previous + _ROW_COUNT_AT)
+        differences = end_position ^ load_i64(block + _POSITION_AT)
         for offset in range(0, HASH_BYTES, 8):
-            differences |= _load_i64(previous + HASH_OFFSET + offset) ^ _load_i64(block + PREVIOUS_HASH_OFFSET + offset)
-        if differences or _load_i64(block + _LOG_INDEX_AT) <= _load_i64(previous + _LOG_INDEX_AT):
+            differences |= load_i64(previous + HASH_OFFSET + offset) ^ load_i64(block + PREVIOUS_HASH_OFFSET + offset)
+        if differences or load_i64(block + _LOG_INDEX_AT) <= load_i64(previous + _LOG_INDEX_AT):
             return index
     return len(offsets)
 
@@ -133,13 +134,18 @@ def gather_ranges(address: int, offsets: Indexes, sizes: Indexes, output: npt.ND
 def locate_rows(buffers: Indexes, positions: Indexes, table: Indexes) -> tuple[int, int]:
     """List the blocks that hold the ascending `positions`, for `row_reader.copy_located_rows`.
 
-    `buffers` holds addresses and lengths, shape (2, b). Returns the numbers of listed blocks and of located positions.
+    `buffers` holds addresses, lengths and end positions, shape (3, b). Returns the numbers of listed blocks and of
+    located positions.
     """
     block_count = located_count = 0
     for buffer in range(buffers.shape[1]):
         block, end = buffers[0, buffer], buffers[0, buffer] + buffers[1, buffer]
-        while located_count < len(positions) and _is_complete(block, end):
-            end_position, first = _load_i64(block + _POSITION_AT) + _load_u32(block + _ROW_COUNT_AT), located_count
+        while (
+            located_count < len(positions)
+            and positions[located_count] < buffers[2, buffer]
+            and _is_complete(block, end)
+        ):
+            end_position, first = load_i64(block + _POSITION_AT) + load_u32(block + _ROW_COUNT_AT), located_count
             while located_count < len(positions) and positions[located_count] < end_position:
                 located_count += 1
             size = _measure_block(block)

@@ -10,12 +10,13 @@ import lmdb
 from engine.storage.journal.block import HASH_BYTES, HASH_OFFSET, compute_block_hash, decode_header
 from engine.storage.journal.compact_block import is_compact
 from engine.storage.journal.journal import DATABASE, Journal
+from engine.storage.journal.packs import is_pack
 from engine.storage.journal.saved_blocks import KEY
 
 
 @contextmanager
 def database(folder: Path, name: bytes, environment: str = "store") -> Iterator[lmdb.Cursor]:
-    """Yield a writable cursor on one LMDB database. The journal's compact blocks are first stored in full."""
+    """Yield a writable cursor on one LMDB database. The journal's values are first expanded to full blocks."""
     with lmdb.open(str(folder / environment), max_dbs=16, map_size=1 << 30) as opened_environment:
         if name == DATABASE:
             _expand_compact_blocks(opened_environment, folder)
@@ -26,7 +27,7 @@ def database(folder: Path, name: bytes, environment: str = "store") -> Iterator[
 def _expand_compact_blocks(environment: lmdb.Environment, folder: Path) -> None:
     journal_database = environment.open_db(DATABASE)
     with environment.begin(db=journal_database) as transaction:
-        if not any(is_compact(value) for _, value in transaction.cursor()):
+        if not any(is_compact(value) or is_pack(value) for _, value in transaction.cursor()):
             return
     raw_blocks = Journal(environment, folder).raw_blocks(lambda cursor: bool(cursor.first()))
     blocks = [(KEY.pack(*key), bytes(data)) for key, data in raw_blocks]

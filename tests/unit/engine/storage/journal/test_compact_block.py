@@ -196,6 +196,20 @@ def read_by_position(journal: Journal, rows: Words, positions: Words) -> list[An
     ]
 
 
+@pytest.mark.parametrize("per_save", [1, 100])
+def test_compact_block_restores_source_rows_that_are_in_packs(save: Save, per_save: int) -> None:
+    history, saved = History(1), save([])
+    for _ in range(50):
+        history.add(reserved=2)
+    history.add(settled=[(50, 50), (1, 40)])
+    for first in range(0, len(history.blocks), per_save):
+        with write_transaction(saved.environment, saved.folder) as transaction:
+            saved.journal.append(transaction, history.blocks[first : first + per_save], uses_packs=True)
+    assert is_compact(saved.value(history.blocks[-1])) and not saved.value(history.blocks[1])
+    assert np.array_equal(saved.journal.rows_at(as_positions(range(190))), history.rows)
+    assert b"".join(span.rows.tobytes() for span in saved.journal.spans_from(0)) == history.rows.tobytes()
+
+
 HISTORIES = pytest.mark.parametrize(("seed", "rows_max"), [(1, 4), (2, 40), (3, 40), (4, 1500), (5, 1500)])
 
 

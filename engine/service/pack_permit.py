@@ -1,0 +1,38 @@
+"""Lets a group that an earlier release created start to pack its journal, after the upgrade gate has opened.
+
+Followers, standbys and backups cannot consult the leader's gate. The leader therefore logs one empty record of a gated
+version, and each of them packs after it has stored that record (`engine.storage.journal.packs.enables_packs`).
+"""
+
+from typing import Final
+
+from engine.core.formats.log_record import RecordKind
+from engine.replication.interface import LEVEL_9
+from engine.service.replica_core import ReplicaCore
+from engine.storage.journal.packs import PACKING_RECORD_VERSION
+
+OPEN_GATE_S_MIN: Final = 30.0
+"""How long the gate must stay open, so that a backup of an earlier release can report to a restarted leader."""
+OPEN_GATE_RECORDS_MIN: Final = 1024
+"""The number of records to apply in that time or later, because an idle group would end its way back for no gain."""
+
+
+class PackPermit:
+    """Decides when a leader logs the record that enables packs. Use it only on the event loop."""
+
+    def __init__(self, replica: ReplicaCore) -> None:
+        self._replica = replica
+        self._due: tuple[float, int] | None = None
+        """The time and the log index from which the record may be logged, or None while the gate is closed."""
+
+    def check(self, now_s: float) -> None:
+        """Propose the record if it is due. A proposal that is lost is repeated after another wait."""
+        replica, machine = self._replica, self._replica.machine
+        is_writable = replica.is_leader and replica.batcher.refusal is None and not machine.ledger_state.is_source_copy
+        if machine.store.uses_packs or not is_writable or not replica.gate.allows(LEVEL_9):
+            self._due = None
+        elif self._due is None:
+            self._due = now_s + OPEN_GATE_S_MIN, machine.applied_index + OPEN_GATE_RECORDS_MIN
+        elif now_s >= self._due[0] and machine.applied_index >= self._due[1]:
+            self._due = None
+            replica.batcher.propose_without_rows(RecordKind.EVENTS, version=PACKING_RECORD_VERSION)
