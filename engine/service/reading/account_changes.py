@@ -27,8 +27,8 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import parse_integer_cursor, to_monotonic
 from engine.service.reading.statements import StatementReader, account_not_found_fault, require_account_id
 from engine.service.replica import Replica
-from engine.storage.events import read_row_callers
 from engine.storage.journal.journal import Journal
+from engine.storage.row_callers import read_row_callers
 from engine.storage.tagged_settings import read_tagged_settings
 from engine.storage.views.account_updates import UpdatesNotIndexed
 from engine.storage.views.views import Views

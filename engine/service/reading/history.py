@@ -36,9 +36,9 @@ from engine.service.reading.statements import StatementReader
 from engine.service.reading.transfers import get_transfers, join_words, read_transfers
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
-from engine.storage.events import read_row_caller
 from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import LATER_STEPS, read_block_sides, read_booking_times
+from engine.storage.row_callers import read_row_caller
 from engine.storage.state_machine import StateMachine
 from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.views import SearchIndexNotReady, Views
