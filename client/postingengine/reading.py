@@ -19,9 +19,10 @@ from postingengine.faults import ErrorStatus, decode_status, fault_of, wrong_typ
 from postingengine.ids import Id, as_id
 from postingengine.ledger_codes import LedgerCodes
 from postingengine.messages import account_state, at_least
+from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.load_shedding import LoadShedder, Ticket
-from postingengine.sending.retry import Attempts, pause_s
+from postingengine.sending.retry import ATTEMPT_S_MAX, Attempts, pause_s
 from postingengine.statements import Basis
 from postingengine.transfers import Time, inclusive_time_ns
 from postingengine.v1 import posting_service_pb2 as messages
@@ -272,9 +273,16 @@ class ClientReader(Reader):
             try:
                 if not window.try_enter(attempts):
                     await window.enter(attempts)
-                data = await attempts.run(
-                    lambda endpoint, _, timeout_s: endpoint.read(path, serialized_request, timeout_s)
-                )
+                data = None
+                if not rounds and path in METHOD_NUMBERS:
+                    endpoints, limit_s = self._endpoints, min(attempts.left_s(), ATTEMPT_S_MAX)
+                    data = await endpoints.current.read_from_leader(
+                        path, request, serialized_request, limit_s, spreads_load=endpoints.spreads_load
+                    )
+                if data is None:
+                    data = await attempts.run(
+                        lambda endpoint, _, timeout_s: endpoint.read(path, serialized_request, timeout_s)
+                    )
                 window.record_response(attempts)
             finally:
                 window.leave(attempts)

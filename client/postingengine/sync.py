@@ -1,6 +1,6 @@
 """The blocking, thread-safe client for programs that do not use asyncio.
 
-A post or read with no concurrent traffic is sent by the calling thread (`sending.direct`, `sending.blocking_reads`).
+A post or read with no concurrent traffic is sent by the calling thread (`sending.direct`).
 All other calls run on a background event loop, which starts on first use.
 """
 
@@ -33,7 +33,6 @@ from postingengine.queries import Queries
 from postingengine.reading import Reader, ResponseType, find_item_error
 from postingengine.results import Result, results_of_chain
 from postingengine.sending import forking, greenlets
-from postingengine.sending.blocking_reads import BlockingReadLink
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_TRANSFERS_MAX
 from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAttempt, Submission, parse_direct_targets
 from postingengine.sending.endpoints import parse_addresses
@@ -207,8 +206,6 @@ class Client:
         self._direct = DirectSender(
             self._direct_targets, self._traces, spread_load=self._spread_load, recent_posts=self._client._recent_posts
         )
-        # A traced read needs its own call, which carries the trace.
-        self._read_link = BlockingReadLink(self._direct_targets if self._traces is None else ())
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()
@@ -249,7 +246,6 @@ class Client:
             return
         self._is_closed = True
         self._direct.close(STOP_S_MAX)
-        self._read_link.retire()
         if self._running_loop is not None:
             self._run(self._client.close(), STOP_S_MAX)
             if self._pending_calls:
@@ -314,7 +310,6 @@ class Client:
         if self._running_loop is not None:
             forking.retain_inherited_loop(self._running_loop)
         self._direct.disconnect()
-        self._read_link.disconnect()
         log_indexes = self._merge_log_indexes()
         self._reset_state()
         self._direct.log_indexes = log_indexes
@@ -584,8 +579,12 @@ class _BlockingReader(Reader):
         return {number: ledger for number, ledger in self.known_ledgers.items() if isinstance(number, int)}
 
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
-        link = self._client._read_link
-        result = link.read(path, request.SerializeToString(), deadline_s)
+        direct, result = self._client._direct, None
+        if direct.try_acquire():
+            try:
+                result = direct.read(path, request, deadline_s)
+            finally:
+                direct.release()
         if isinstance(result, bytes):
             response = kind.FromString(result)
             if (result := find_item_error(response)) is None:
@@ -594,13 +593,16 @@ class _BlockingReader(Reader):
         if result is not None:
             if not result.is_transient or left_s < SHORT_ATTEMPT_S:
                 raise fault_of(result, outcome_unknown=False, attempts=1)
-            link.retire()  # The background client backs off, and may find a better router.
+            direct.leave_router()  # The background client backs off, and may find a better router.
         response = self._client._call(self._read_on_loop(path, request, kind, left_s), left_s)
         loop_state = self._client._client._loop_state
         if loop_state is not None and not self._client._is_closed:
             endpoint = loop_state.endpoints.current
-            if (stream := endpoint.read_stream) is not None and stream.is_ready and stream.offer is not None:
-                link.connect(endpoint.address, stream.offer)
+            if (stream := endpoint.read_stream) is not None and stream.is_ready and direct.try_acquire():
+                try:
+                    direct.follow(endpoint.address, stream)
+                finally:
+                    direct.release()
         return response
 
     async def _read_on_loop(

@@ -5,7 +5,6 @@ for the original request until its own deadline, because cancelling and resendin
 """
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -41,8 +40,6 @@ MOVED_REASONS: Final = frozenset({Reason.PLACEMENT_STALE, Reason.PLACED_ELSEWHER
 """The fault reasons that mean accounts have moved to another group, so that the placement must be refreshed."""
 PLACEMENT_RETRY_PAUSE_S: Final = 0.05
 """The pause between retries while the router waits for a newer placement."""
-CLOCK_SKEW_NS_MAX: Final = 1_000_000_000
-"""How far a requested time may be ahead of this machine's clock and still count as being in the past."""
 SLOW_GROUP_FACTOR: Final = 10
 """The ratio of waiting times above which a timeout is blamed on a slow group that the request called earlier.
 
@@ -363,15 +360,6 @@ async def retry_on_placement_change(
         await refresh(fault.group)
         if epoch() == epoch_before:
             await asyncio.sleep(PLACEMENT_RETRY_PAUSE_S)
-
-
-def has_passed(time_ns: int) -> bool:
-    """Return whether a time is in the past and can be used directly as a snapshot time.
-
-    Each group advances its own time to the snapshot time before it responds. The time of the newest record would not be
-    a safe substitute, because a group with a slow clock could still book entries before the requested time.
-    """
-    return 0 < time_ns <= time.time_ns() + CLOCK_SKEW_NS_MAX
 
 
 async def _response_or_fault(group: int, request: Awaitable[A]) -> A | Fault:

@@ -18,11 +18,11 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.large_responses import append_with_yields
 from engine.rpc.message_codec import ID_BYTES
+from engine.rpc.reads.home_records import denies_split, is_complete_account
 from engine.rpc.reads.near_replicas import reading_from_leaders
 from engine.rpc.reads.queue import LOOKUPS, PAGES, Read, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
-from postingengine.v1.finding_pb2 import ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, ListEntriesRequest
 from postingengine.v1.types_pb2 import Consistency
 from router.directory import ClusterDirectory
@@ -169,7 +169,7 @@ class ReadHandlers:
         if isinstance(result, Fault):
             is_complete = result.reason not in MOVED_REASONS
         else:
-            is_complete = all(map(_is_complete, api.GetAccountsResponse.FromString(result).accounts[:]))
+            is_complete = all(map(is_complete_account, api.GetAccountsResponse.FromString(result).accounts[:]))
         if is_complete:
             read.finish(result)
         else:
@@ -517,17 +517,6 @@ def _item_status(fault: Fault, item: int) -> Status:
 
 def _failed_account(fault: Fault, item: int) -> account_pb2.AccountAnswer:
     return account_pb2.AccountAnswer(fault=_item_status(fault, item))
-
-
-def denies_split(response: api.ListEntriesResponse | api.GetBalanceAtResponse | ListTransfersResponse) -> bool:
-    """Return whether a group reports that the account is not split. A replica of an earlier release reports nothing."""
-    return response.HasField("is_split") and not response.is_split
-
-
-def _is_complete(response: account_pb2.AccountAnswer) -> bool:
-    if response.HasField("state"):
-        return account_pb2.ACCOUNT_FLAG_BUCKET not in response.state.account.flags[:]
-    return bool(response.fault.code == faults.NOT_FOUND)
 
 
 def _raise_if_moved(response: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:

@@ -36,6 +36,7 @@ from engine.rpc.page_tokens import (
     resolve_page_size,
     statement_token_arguments,
 )
+from engine.rpc.reads.home_records import has_passed
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
@@ -53,7 +54,6 @@ from router.reading.fan_out import (
     CallGroup,
     gather_or_cancel,
     gather_responses,
-    has_passed,
     require_all,
     separate_faults,
 )

@@ -59,6 +59,7 @@ from tests.equality.acts import (
     Wait,
 )
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
+from tests.equality.names import id_of, name_of
 from tests.simulation.groups.virtual_time import BEGIN_NS
 
 DAY_NS = 86_400 * 10**9
@@ -607,16 +608,6 @@ def outcome_of(result: Any) -> str:
 def code_of(name: str) -> int:
     """Derive an account code from a name, so that some accounts share a code."""
     return ord(name[0]) % 3
-
-
-def id_of(name: str) -> bytes:
-    """Pad a name to a 16-byte id."""
-    return name.encode().ljust(16, b"\0")
-
-
-def name_of(data: bytes) -> str:
-    """Return the name that a 16-byte id contains."""
-    return data.rstrip(b"\0").decode()
 
 
 def day_ns(day: int) -> int:

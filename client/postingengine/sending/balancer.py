@@ -114,7 +114,7 @@ class Endpoints:
     ) -> None:
         if not addresses:
             raise ValueError("no address given: name at least one router or node as host:port")
-        self._credentials, self._traces, self._spreads_load = credentials, traces, spread_load
+        self._credentials, self._traces, self.spreads_load = credentials, traces, spread_load
         self._loop = asyncio.get_running_loop()
         self.outages = None if fail_fast else defaultdict[int, OutageQueue](OutageQueue)
         """The calls that wait for each group that is down, or None if such calls must fail at once."""
@@ -145,7 +145,7 @@ class Endpoints:
         Small posts stay on the current connection if it bypasses the router, because they then cost no router any work.
         """
         current = self.current
-        if not self._spreads_load or (is_small_post and current.reaches_leader):
+        if not self.spreads_load or (is_small_post and current.reaches_leader):
             return current
         if current.calls and not self._has_concurrent_calls:
             self._has_concurrent_calls, self._is_in_use, self._next_discovery_s = True, True, 0.0

@@ -13,14 +13,13 @@ from postingengine.sending.link import (
     Dial,
     connect_and_greet,
     connect_in_thread,
-    find_header,
 )
 from postingengine.sending.routes import Routes
 
 _SearchResult: TypeAlias = tuple[Routes | None, BinaryConnection | None]
-RouterAccess: TypeAlias = Callable[[], tuple[Dial, Callable[[], StreamCall]]]
-"""Returns two functions that any thread may call: one connects with the client's credentials, and one opens a posting
-stream to the current router.
+RouterAccess: TypeAlias = Callable[[str], tuple[Dial, Callable[[], StreamCall]]]
+"""Returns two functions that any thread may call: one connects with the client's credentials, and one opens a
+stream of the given RPC to the current router.
 """
 
 
@@ -28,15 +27,10 @@ def create_leader_links(router_access: RouterAccess) -> LeaderLinks[BinaryConnec
     """Return leader connections that are opened in background threads."""
 
     def start_search(routes: Routes, group: int, refreshes: bool) -> Search[BinaryConnection]:
-        dial, open_stream = router_access()
+        dial, open_stream = router_access(routes.stream_path)
         return connect_in_thread(partial(_search, routes, group, dial, open_stream if refreshes else None))
 
     return LeaderLinks(start_search, _abandon, BinaryConnection.close)
-
-
-def parse_routes_headers(headers: bytes) -> Routes | None:
-    """Parse the routes from HPACK-encoded initial metadata, or return None if it has none."""
-    return Routes.from_headers(lambda key: find_header(headers, key).decode("ascii", "replace"))
 
 
 def _search(known: Routes, group: int, dial: Dial, open_stream: Callable[[], StreamCall] | None) -> _SearchResult:
@@ -56,7 +50,7 @@ def _fetch_routes(open_stream: Callable[[], StreamCall]) -> Routes | None:
     except (OSError, CallEnded, ValueError):
         return None
     call.close()
-    return parse_routes_headers(bytes(call.headers))
+    return Routes.from_headers(call.headers)
 
 
 def _abandon(search: Search[BinaryConnection]) -> None:

@@ -5,8 +5,8 @@ transfers into a call raises the rate almost k times. All waiting records go in 
 several concurrent calls cost up to twice the CPU time on both sides and gained nothing on two cores. In a cluster
 of several groups a call costs far more, so posts also wait briefly for each other (see `gathering`).
 
-A post without concurrent traffic takes a shorter path, on which callbacks replace the task. In a cluster of several
-groups, only such a post can go directly to a leader.
+A post or a short chain without concurrent traffic takes a shorter path, on which callbacks replace the task. In a
+cluster of several groups, only such a request can go directly to a leader.
 
 Everything in this module runs on one event loop.
 """
@@ -29,8 +29,14 @@ from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.gathering import Gathering
 from postingengine.sending.leader_links import LeaderLinks
 from postingengine.sending.retry import ATTEMPT_MAX, ATTEMPT_S_MAX, ATTEMPT_S_MIN, pause_s
-from postingengine.sending.routes import RecentPosts, needs_router
-from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed, PostingStream, SingleResponse
+from postingengine.sending.routes import REMEMBERED_BATCH_ROWS_MAX, RecentPosts, needs_router
+from postingengine.sending.stream import (
+    REQUEST_BYTES_MAX,
+    AttemptFailed,
+    PostingStream,
+    SingleResponse,
+    find_leader_stream,
+)
 from postingengine.tracing import ClientTracing
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -217,13 +223,17 @@ class Coalescer:
             and (self._rows == 1 or self._ready or not self._gathering.delays(self._filling, self._rows))
         ):
             self._send_is_due = True
-            if self._rows == 1:
+            if self._has_one_request():
                 self._loop.call_soon(self._send_single)
             else:
                 self._sender = self._loop.create_task(self._send())
         if not self._sweep_is_due:
             self._sweep_is_due = True
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
+
+    def _has_one_request(self) -> bool:
+        """Return whether one transfer, or one short chain that is still queued, is the client's only work."""
+        return self._rows == 1 or 1 < self._rows == self._filling.longest_chain <= REMEMBERED_BATCH_ROWS_MAX
 
     def _send_if_queued(self) -> None:
         """Schedule a send if any records are queued."""
@@ -262,9 +272,9 @@ class Coalescer:
         return None
 
     def _send_single(self) -> None:
-        """Send the only pending transfer on the short path, or start the general path if anything is unusual."""
+        """Send the only pending request on the short path, or start the general path if anything is unusual."""
         batch = self._filling
-        is_single = self._rows == len(batch.waiters) == 1 and not batch.waiters[0].done()
+        is_single = self._rows == len(batch.waiters) and self._has_one_request() and not batch.waiters[0].done()
         is_usual = is_single and not (batch.above or self._resume_s) and self._endpoints.current.stream is not None
         endpoint = self._endpoints.choose(is_small_post=True) if is_usual else None
         stream = None if endpoint is None else endpoint.stream
@@ -284,14 +294,14 @@ class Coalescer:
     def _post_to_leader(
         self, batch: Batch, endpoint: Endpoint, stream: PostingStream, request: bytes, timeout_s: float
     ) -> bool:
-        """Send a batch of one transfer to its group's leader. Return False if it must go through a router instead."""
+        """Send one transfer or chain to its group's leader. Return False if it must go through a router instead."""
         leaders, recent_posts = stream.leaders, self._recent_posts
         if recent_posts is None or leaders is None or leaders.routes is None:
             return False
         group = leaders.routes.group_of(batch.packed)
-        if group is None or (leader_stream := stream.find_leader_stream(group)) is None:
+        if group is None or (leader_stream := find_leader_stream(leaders, group)) is None:
             return False
-        if not recent_posts.try_direct(bytes(batch.packed[:ID_BYTES]), group, time.monotonic()):
+        if not recent_posts.try_direct(batch.packed, group, time.monotonic()):
             return False
         leader_stream.post_single(request, timeout_s, partial(self._end_direct, batch, endpoint, leaders, group))
         return True

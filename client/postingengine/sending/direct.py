@@ -1,7 +1,7 @@
-"""Sends a blocking caller's posts from its own thread, over one open stream and without an event loop.
+"""Sends a blocking caller's posts and reads from its own thread, over open connections and without an event loop.
 
 This path is only an optimization. After a fault, a timeout or a response from an older server, the post is handed to
-the coalescer, which retries it with the same ids.
+the coalescer, which retries it with the same ids. A read is repeated on the background event loop.
 """
 
 import os
@@ -9,7 +9,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
@@ -17,16 +17,24 @@ from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
 import grpc
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
+from postingengine import read_frames
 from postingengine.certificates import Shown
 from postingengine.faults import ErrorStatus, decode_status
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, Result, read_moved, result_of
 from postingengine.sending import forking
-from postingengine.sending.balancer import PROBES_MAX, ROUTER_CUT_OFF, MoveSchedule, RouterDistances, pick_index
+from postingengine.sending.balancer import (
+    MOVE_INTERVAL_S,
+    PROBES_MAX,
+    ROUTER_CUT_OFF,
+    MoveSchedule,
+    RouterDistances,
+    pick_index,
+)
 from postingengine.sending.batch import Waiter
-from postingengine.sending.blocking_leaders import create_leader_links, parse_routes_headers
+from postingengine.sending.blocking_leaders import create_leader_links
 from postingengine.sending.endpoints import (
     CONNECT_MS_MAX,
     GRPC_PROXY,
@@ -43,8 +51,10 @@ from postingengine.sending.link import (
     TransportUpgrader,
     close_abandoned,
     connect_in_thread,
-    parse_process_headers,
+    parse_router_process,
 )
+from postingengine.sending.read_batcher import ReadResult
+from postingengine.sending.read_stream import ReadStream
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
 from postingengine.sending.routes import ONLY_GROUP, REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
 from postingengine.sending.stream import BATCH_TIMED_OUT
@@ -56,6 +66,7 @@ from postingengine.wire import (
     ACCEPTS,
     ACCEPTS_KEY,
     POST_TRANSFERS,
+    PROCESS_KEY,
     STREAM_TRANSFERS,
     SingleResult,
     decode_result_after,
@@ -76,6 +87,8 @@ POLL_AFTER_IDLE_S: Final = 0.01
 """Idle time after which the next post first checks that the server has not ended the stream."""
 HEADERS_WAIT_S_MAX: Final = 0.25
 """How long a post waits for the response headers of a new stream. A buffering proxy never forwards them."""
+LOOP_READS: Final = 128
+"""With several routers, this many reads use the background client first, because it moves only while it is in use."""
 
 
 class DirectTarget(NamedTuple):
@@ -104,7 +117,7 @@ class _NoStream(Exception):
 
 
 class DirectSender:
-    """Sends posts from the calling thread. One thread at a time may post, between `try_acquire` and `release`."""
+    """Sends requests from the calling thread. One thread at a time may do so, between `try_acquire` and `release`."""
 
     def __init__(
         self,
@@ -121,7 +134,7 @@ class DirectSender:
         self._recent_posts = recent_posts
         # A strong reference would form a cycle, and delay `__del__` of a client that was never closed.
         this = weakref.proxy(self)
-        self._leaders = create_leader_links(lambda: this._router_access())  # noqa: PLW0108
+        self._leaders = create_leader_links(lambda path: this._router_access(path))  # noqa: PLW0108
         self._targets, self._target_index, self._traces = places, 0, traces
         self._lock, self._thread = threading.Lock(), 0
         """The lock that lets one thread post at a time, and the id of the thread that holds it, or 0."""
@@ -136,6 +149,10 @@ class DirectSender:
 
         If so, no post waits for the headers of the next stream.
         """
+        self._headers: Mapping[str, str] = {}
+        """The response headers of the stream through which the current router was reached."""
+        self._is_read_only, self._loop_reads, self._followed_s = False, 0, 0.0
+        """Whether that was the background client's stream of reads, the count of its reads, and when it was chosen."""
         self._upgrader = TransportUpgrader()
         self._moves = MoveSchedule() if spread_load and len(places) > 1 else None
         self._process: RouterProcess | None = None
@@ -188,6 +205,7 @@ class DirectSender:
 
     def _disconnect_router(self) -> None:
         calls, self._call, self._pending = (self._call, self._pending), None, None
+        self._headers, self._is_read_only = {}, False
         self._upgrader.end()
         next_stream, self._next_stream = self._next_stream, None
         if next_stream is not None:
@@ -205,7 +223,7 @@ class DirectSender:
         """
         if len(records) > 1 and not self._fits_one_message(records):
             return None
-        if self._leaders.routes is not None:
+        if self._leaders.routes is not None and not self._leaders.routes.is_read_only:
             direct_attempt = self._post_to_leader(self._leaders.routes, records, timeout_s)
             if not isinstance(direct_attempt, float):
                 return direct_attempt
@@ -220,6 +238,73 @@ class DirectSender:
             return attempt
         finally:
             span.end()
+
+    def read(self, path: str, request: Message, until_s: float) -> ReadResult:
+        """Try a read on a leader and then on the router. Return None if the background client must send it."""
+        method, serialized = read_frames.METHOD_NUMBERS.get(path), request.SerializeToString()
+        if method is None or len(serialized) > read_frames.REQUEST_BYTES_MAX or self._traces is not None:
+            return None  # A traced read needs its own call, which carries the trace.
+        now_s, routes = time.monotonic(), self._leaders.routes
+        try:
+            if routes is not None and (self._recent_posts is not None or routes.has_one_group):
+                group = self._leaders.route_read(path, request, serialized, now_s)
+                if group is not None and (response := self._read_from_leader(group, method, serialized, until_s)):
+                    return response
+            return self._read_from_router(method, serialized, until_s)
+        except BaseException:  # After a KeyboardInterrupt, the next read could get this read's result.
+            self.disconnect()
+            raise
+
+    def follow(self, address: str, stream: ReadStream) -> None:
+        """Learn from the background client's stream of reads, because a caller that never posts has no own stream."""
+        self._loop_reads += 1
+        if self._leaders.routes is None:
+            self._leaders.adopt(stream.routes)
+        is_due = len(self._targets) == 1 or not self._loop_reads % LOOP_READS
+        if is_due and not self._headers and self._pending is None:
+            self._target_index = [target.address for target in self._targets].index(address)
+            self._followed_s = self._last_response_s = time.monotonic()
+            self._headers, self._is_read_only, self._process = stream.headers, True, None
+            self._upgrader.begin(stream.headers)
+
+    def leave_router(self) -> None:
+        """Close the connection to the router after a read has failed there, unless another thread is using it."""
+        if self.try_acquire():
+            self._disconnect_router()
+            self.release()
+
+    def _read_from_leader(self, group: int, method: int, request: bytes, until_s: float) -> bytes | None:
+        now_s = time.monotonic()
+        if (link := self._ready_leader_link(group, now_s, is_for_read=True)) is None:
+            return None
+        try:
+            result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), LEADER_RESPONSE_S_MAX)
+        except (OSError, CallEnded, ValueError):
+            self._leaders.drop(group, time.monotonic(), has_failed=True)
+            return None
+        if isinstance(result, bytes):
+            return result
+        self._leaders.record_decline(request, time.monotonic())
+        return None
+
+    def _read_from_router(self, method: int, request: bytes, until_s: float) -> ReadResult:
+        call, now_s, has_other_routers = self._call, time.monotonic(), len(self._targets) > 1
+        if self._headers.get(read_frames.READS_KEY) != read_frames.SHARES_CONNECTIONS:
+            return None
+        is_move_due = self._is_read_only and has_other_routers and now_s - self._followed_s > MOVE_INTERVAL_S
+        if is_move_due or (call is not None and now_s - self._last_response_s > IDLE_S_MAX):
+            self._disconnect_router()
+        elif not isinstance(call, BinaryConnection):
+            self._upgrade_transport()
+        elif call.accepts_reads:
+            limit_s = UNRESPONSIVE_S_MAX if has_other_routers else ATTEMPT_S_MAX
+            with suppress(OSError, CallEnded, ValueError):
+                result = call.read(method, request, min(until_s, now_s + limit_s), limit_s)
+                self._last_response_s = time.monotonic()
+                self._move_if_due()
+                return result
+            self._disconnect_router()
+        return None
 
     def _post_to_leader(
         self, routes: Routes, records: Sequence[bytes], timeout_s: float
@@ -267,20 +352,20 @@ class DirectSender:
         if routes.has_one_group:
             link = self._ready_leader_link(ONLY_GROUP, now_s)
             return None if link is None else (ONLY_GROUP, link)
-        if self._recent_posts is None or len(records) > 1 or (group := routes.group_of(records[0])) is None:
+        if self._recent_posts is None or (group := routes.group_of(packed := b"".join(records))) is None:
             return None
         link = self._ready_leader_link(group, now_s)
-        return (group, link) if link and self._recent_posts.try_direct(records[0][:ID_BYTES], group, now_s) else None
+        return (group, link) if link and self._recent_posts.try_direct(packed, group, now_s) else None
 
-    def _ready_leader_link(self, group: int, now_s: float) -> BinaryConnection | None:
+    def _ready_leader_link(self, group: int, now_s: float, *, is_for_read: bool = False) -> BinaryConnection | None:
         link = self._leaders.link_to(group, now_s)
-        if link is None:
+        if link is None or (is_for_read and not link.accepts_reads):
             return None
         idle_s, link.last_used_s = now_s - link.last_used_s, now_s
         if idle_s > IDLE_S_MAX:
             self._leaders.drop(group, now_s, has_failed=False)
             return None
-        if idle_s > POLL_AFTER_IDLE_S:
+        if idle_s > POLL_AFTER_IDLE_S and not is_for_read:  # A lost read leaves no outcome unknown.
             try:
                 link.look()
             except (OSError, CallEnded):
@@ -315,7 +400,7 @@ class DirectSender:
         if call.is_leaving:
             self._disconnect_router()
         elif not self._move_if_due() and isinstance(call, StreamCall):
-            self._upgrade_transport(call)
+            self._upgrade_transport()
         if isinstance(response, tuple):
             return self._single_result(records[0][:ID_BYTES], response)
         if response.WhichOneof("answer") != "results":
@@ -390,25 +475,27 @@ class DirectSender:
             return False
         self._disconnect_router()
         self._target_index, self._call = index, call
-        self._read_offers(bytes(call.headers))
+        self._read_offers(call.headers)
         return True
 
-    def _read_offers(self, headers: bytes) -> None:
+    def _read_offers(self, headers: Mapping[str, str]) -> None:
         """Read the faster connections that a new stream's router offers."""
+        self._headers = headers
         self._upgrader.begin(headers)
         if self._traces is None:  # Traced posts must pass a router.
-            self._leaders.adopt(parse_routes_headers(headers))
+            self._leaders.adopt(Routes.from_headers(headers))
 
-    def _router_access(self) -> tuple[Dial, Callable[[], StreamCall]]:
+    def _router_access(self, path: str) -> tuple[Dial, Callable[[], StreamCall]]:
         target = self._targets[self._target_index]
-        return partial(dial_port, target), partial(_open_stream, target)
+        return partial(dial_port, target), partial(_open_stream, target, path=path)
 
-    def _upgrade_transport(self, call: StreamCall) -> None:
+    def _upgrade_transport(self) -> None:
         """Switch from the gRPC stream to the router's binary transport as soon as that connection is ready."""
-        faster_connection = self._upgrader.record_post(partial(dial_port, self._targets[self._target_index]))
+        faster_connection = self._upgrader.count_request(partial(dial_port, self._targets[self._target_index]))
         if faster_connection is not None:
-            self._call = faster_connection
-            call.close()
+            call, self._call, self._last_response_s = self._call, faster_connection, time.monotonic()
+            if call is not None:
+                call.close()
 
     def _get_connection(self, now_s: float, until_s: float) -> StreamCall | BinaryConnection:
         """Return the connection to post on, opening one if necessary. Raise `_NoStream`, `CallEnded` or OSError."""
@@ -420,7 +507,7 @@ class DirectSender:
                 call.look()
             except (OSError, CallEnded):
                 call = None
-        if call is None or pause_s > IDLE_S_MAX:
+        if call is None or self._is_read_only or pause_s > IDLE_S_MAX:
             self._disconnect_router()
             call = self._open(min(until_s, now_s + CONNECT_MS_MAX / 1000))
         return call
@@ -462,11 +549,10 @@ class DirectSender:
         self._headers_were_late = not call.has_headers
         if not call.has_headers:
             raise _NoStream
-        # Servers send this header uncompressed. If a proxy has compressed it, posts use the gRPC channel instead.
-        if ACCEPTS_KEY.encode() not in call.headers or ACCEPTS.encode() not in call.headers:
+        if call.headers.get(ACCEPTS_KEY) != ACCEPTS:
             self._abandon_stream()
-        self._call, self._pending, self._process = call, None, parse_process_headers(bytes(call.headers))
-        self._read_offers(bytes(call.headers))
+        self._call, self._pending, self._process = call, None, parse_router_process(call.headers.get(PROCESS_KEY, ""))
+        self._read_offers(call.headers)
 
     def _abandon_stream(self) -> NoReturn:
         """Disconnect, leave posts to the background batcher (`Coalescer`) for a while, and raise `_NoStream`."""
@@ -583,7 +669,7 @@ def _probe_router(target: DirectTarget, cluster_id: str, distances: RouterDistan
         call = _open_stream(target, distances)
     except (OSError, CallEnded):
         return None
-    process = parse_process_headers(bytes(call.headers))
+    process = parse_router_process(call.headers.get(PROCESS_KEY, ""))
     if process is not None and process.cluster_id == cluster_id:
         return call
     call.close()
@@ -595,12 +681,14 @@ def _close_unused_stream(search: "Future[tuple[int, StreamCall] | None]") -> Non
         opened_stream[1].close()
 
 
-def _open_stream(target: DirectTarget, distances: RouterDistances | None = None) -> StreamCall:
-    """Open a posting stream and wait for its response headers. Raise `CallEnded` or OSError on failure."""
+def _open_stream(
+    target: DirectTarget, distances: RouterDistances | None = None, path: str = STREAM_TRANSFERS
+) -> StreamCall:
+    """Open a stream and wait for its response headers. Raise `CallEnded` or OSError on failure."""
     timeout_s = CONNECT_MS_MAX / 1000
     started_s, connection = time.monotonic(), _open_socket(target, timeout_s)
     try:
-        call = StreamCall(connection, target.address, STREAM_TRANSFERS, is_secure=target.credentials is not None)
+        call = StreamCall(connection, target.address, path, is_secure=target.credentials is not None)
         if distances is not None:  # Unlike the headers, the SETTINGS frame does not wait for a busy router's work.
             call.wait_for_settings(time.monotonic() + timeout_s)
             distances.record(target.address, time.monotonic() - started_s)

@@ -12,14 +12,17 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 import grpc.aio
+from google.protobuf.message import Message
 
 from postingengine import read_frames
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
+from postingengine.sending.leader_links import LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
-from postingengine.sending.read_stream import ReadStream, StreamResult
+from postingengine.sending.read_batcher import ReadResult
+from postingengine.sending.read_stream import ReadStream
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
     ABANDONED_S_MAX,
@@ -28,6 +31,9 @@ from postingengine.sending.stream import (
     PartialResultsCallback,
     PostingStream,
     SingleResponse,
+    create_leader_links,
+    find_leader_stream,
+    read_headers,
 )
 from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -197,6 +203,8 @@ class Endpoint:
         self._channel: grpc.aio.Channel | None = None
         self._methods: dict[str, grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
         self._stream: PostingStream | None = None
+        self.leaders: LeaderLinks[PostingStream] | None = None
+        """The connections to the groups' leaders, which posts and reads share. They end with the channel."""
         self.read_stream: ReadStream | None = None
         self._separate_reads, self._read_stream_opened_s = 0, 0.0
         self._streams_failed, self._reopen_s = 0, 0.0
@@ -214,6 +222,26 @@ class Endpoint:
         with self._traced(self._traces, path, [parent_span]) as span:
             return await self._call(path, request, timeout_s, span.traceparent)
 
+    async def read_from_leader(
+        self, path: str, request: Message, serialized: bytes, timeout_s: float, *, spreads_load: bool
+    ) -> bytes | None:
+        """Send a read of one of `READ_PATHS` to a leader. Return None if the read must go through a router."""
+        leaders, method, now_s = self.leaders, read_frames.METHOD_NUMBERS[path], self._loop.time()
+        if leaders is None or len(serialized) > read_frames.REQUEST_BYTES_MAX:
+            return None
+        if leaders.routes is None and self.read_stream is not None and self.read_stream.is_ready:
+            leaders.adopt(self.read_stream.routes)
+        if leaders.routes is None or not (spreads_load or leaders.routes.has_one_group):
+            return None
+        group = leaders.route_read(path, request, serialized, now_s)
+        if group is None or (stream := find_leader_stream(leaders, group)) is None or stream.reads is None:
+            return None
+        result = await stream.reads.read(method, serialized, now_s + timeout_s)
+        if isinstance(result, bytes):
+            return result
+        leaders.record_decline(serialized, self._loop.time())
+        return None
+
     async def read(self, path: str, request: bytes, timeout_s: float) -> bytes:
         """Do the work of `call` for a read, which shares a frame with concurrent reads if the read stream is ready."""
         stream, method = self.read_stream, read_frames.METHOD_NUMBERS.get(path)
@@ -225,12 +253,12 @@ class Endpoint:
             self._open_read_stream()
             return response
         started_s, monitor = self._loop.time(), self._monitor
-        result: StreamResult = None
+        result: ReadResult = None
         self.calls += 1
         if monitor is not None:
             monitor.begin_call()
         try:
-            result = await stream.read(method, request, started_s + timeout_s)
+            result = await stream.reads.read(method, request, started_s + timeout_s)
         finally:
             self.calls -= 1
             if monitor is not None:
@@ -248,7 +276,7 @@ class Endpoint:
         if self._channel is None or (previous_stream is not None and not previous_stream.task.done()):
             return
         self._separate_reads += 1
-        has_failed = previous_stream is not None and not previous_stream.has_responded
+        has_failed = previous_stream is not None and not previous_stream.reads.has_responded
         is_paused = has_failed and now_s < self._read_stream_opened_s + STREAM_PAUSE_S_MAX
         if self._separate_reads >= READS_BEFORE_STREAM and not is_paused:
             self._separate_reads, self._read_stream_opened_s = 0, now_s
@@ -410,7 +438,7 @@ class Endpoint:
             pause_s = min(STREAM_PAUSE_FIRST_S * 2.0**doublings, STREAM_PAUSE_S_MAX) * random.uniform(0.5, 1.0)
             self._reopen_s = previous_stream.ended_s + pause_s
         if now_s >= self._reopen_s:
-            self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host())
+            self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host(), self.leaders)
 
     def _host(self) -> TransportHost | None:
         """Return the host for binary transport connections, or None if only gRPC can reach the server."""
@@ -426,16 +454,13 @@ class Endpoint:
             fetch_routes=self._fetch_routes,
         )
 
-    async def _fetch_routes(self) -> Routes | None:
-        """Open a second posting stream just to read the router's current routes from its headers."""
+    async def _fetch_routes(self, path: str) -> Routes | None:
+        """Open another stream just to read the router's current routes from its headers."""
         if self._channel is None:
             return None
-        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream(STREAM_TRANSFERS)(
-            timeout=CONNECT_MS_MAX / 1000
-        )
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream(path)(timeout=CONNECT_MS_MAX / 1000)
         try:
-            metadata = dict(await call.initial_metadata() or ())
-            return Routes.from_headers(lambda key: str(metadata.get(key, "")))
+            return Routes.from_headers(await read_headers(call))
         except grpc.aio.AioRpcError:
             return None
         finally:
@@ -461,7 +486,15 @@ class Endpoint:
                     self.version = self._credentials.version
                     self._channel = grpc.aio.secure_channel(self.address, self._credentials.channel, options=OPTIONS)
                     self._schedule_certificate_check()
+            host = self._host()
+            self.leaders = create_leader_links(host) if host is not None and host.allows_leaders else None
         return self._channel
+
+    def _release_leaders(self) -> None:
+        """Close the connections to the leaders, unless the posting stream will close them after its pending posts."""
+        leaders, self.leaders = self.leaders, None
+        if leaders is not None and (self.stream is None or self.stream.leaders is None):
+            leaders.close()
 
     def _schedule_certificate_check(self) -> None:
         if self._credentials is not None and self._credentials.may_change:
@@ -543,6 +576,7 @@ class Endpoint:
     def _replace_channel(self, grace_s: float = RETIRE_S_MAX) -> None:
         """Replace the channel, giving its calls in flight `grace_s` seconds to finish."""
         self._cancel_certificate_check()
+        self._release_leaders()
         if self.read_stream is not None:
             self.read_stream.close()
         if self._channel is not None:
@@ -571,6 +605,7 @@ class Endpoint:
         if self._monitor is not None:
             self._monitor.stop()
         self._cancel_certificate_check()
+        self._release_leaders()
         channel, self._channel = self._channel, None
         stream, self._stream = self._stream, None
         self._methods.clear()

@@ -1,8 +1,8 @@
 """A minimal blocking HTTP/2 client (RFC 9113) for one bidirectional gRPC call on its own connection.
 
 gRPC channels pass each message between threads, which costs a blocking caller several times as much as the rest of a
-post. Here a message takes one system call in each direction. The module supports only what one long call needs: no
-second stream, and only the static table of header compression (RFC 7541).
+post. Here a message takes one system call in each direction. The module supports only what one long call needs, so it
+opens no second stream. The `hpack` library decodes the response headers, because a proxy may compress them.
 
 Behind a load balancer this call carries every single blocking post, because the binary transport is unreachable there.
 Measured in client CPU time per post, the `h2` library costs about 1.5 times as much and gRPC 3 to 5 times as much.
@@ -13,6 +13,8 @@ import ssl
 import struct
 import time
 from typing import Final
+
+import hpack
 
 from postingengine.wire import varint
 
@@ -36,6 +38,10 @@ _END_STREAM: Final = 0x1
 _ACK: Final = 0x1
 _END_HEADERS: Final = 0x4
 _PADDED: Final = 0x8
+_PRIORITY: Final = 0x20
+_PRIORITY_BYTES: Final = 5
+_LOW_31_BITS: Final = 0x7FFF_FFFF
+"""Removes the reserved bit of a stream id or a window increment, which a receiver must ignore."""
 _STREAM: Final = 1
 """The stream id of the call, which is the first id that a client may use."""
 _HEADER_TABLE_SIZE: Final = 0x1
@@ -80,8 +86,9 @@ class StreamCall:
         self._data = bytearray()
         """DATA payload that does not form a complete message yet."""
         self._replies = bytearray()
-        self.headers = bytearray()
-        """The response headers, still in HPACK encoding."""
+        self._header_block = bytearray()
+        self.headers: dict[str, str] = {}
+        """The response headers."""
         self.has_headers = self.is_leaving = False
         """Whether the response headers arrived, and whether the server sent GOAWAY."""
         self._has_settings = False
@@ -199,8 +206,8 @@ class StreamCall:
             if len(frames) < end:
                 break
             try:
-                self._handle_frame(kind, flags, stream, bytes(frames[offset + _FRAME_HEADER.size : end]))
-            except (struct.error, IndexError):
+                self._handle_frame(kind, flags, stream & _LOW_31_BITS, bytes(frames[offset + _FRAME_HEADER.size : end]))
+            except (struct.error, IndexError, hpack.HPACKError):
                 raise CallEnded("the server's response is not HTTP/2: check the address and port") from None
             offset = end
         del frames[:offset]
@@ -218,14 +225,11 @@ class StreamCall:
                     _WINDOW_UPDATE, 0, _STREAM, window_increment
                 )
                 self._unacknowledged_bytes = 0
-            self._data += body[1 : len(body) - body[0]] if flags & _PADDED else body
+            self._data += _strip_padding(body) if flags & _PADDED else body
         elif kind in {_HEADERS, _CONTINUATION}:
-            if len(self.headers) > _HEADERS_BYTES_MAX:
-                raise CallEnded("the server's response headers are too large: check any proxy in front of it")
-            self.headers += body
-            self.has_headers = bool(flags & _END_HEADERS)
+            self._add_headers(kind, flags, body)
         elif kind == _WINDOW_UPDATE:
-            self._grow_window(stream, _UINT32.unpack(body)[0])
+            self._grow_window(stream, _UINT32.unpack(body)[0] & _LOW_31_BITS)
         elif kind == _SETTINGS and not flags & _ACK:
             self._apply_settings(body)
             self._replies += _encode_frame(_SETTINGS, _ACK, 0, b"")
@@ -233,12 +237,26 @@ class StreamCall:
             self._replies += _encode_frame(_PING, _ACK, 0, body)
         elif kind == _GOAWAY:
             self.is_leaving = True
-            if _UINT32.unpack_from(body)[0] < _STREAM:
+            if _UINT32.unpack_from(body)[0] & _LOW_31_BITS < _STREAM:
                 self._end_reason = "the server takes no more calls on this connection"
         elif kind in {_RST_STREAM, _PUSH_PROMISE}:
             self._end_reason = "the server reset the call"
         if kind in {_DATA, _HEADERS} and flags & _END_STREAM:
             self._end_reason = "the server ended the call"
+
+    def _add_headers(self, kind: int, flags: int, body: bytes) -> None:
+        """Collect a fragment of the response headers, and decode them after the last fragment. Trailers are ignored."""
+        if self.has_headers:
+            return
+        if kind == _HEADERS:
+            body = (_strip_padding(body) if flags & _PADDED else body)[_PRIORITY_BYTES if flags & _PRIORITY else 0 :]
+        self._header_block += body
+        if len(self._header_block) > _HEADERS_BYTES_MAX:
+            raise CallEnded("the server's response headers are too large: check any proxy in front of it")
+        if flags & _END_HEADERS:
+            fields = hpack.Decoder(_HEADERS_BYTES_MAX).decode(bytes(self._header_block), raw=True)
+            self.headers = {str(name, "latin-1"): str(value, "latin-1") for name, value in fields}
+            self.has_headers = True
 
     def _apply_settings(self, body: bytes) -> None:
         self._has_settings = True
@@ -252,6 +270,10 @@ class StreamCall:
             self._call_window += more
         else:
             self._connection_window += more
+
+
+def _strip_padding(body: bytes) -> bytes:
+    return body[1 : len(body) - body[0]]
 
 
 def _encode_frame(kind: int, flags: int, stream: int, body: bytes | bytearray) -> bytes:

@@ -1,20 +1,22 @@
 """Decides when a client searches for a group's leader, and keeps the connections that the searches open.
 
 Both clients use `LeaderLinks` for any number of groups. Only the I/O of a search differs: `blocking_leaders` runs it in
-a thread, and `stream` runs it in a task. Posts go through a router until the search has succeeded.
+a thread, and `stream` runs it in a task. Requests go through a router until the search has succeeded.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Generic, Protocol, TypeVar
 
+from google.protobuf.message import Message
+
 from postingengine.sending.link import POSTS_BEFORE_UPGRADE
-from postingengine.sending.routes import Routes
+from postingengine.sending.routes import Routes, list_read_accounts
 
 LEADERS_CONNECT_S_MAX: Final = 0.5
 """Timeout for connecting to one replica. It is short, because the router is the fallback."""
 LEADER_RESPONSE_S_MAX: Final = 0.15
-"""A leader that does not respond for this long may have been replaced, so the post is retried through a router."""
+"""A leader that does not respond for this long may have been replaced, so its requests go through a router."""
 LEADERS_PAUSE_FIRST_S: Final = 1.0
 LEADERS_PAUSE_S_MAX: Final = 600.0
 """Longest pause before looking for a leader again. The pause doubles after each failure."""
@@ -22,6 +24,9 @@ LEADERS_STEADY_S: Final = 10.0
 """If a direct connection to a leader lasts this long, the backoff between searches for a leader returns to its initial
 value.
 """
+DECLINED_PAUSE_S: Final = 2.0
+"""After a leader has declined a read, equal reads use a router for this long, because the account may be split."""
+DECLINED_READS_MAX: Final = 1024
 
 
 class LeaderBackoff:
@@ -65,8 +70,8 @@ class Search(Protocol[Link_co]):
 class _GroupState:
     """The progress of the search for one group's leader."""
 
-    routed_posts: int = 0
-    """The posts that went through a router since the last search."""
+    routed_requests: int = 0
+    """The requests that went through a router since the last search."""
     has_failed: bool = False
     backoff: LeaderBackoff = field(default_factory=LeaderBackoff)
 
@@ -89,25 +94,42 @@ class LeaderLinks(Generic[Link]):
         self.links: dict[int, Link] = {}
         self._states: dict[int, _GroupState] = {}
         self._search: tuple[int, Search[Link]] | None = None
+        self._declined_until_s: dict[bytes, float] = {}
 
     def adopt(self, routes: Routes | None) -> None:
-        """Use the routes that a router has sent, and close the connections that were opened with other routes."""
-        if routes != self.routes:
+        """Use the routes that a router has sent, and close the connections that were opened with other routes.
+
+        None withdraws only routes for posts.
+        """
+        if routes != self.routes and (routes or not (self.routes and self.routes.is_read_only)):
             self.close()
             self.routes = routes
 
+    def route_read(self, path: str, request: Message, serialized: bytes, now_s: float) -> int | None:
+        """Return the group whose leader should receive a read, or None if the read must go through a router."""
+        if self.routes is None or (self._declined_until_s and now_s < self._declined_until_s.get(serialized, 0.0)):
+            return None
+        accounts = list_read_accounts(path, request)
+        return None if accounts is None else self.routes.group_of_accounts(accounts)
+
+    def record_decline(self, serialized: bytes, now_s: float) -> None:
+        """Remember a request that a leader did not serve."""
+        if len(self._declined_until_s) >= DECLINED_READS_MAX:
+            self._declined_until_s.clear()
+        self._declined_until_s[serialized] = now_s + DECLINED_PAUSE_S
+
     def link_to(self, group: int, now_s: float) -> Link | None:
-        """Return the connection to a group's leader, or None if this post must go through a router."""
+        """Return the connection to a group's leader, or None if this request must go through a router."""
         link = self.links.get(group)
         if link is not None or self.routes is None:
             return link
         state = self._states.get(group) or self._states.setdefault(group, _GroupState())
-        state.routed_posts += 1
+        state.routed_requests += 1
         if self._search is not None:
             if self._search[1].done():
                 self._finish_search(*self._search, now_s)
-        elif state.routed_posts >= POSTS_BEFORE_UPGRADE and state.backoff.is_over(now_s):
-            state.routed_posts = 0
+        elif state.routed_requests >= POSTS_BEFORE_UPGRADE and state.backoff.is_over(now_s):
+            state.routed_requests = 0
             self._search = group, self._start_search(self.routes, group, state.has_failed)
         return None  # A finished search may have changed the routes by which the caller chose the group.
 

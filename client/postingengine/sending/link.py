@@ -1,4 +1,4 @@
-"""The blocking side of the binary transport, which carries length-prefixed StreamTransfers messages over TCP.
+"""The blocking side of the binary transport, which carries length-prefixed posts and reads over TCP.
 
 gRPC accounts for most of a router's cost for a single post, so routers offer this transport on a separate port. Leaders
 offer it too, which saves the hop through the router (see `routes`). The gRPC stream's initial metadata announces both.
@@ -10,13 +10,15 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
+from postingengine import read_frames
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
-from postingengine.wire import PROCESS_KEY
+from postingengine.sending.read_batcher import ReadResult, decode_failure, rejects_reads
+from postingengine.wire import ACCEPTS_KEY
 
 PORT_KEY: Final = "postingengine-link"
 """gRPC metadata key under which a router announces its binary transport port and the cluster id.
@@ -37,8 +39,6 @@ _LENGTH: Final = struct.Struct("<I")
 _RECEIVE_BYTES: Final = 1 << 14
 _TIMEOUT_FRACTION: Final = 0.9
 _TIMEOUT_FRACTION_MIN: Final = 0.8
-_LENGTH_IN_BYTE_MAX: Final = 126
-"""Largest HPACK string length that fits in one byte. The top bit of that byte marks Huffman coding."""
 
 
 class TransportOffer(NamedTuple):
@@ -76,6 +76,8 @@ class BinaryConnection:
     """
 
     is_leaving = False
+    accepts_reads = True
+    """False after a server of an earlier release has rejected a read."""
 
     def __init__(self, connection: socket.socket, greeting: bytes, until_s: float) -> None:
         """Take ownership of `connection` and exchange greetings.
@@ -88,7 +90,7 @@ class BinaryConnection:
         self._timeout_s = 0.0
         """The socket's timeout as last set by this class."""
         self.last_used_s = time.monotonic()
-        """The monotonic time of the last post. Only connections to a leader update it."""
+        """The monotonic time of the last request. Only connections to a leader update it."""
         connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
         while len(self._data) < len(greeting):
             self._receive(until_s)
@@ -121,6 +123,23 @@ class BinaryConnection:
         message = bytes(data[_LENGTH.size : end])
         del data[:end]
         return message
+
+    def read(self, method: int, request: bytes, until_s: float, silence_s_max: float) -> ReadResult:
+        """Send one read and wait for its result, for at most `silence_s_max` per message of the server.
+
+        Raises as the constructor does, or ValueError. The connection must then be closed.
+        """
+        now_s, decoder = time.monotonic(), read_frames.ResultDecoder()
+        frame = read_frames.encode_requests(method, 0, (until_s - now_s,), (request,))
+        self.send(read_frames.wrap_request(frame), min(until_s, now_s + silence_s_max))
+        while True:
+            message = self.receive(min(until_s, time.monotonic() + silence_s_max))
+            if message.startswith(read_frames.SHARED_TAG):
+                for number, result in decoder.decode(message[1:]):
+                    return result if number < read_frames.FAILED else decode_failure(result)
+            elif rejects_reads(message):  # Any other message is the late response to a post.
+                self.accepts_reads = False
+                return None
 
     def look(self) -> None:
         """Read pending input without blocking. Raise `CallEnded` or OSError if the connection is lost."""
@@ -180,13 +199,13 @@ class TransportUpgrader:
         self._posts, self._resume_s = 0, 0.0
         self._pending_connection: Future[BinaryConnection] | None = None
 
-    def begin(self, headers: bytes) -> None:
-        """Start over for a new gRPC stream, whose HPACK-encoded initial metadata may announce the binary transport."""
+    def begin(self, headers: Mapping[str, str]) -> None:
+        """Start over for a new gRPC stream, whose response headers may announce the binary transport."""
         self.end()
-        self._offer, self._posts = parse_offer_headers(headers), 0
+        self._offer, self._posts = parse_offer(headers), 0
 
-    def record_post(self, dial: Dial) -> BinaryConnection | None:
-        """Count a post on the gRPC stream, and return a binary transport connection if one has become ready."""
+    def count_request(self, dial: Dial) -> BinaryConnection | None:
+        """Count a request that used gRPC, and return a binary transport connection if one has become ready."""
         offer, pending = self._offer, self._pending_connection
         if pending is None:
             self._posts += 1
@@ -212,51 +231,26 @@ class TransportUpgrader:
             pending_connection.add_done_callback(close_abandoned)
 
 
-def parse_offer_headers(headers: bytes) -> TransportOffer | None:
-    """Parse a server's binary transport announcement from HPACK-encoded initial metadata.
-
-    Return None if it is absent or a proxy compressed it.
-    """
-    return parse_offer(find_header(headers, PORT_KEY))
-
-
-def parse_process_headers(headers: bytes) -> RouterProcess | None:
-    """Parse a router's process identity from HPACK-encoded initial metadata, or return None if it has none."""
-    return parse_router_process(find_header(headers, PROCESS_KEY).decode("ascii", "replace"))
+def parse_offer(headers: Mapping[str, str]) -> TransportOffer | None:
+    """Return the binary transport that a stream's response headers announce, or None."""
+    port, _, cluster_id = headers.get(PORT_KEY, "").partition(" ")
+    greeting = encode_greeting(cluster_id.encode(), is_read_only=is_read_stream(headers))
+    return TransportOffer(int(port), greeting) if port.isdecimal() else None
 
 
-def parse_offer(announcement: bytes) -> TransportOffer | None:
-    """Parse a server's binary transport announcement from the metadata value of `PORT_KEY`.
-
-    Return None if no port is announced.
-    """
-    port, _, cluster = announcement.partition(b" ")
-    return TransportOffer(int(port), encode_greeting(cluster)) if port.isdigit() else None
+def is_read_stream(headers: Mapping[str, str]) -> bool:
+    """Return whether response headers come from a stream of reads, whose caller may have no role for posting."""
+    return read_frames.READS_KEY in headers and ACCEPTS_KEY not in headers
 
 
-def encode_greeting(cluster_id: bytes, number: int = _ROUTER) -> bytes:
-    """Return the message with which both ends open a connection."""
-    return _GREETING.pack(_MAGIC, number, cluster_id)
+def encode_greeting(cluster_id: bytes, number: int = _ROUTER, *, is_read_only: bool = False) -> bytes:
+    """Return the message with which a client opens a connection."""
+    return _GREETING.pack(read_frames.READS_MAGIC if is_read_only else _MAGIC, number, cluster_id)
 
 
 def expect_greeting(greeting: bytes) -> bytes:
     """Return the server's counterpart of a client's greeting. It is the same for posts and for reads."""
     return _MAGIC + greeting[len(_MAGIC) :]
-
-
-def find_header(headers: bytes, key: str) -> bytes:
-    """Return the value of an uncompressed header, or empty bytes if there is none."""
-    _, _, after_key_bytes = headers.partition(key.encode())
-    if not after_key_bytes or after_key_bytes[0] > _LENGTH_IN_BYTE_MAX + 1:
-        return b""
-    length, offset = after_key_bytes[0], 1
-    if length > _LENGTH_IN_BYTE_MAX:
-        for shift in (0, 7):
-            length += (after_key_bytes[offset] & 0x7F) << shift
-            offset += 1
-            if after_key_bytes[offset - 1] < 0x80:
-                break
-    return after_key_bytes[offset : offset + length]
 
 
 def connect_in_thread(connect: Callable[[], Value]) -> "Future[Value]":

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, cast
 
+from postingengine.read_frames import SHARED_TAG
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX
 from postingengine.sending.link import TransportOffer, expect_greeting
 from postingengine.sending.routes import Routes
@@ -33,8 +34,8 @@ class TransportHost(NamedTuple):
     """Whether posts may bypass the router and go directly to a leader."""
     links_by_process: "dict[bytes, AsyncBinaryConnection] | None" = None
     """The client's connections to the processes behind the router's port, by process id."""
-    fetch_routes: Callable[[], Awaitable[Routes | None]] | None = None
-    """Gets the router's current routes to the groups' leaders, or None if it offers none or does not respond."""
+    fetch_routes: Callable[[str], Awaitable[Routes | None]] | None = None
+    """Gets the router's current routes from a stream of the given RPC, or None if it offers none or is unresponsive."""
 
 
 class AsyncBinaryConnection(asyncio.BufferedProtocol):
@@ -202,8 +203,9 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
                 self.cancel()
             if len(self._data) < end:
                 break
-            self._messages.append(bytes(self._data[offset + _LENGTH.size : end]))
-            self._pending_requests -= 1
+            self._messages.append(message := bytes(self._data[offset + _LENGTH.size : end]))
+            if self._pending_requests and not message.startswith(SHARED_TAG):
+                self._pending_requests -= 1
             offset = end
         del self._data[:offset]
 

@@ -1,8 +1,8 @@
-"""Decides which transfers go directly to their group's leader.
+"""Decides which transfers and reads go directly to their group's leader.
 
-A direct post saves the hop through a router. It is only an optimization, and every retry goes through a router. The
+A direct request saves the hop through a router. It is only an optimization, and every retry goes through a router. The
 server's side of the protocol is described in `engine.rpc.direct_routes`. A cluster of one group has a route table with
-one entry, and its leader also accepts chains and batches.
+one entry, and its leader also accepts batches.
 
 A router also rejects a different transfer under an id that it recently sent to another group. `RecentPosts` keeps that
 check working for the posts of one client.
@@ -11,13 +11,15 @@ check working for the posts of one client.
 import struct
 import time
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Final, Self
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Self
 
+from postingengine import wire
 from postingengine.ids import ID_BYTES, KEY_MARKER
+from postingengine.read_frames import STREAM_READS
 from postingengine.results import PACKED_RESULT
-from postingengine.sending.link import LEADERS_KEY, PORT_KEY, encode_greeting
+from postingengine.sending.link import LEADERS_KEY, PORT_KEY, encode_greeting, is_read_stream
 from postingengine.transfers import FLAGS_AT, RECORD_BYTES, Flag, Kind
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.wire import DIRECT_POST, PLACEMENT_KEYS_KEY, ROUTES_KEY, direct_posts_field, leader_greeting_number
@@ -33,10 +35,19 @@ _MIX_3: Final = 0xA0761D6478BD642F
 _MIX_4: Final = 0xE7037ED1A0B428DB
 _KEY_MARKER_LOW, _KEY_MARKER_HIGH = struct.unpack("<HB", KEY_MARKER)
 _ACCOUNT_WORDS: Final = struct.Struct("<16x4Q")
+_ID_WORDS: Final = struct.Struct("<2Q")
 _KIND_AT: Final = FLAGS_AT - 1
 _DIRECT_KINDS: Final = frozenset(map(int, (Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE)))
-_ROUTER_FLAGS: Final = int(Flag.LINKED | Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
+_DIRECT_CHAIN_KINDS: Final = frozenset(map(int, (Kind.POST, Kind.RESERVE)))
+"""A chain with another kind needs a router, because its originals may have run in different groups."""
+_LINKED: Final = int(Flag.LINKED)
+_ROUTER_FLAGS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 """A transfer with one of these flags needs a router. Only a router can measure the balance of a split account."""
+PAGE_ITEMS_MAX: Final = 1000
+"""A larger page goes through a router, so that it cannot delay the posts on a leader's connection."""
+_PAGES: Final = frozenset({wire.LIST_TRANSFERS, wire.LIST_ENTRIES, wire.LIST_ACCOUNT_CHANGES})
+_ACCOUNT_READS: Final = _PAGES | {wire.GET_ACCOUNTS, wire.GET_TRANSFERS, wire.GET_BALANCE_AT}
+_TRANSFER_READS: Final = frozenset({wire.GET_CHAIN, wire.GET_TRANSFER_HISTORY, wire.GET_TRANSFER_BALANCES})
 
 
 def _slot_by_first_hash(low: int, high: int, seed: int) -> int:
@@ -72,18 +83,24 @@ class Routes:
     slot_of: Callable[[int, int, int], int] = _slot_by_first_hash
     group_of_slot: list[int] = field(default_factory=list)
     """Empty if the cluster has one group, because its routers announce no placement."""
+    is_read_only: bool = False
+    """Whether a stream of reads announced these routes. The caller's roles or `unique_ids` may rule out posts."""
 
     @classmethod
-    def from_headers(cls, get_header: Callable[[str], str]) -> Self | None:
-        """Return the routes that a posting stream announces, or None. `get_header` returns "" for a missing key."""
-        if header := get_header(ROUTES_KEY):
-            return cls.parse(header, has_keys=bool(get_header(PLACEMENT_KEYS_KEY)))
+    def from_headers(cls, headers: Mapping[str, str]) -> Self | None:
+        """Return the routes that a stream's response headers announce, or None."""
+        is_read_only = is_read_stream(headers)
+        if header := headers.get(ROUTES_KEY):
+            routes = cls.parse(header, has_keys=PLACEMENT_KEYS_KEY in headers)
+            return None if routes is None else replace(routes, is_read_only=is_read_only)
         try:
-            addresses = _parse_addresses(get_header(LEADERS_KEY))
+            addresses = _parse_addresses(headers.get(LEADERS_KEY, ""))
         except ValueError:
             return None
-        _, has_cluster_id, cluster_id = get_header(PORT_KEY).partition(" ")
-        return cls(cluster_id, {ONLY_GROUP: addresses}) if addresses and has_cluster_id else None
+        _, has_cluster_id, cluster_id = headers.get(PORT_KEY, "").partition(" ")
+        if not (addresses and has_cluster_id):
+            return None
+        return cls(cluster_id, {ONLY_GROUP: addresses}, is_read_only=is_read_only)
 
     @classmethod
     def parse(cls, header: str, *, has_keys: bool = False) -> Self | None:
@@ -109,23 +126,64 @@ class Routes:
         """Whether one group owns all accounts, so that its leader can decide any transfer, chain or batch."""
         return not self.group_of_slot
 
-    def group_of(self, record: bytes | bytearray) -> int | None:
-        """Return the group whose leader can decide this packed transfer alone, or None if it needs a router."""
+    @property
+    def stream_path(self) -> str:
+        """The RPC whose response headers hold the current version of these routes."""
+        return STREAM_READS if self.is_read_only else wire.STREAM_TRANSFERS
+
+    def group_of(self, packed: bytes | bytearray) -> int | None:
+        """Return the group whose leader can decide one packed transfer or chain alone, or None if it needs a router."""
         if not self.group_of_slot:
             return ONLY_GROUP
-        if record[_KIND_AT] not in _DIRECT_KINDS or record[FLAGS_AT] & _ROUTER_FLAGS:
+        if len(packed) > REMEMBERED_BATCH_ROWS_MAX * RECORD_BYTES or packed[FLAGS_AT - RECORD_BYTES] & _LINKED:
             return None
-        debit_low, debit_high, credit_low, credit_high = _ACCOUNT_WORDS.unpack_from(record)
-        if _MASK in (debit_low, credit_low):  # The engine's own accounts are not placed by hash.
-            return None
-        group = self.group_of_slot[self.slot_of(debit_low, debit_high, self.seed)]
-        return group if group == self.group_of_slot[self.slot_of(credit_low, credit_high, self.seed)] else None
+        kinds, groups = _DIRECT_KINDS if len(packed) == RECORD_BYTES else _DIRECT_CHAIN_KINDS, set()
+        for offset in range(0, len(packed), RECORD_BYTES):
+            if packed[offset + _KIND_AT] not in kinds or packed[offset + FLAGS_AT] & _ROUTER_FLAGS:
+                return None
+            debit_low, debit_high, credit_low, credit_high = _ACCOUNT_WORDS.unpack_from(packed, offset)
+            groups |= {self._locate(debit_low, debit_high), self._locate(credit_low, credit_high)}
+            if len(groups) > 1:
+                return None
+        return groups.pop()
+
+    def group_of_accounts(self, accounts: list[bytes]) -> int | None:
+        """Return the group that has all of these accounts, or None. A read without accounts needs every group."""
+        if not self.group_of_slot:
+            return ONLY_GROUP
+        groups = {self._locate(*_ID_WORDS.unpack(account)) for account in accounts}
+        return groups.pop() if len(groups) == 1 else None
+
+    def _locate(self, low: int, high: int) -> int | None:
+        """Return an account's group, or None for the engine's own accounts, which are not placed by hash."""
+        return None if low == _MASK else self.group_of_slot[self.slot_of(low, high, self.seed)]
 
     def greeting(self, group: int) -> bytes:
         """Return the greeting that only the leader of `group` accepts, and only under this placement."""
         if self.has_one_group:
-            return encode_greeting(self.cluster_id.encode())
-        return encode_greeting(self.cluster_id.encode(), leader_greeting_number(group, self.epoch))
+            return encode_greeting(self.cluster_id.encode(), is_read_only=self.is_read_only)
+        number = leader_greeting_number(group, self.epoch)
+        return encode_greeting(self.cluster_id.encode(), number, is_read_only=self.is_read_only)
+
+
+def list_read_accounts(path: str, request: Any) -> list[bytes] | None:
+    """Return the accounts whose group can serve a read, or None if the read always needs a router.
+
+    A stale read needs a router, because a router can choose a nearer follower. So does a search.
+    """
+    if path != wire.GET_TRANSFER_BALANCES and request.consistency.HasField("stale"):
+        return None
+    if path == wire.GET_ACCOUNTS:
+        return list(request.ids[:])
+    if path not in _ACCOUNT_READS:
+        return [] if path in _TRANSFER_READS else None
+    if path in _PAGES and (request.page_size > PAGE_ITEMS_MAX or not request.account):
+        return None
+    if path == wire.LIST_TRANSFERS and (
+        request.reference or request.reference_text or request.metadata or request.only_refusals
+    ):
+        return None
+    return [request.account] if request.account else []
 
 
 def _parse_addresses(text: str) -> list[tuple[str, int]]:
@@ -135,12 +193,12 @@ def _parse_addresses(text: str) -> list[tuple[str, int]]:
 
 
 def needs_router(response: PostTransfersResponse) -> bool:
-    """Return whether a leader left a single transfer undecided and stored nothing.
+    """Return whether a leader left a transfer or chain undecided and stored nothing.
 
     That happens if the bucket of a split account is underfunded, or if another group has the original transfer.
     """
     results = response.packed_results
-    return not response.faults and len(results) == PACKED_RESULT.size and not PACKED_RESULT.unpack(results)[2]
+    return not response.faults and len(results) >= PACKED_RESULT.size and not PACKED_RESULT.unpack_from(results)[2]
 
 
 REMEMBERED_IDS_MIN: Final = 4096
@@ -173,11 +231,12 @@ class RecentPosts:
         """Whether the next request to a router will announce direct posts."""
         return bool(self._unannounced)
 
-    def try_direct(self, transfer_id: bytes, group: int, now_s: float) -> bool:
-        """Record a direct post to `group` and return True, unless it must go through a router. Time is monotonic."""
-        if now_s < self._paused_until_s or self._remember(transfer_id, group) != group:
+    def try_direct(self, packed: bytes | bytearray, group: int, now_s: float) -> bool:
+        """Record that packed transfers go to `group` and return True, unless they need a router. Time is monotonic."""
+        ids = [bytes(packed[offset : offset + ID_BYTES]) for offset in range(0, len(packed), RECORD_BYTES)]
+        if now_s < self._paused_until_s or any(self._remember(transfer_id, group) != group for transfer_id in ids):
             return False
-        self._unannounced.append(DIRECT_POST.pack(transfer_id, group))
+        self._unannounced.extend([DIRECT_POST.pack(transfer_id, group) for transfer_id in ids])
         return True
 
     def announce(self, packed: bytes | bytearray) -> bytes:

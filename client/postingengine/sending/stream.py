@@ -16,9 +16,9 @@ import grpc
 import grpc.aio
 
 from postingengine.faults import ErrorStatus, decode_status
+from postingengine.read_frames import SHARED_TAG, wrap_request
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_CONNECT_S_MAX, LeaderLinks, Search
 from postingengine.sending.link import (
-    PORT_KEY,
     POSTS_BEFORE_UPGRADE,
     ROUTER_RETRY_PAUSE_S,
     TransportOffer,
@@ -26,6 +26,7 @@ from postingengine.sending.link import (
     parse_router_process,
 )
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
+from postingengine.sending.read_batcher import ReadBatcher, rejects_reads
 from postingengine.sending.routes import ONLY_GROUP, Routes
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import (
@@ -64,19 +65,29 @@ class AttemptFailed(Exception):
         self.status = status
 
 
+async def read_headers(call: StreamCall) -> dict[str, str]:
+    """Wait for a stream's response headers, and return them."""
+    return {key: str(value) for key, value in await call.initial_metadata() or ()}
+
+
 class PostingStream:
     """A long-lived stream on which batches of transfers are posted, over gRPC or the binary TCP transport.
 
-    Use it only on its event loop.
+    A stream to a leader also carries reads. Use it only on its event loop.
     """
 
     def __init__(
-        self, call: StreamCall, host: TransportHost | None = None, *, stall_timeout_s: float | None = None
+        self,
+        call: StreamCall,
+        host: TransportHost | None = None,
+        leaders: "LeaderLinks[PostingStream] | None" = None,
+        *,
+        stall_timeout_s: float | None = None,
     ) -> None:
         """Open the stream in the background.
 
-        `host` enables the upgrade to the binary transport. `stall_timeout_s` ends the stream if pending batches get no
-        response for that long. With None, only the batches' own timeouts apply.
+        `host` enables the upgrade to the binary transport, and `leaders` receives the router's routes. A leader's
+        stream has a `stall_timeout_s`, which ends the stream if pending requests get no response for that long.
         """
         self._loop = asyncio.get_running_loop()
         self._host, self._stall_timeout_s = host, stall_timeout_s
@@ -108,26 +119,25 @@ class PostingStream:
         self.last_used_s = self._loop.time()
         self.opened = asyncio.Event()
         """Set after the stream has become ready or has ended."""
-        self._running = self._loop.create_task(self._run())
+        self.reads: ReadBatcher | None = None
+        """The stream's reads, or None if its server is a router or a leader of an earlier release."""
+        if stall_timeout_s is not None and isinstance(call, AsyncBinaryConnection):
+            self.reads = ReadBatcher(
+                lambda frame: call.write_at_once(wrap_request(frame)),
+                lambda: self.end("it did not respond in time"),
+                stall_timeout_s,
+                expects_heartbeats=True,
+            )
+        self._running = self._loop.create_task(self._run(leaders))
 
     @property
     def reaches_leader(self) -> bool:
         """Whether all posts on this stream go to the leader after it is found, because the cluster has one group."""
         return self.leaders is not None and self.leaders.routes is not None and self.leaders.routes.has_one_group
 
-    def find_leader_stream(self, group: int) -> "PostingStream | None":
-        """Return the stream to a group's leader, or None if the next post must go through the router."""
-        now_s = time.monotonic()
-        if self.leaders is None or (stream := self.leaders.link_to(group, now_s)) is None:
-            return None
-        if not stream.is_ready or self._loop.time() - stream.last_used_s > IDLE_S_MAX:
-            self.leaders.drop(group, now_s, has_failed=not stream.is_ready)
-            return None
-        return stream
-
     def _choose_faster_stream(self) -> "PostingStream | None":
         """Return the binary transport stream that should carry the next post instead of this stream, if any."""
-        if self.reaches_leader and (leader_stream := self.find_leader_stream(ONLY_GROUP)) is not None:
+        if self.leaders and self.reaches_leader and (leader_stream := find_leader_stream(self.leaders, ONLY_GROUP)):
             return leader_stream
         return None if self._upgrader is None else self._upgrader.choose_stream(self._batch_number)
 
@@ -162,9 +172,9 @@ class PostingStream:
             self._partial_callbacks.pop(batch_number, None)
 
     def post_single(self, request: bytes, timeout_s: float, on_end: Callable[[SingleResponse], None]) -> None:
-        """Send a serialized `PostTransfersRequest` with one transfer, and call `on_end` once. This needs no task.
+        """Send a serialized `PostTransfersRequest` with one transfer or chain, and call `on_end` once.
 
-        The stream must be ready, and the previous single post must have ended.
+        This needs no task. The stream must be ready, and the previous single post must have ended.
         """
         if (faster_stream := self._choose_faster_stream()) is not None:
             return faster_stream.post_single(request, timeout_s, on_end)
@@ -238,22 +248,22 @@ class PostingStream:
         except Exception as error:
             self.end(f"a write failed: {error}")
 
-    async def _run(self) -> None:
+    async def _run(self, leaders: "LeaderLinks[PostingStream] | None") -> None:
         """Wait for the server's initial metadata, and then dispatch responses until the stream ends."""
         reason = "the server ended it"
         try:
             async with asyncio.timeout(OPEN_S_MAX):
-                metadata = dict(await self._call.initial_metadata() or ())
+                metadata = await read_headers(self._call)
             if self.ended_s is None and metadata.get(ACCEPTS_KEY) == ACCEPTS:
                 self.is_ready = True
-                offer = parse_offer(str(metadata.get(PORT_KEY, "")).encode())
+                offer = parse_offer(metadata)
                 if offer is not None and self._host is not None:
-                    process = parse_router_process(str(metadata.get(PROCESS_KEY, "")))
+                    process = parse_router_process(metadata.get(PROCESS_KEY, ""))
                     offer = offer._replace(processes=1 if process is None else process.processes)
                     self._upgrader = AsyncTransportUpgrader(self._host, offer)
-                routes = Routes.from_headers(lambda key: str(metadata.get(key, "")))
-                if routes is not None and self._host is not None and self._host.allows_leaders:
-                    self.leaders = _create_leader_links(self._host)
+                routes = Routes.from_headers(metadata)
+                if routes is not None and leaders is not None:
+                    self.leaders = leaders
                     self.leaders.adopt(routes)
                 self.opened.set()
                 await self._dispatch_responses()
@@ -274,6 +284,12 @@ class PostingStream:
     def _handle_message(self, message: bytes) -> None:
         """Handle one message from the server. A malformed message ends the stream."""
         try:
+            if self.reads is not None and message.startswith(SHARED_TAG):
+                self.reads.receive(message[1:])
+                return
+            if self.reads is not None and rejects_reads(message):
+                self._close_reads()
+                return
             result = None if self._single is None else decode_single_result(message, self._single[0])
             response = result or StreamTransfersResponse.FromString(message)
             self.has_responded, self._waiting_since_s = True, None
@@ -283,6 +299,11 @@ class PostingStream:
                 self._handle_response(response)
         except Exception as error:
             self.end(f"{type(error).__name__}: {error}")
+
+    def _close_reads(self) -> None:
+        reads, self.reads = self.reads, None
+        if reads is not None:
+            reads.close()
 
     def _handle_response(self, response: StreamTransfersResponse) -> None:
         """Deliver a response to the batch's caller, or drop it if the batch has timed out."""
@@ -339,6 +360,7 @@ class PostingStream:
         self.opened.set()
         self._unsent.clear()
         self._call.cancel()
+        self._close_reads()
         if self.leaders is not None:
             self.leaders.close()
         if self._upgrader is not None:
@@ -360,7 +382,22 @@ class PostingStream:
 _SearchResult: TypeAlias = tuple[Routes | None, PostingStream | None]
 
 
-def _create_leader_links(host: TransportHost) -> LeaderLinks[PostingStream]:
+def find_leader_stream(leaders: LeaderLinks[PostingStream], group: int) -> PostingStream | None:
+    """Return the stream to a group's leader, or None if the next request must go through the router."""
+    if (stream := leaders.links.get(group)) is None:
+        return leaders.link_to(group, time.monotonic())
+    now_s = stream._loop.time()
+    if not stream.is_ready or now_s - stream.last_used_s > IDLE_S_MAX:
+        leaders.drop(group, time.monotonic(), has_failed=not stream.is_ready)
+        return None
+    if stream.reads is not None:
+        stream.last_used_s = now_s
+    return stream
+
+
+def create_leader_links(host: TransportHost) -> LeaderLinks[PostingStream]:
+    """Return leader connections that are opened in background tasks."""
+
     def start_search(routes: Routes, group: int, refreshes: bool) -> Search[PostingStream]:
         return asyncio.create_task(_search_leader(host, routes, group, refreshes))
 
@@ -377,7 +414,7 @@ def _create_leader_links(host: TransportHost) -> LeaderLinks[PostingStream]:
 
 async def _search_leader(host: TransportHost, known: Routes, group: int, refreshes: bool) -> _SearchResult:
     """Try the replicas of a group in turn. Only the leader completes the greeting."""
-    routes = await host.fetch_routes() if refreshes and host.fetch_routes is not None else known
+    routes = await host.fetch_routes(known.stream_path) if refreshes and host.fetch_routes is not None else known
     if routes is None:
         return None, None
     for name, port in routes.addresses.get(group, ()):

@@ -232,6 +232,7 @@ def deploy(seed: int, shape: Shape) -> Iterator[Deployment]:
             _product(deployment),
             deterministic(deployment, seed),
             mock.patch("tests.simulation.groups.node.open_state_machine", deployment.open_store),
+            mock.patch("engine.storage.journal.pack_writer.PACK_BYTES", (600, 1200, 4080)[seed % 3]),
             mock.patch("engine.service.replica_core.FetchingApplier", ColdApplier),
             mock.patch("engine.service.cold.fetching.run_detached", _run_inline),
         ):

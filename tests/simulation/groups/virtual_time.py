@@ -9,7 +9,6 @@ from unittest import mock
 BEGIN_NS = 1_700_000_000_000_000_000
 CLOCKED = (
     "router.split.buckets",
-    "router.reading.fan_out",
     "router.request_context",
     "router.posting.network",
     "router.posting.local_posts",

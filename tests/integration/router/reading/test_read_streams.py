@@ -16,7 +16,7 @@ from engine.service.reading import accounts
 from engine.service.writing import transaction_waiters
 from postingengine import Account, AsyncClient, Client, Consistency, Fault, NotFound
 from postingengine.sending.endpoints import Endpoint
-from postingengine.sending.read_stream import ReadStream
+from postingengine.sending.read_batcher import ReadBatcher
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups, until
 from tests.support.clusters.running_node import identity
@@ -88,10 +88,10 @@ async def test_concurrent_reads_share_leadership_checks_and_get_their_own_result
 async def test_frames_and_concurrent_reads_grow_with_the_groups_within_the_callers_limit(
     cluster, monkeypatch, caller_calls_max, frame_sizes
 ):
-    limits, sizes, send = replace(cluster.config.limits, caller_calls_max=caller_calls_max), [], ReadStream._send
+    limits, sizes, send = replace(cluster.config.limits, caller_calls_max=caller_calls_max), [], ReadBatcher._send
     monkeypatch.setattr(cluster.router._directory, "config", replace(cluster.config, limits=limits))
     async with streaming_client(cluster) as client:
-        monkeypatch.setattr(ReadStream, "_send", lambda *call: sizes.append(len(call[2])) or send(*call))
+        monkeypatch.setattr(ReadBatcher, "_send", lambda *call: sizes.append(len(call[2])) or send(*call))
         reads = asyncio.gather(*(client.balance(cluster.bank) for _ in range(320)))
         await asyncio.sleep(0)
         assert sizes == frame_sizes
@@ -167,9 +167,8 @@ async def test_sync_client_reads_over_an_open_stream_without_using_its_backgroun
         with Client(cluster.node.address, timeout_s=CALL_S, **shop(cluster.config)._asdict()) as client:
             for _ in range(5000):
                 client.balance(cluster.bank)
-                if client._read_link._connection is not None:
+                if client._direct._call is not None:
                     break
-            client._read_link._connection.result(CALL_S)
             client._call = None
             with pytest.raises(Fault, match="role read"):
                 client.balance(DOLLARS)

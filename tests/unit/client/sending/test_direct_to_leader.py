@@ -12,17 +12,15 @@ from engine.rpc import faults
 from engine.rpc.faults import Reason
 from engine.rpc.grpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import (
-    LEADERS_KEY,
     ClientTransportServer,
     ConnectionTerms,
     build_transport_metadata,
 )
 from postingengine import AsyncClient, Client, Fault, Transfer, new_id
 from postingengine.sending import direct, link
-from postingengine.sending.blocking_leaders import parse_routes_headers
 from postingengine.sending.leader_links import LEADERS_STEADY_S, LeaderBackoff
 from postingengine.sending.link import BinaryConnection
-from postingengine.sending.routes import ONLY_GROUP
+from postingengine.sending.routes import ONLY_GROUP, Routes
 from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
@@ -232,17 +230,9 @@ def test_leader_discovery_backs_off_exponentially_until_a_leader_is_stable() -> 
 @pytest.mark.parametrize("count", [1, 3, 9])
 def test_routes_header_is_parsed_for_any_number_of_leaders(count: int) -> None:
     leaders = tuple(f"group-0-{number}.nodes.example:7301" for number in range(count))
-    (_, told), (key, named) = build_transport_metadata("127.0.0.1:7001", CLUSTER, leaders)
-    length = bytes([len(named)]) if len(named) < 127 else b"\x7f" + _varint(len(named) - 127)
-    headers = b"\x00\x12postingengine-link" + bytes([len(told)]) + told.encode()
-    headers += b"\x00" + bytes([len(key)]) + key.encode() + length + named.encode() + b"\x00\x05other\x01x"
-    routes = parse_routes_headers(headers)
-    assert key == LEADERS_KEY and routes.cluster_id == CLUSTER
+    routes = Routes.from_headers(dict(build_transport_metadata("127.0.0.1:7001", CLUSTER, leaders)))
+    assert routes.cluster_id == CLUSTER
     assert tuple(f"{host}:{port}" for host, port in routes.addresses[ONLY_GROUP]) == leaders
-
-
-def _varint(number: int) -> bytes:
-    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
 @pytest.mark.quick_cases(1)

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
+import hpack
 import pytest
 
 from postingengine.sending.http2 import CallEnded, StreamCall
@@ -90,10 +91,12 @@ def test_long_header_value_uses_a_multi_byte_length() -> None:
 def test_messages_are_reassembled_across_frame_boundaries(ends: tuple[StreamCall, Server]) -> None:
     call, server = ends
     sent = message(b"first") + message(b"") + message(b"third")
-    server.say((HEADERS, 0, 1, b"name"), (CONTINUATION, END_HEADERS, 1, b": value"))
+    block, priority = hpack.Encoder().encode({"name": "value"}, huffman=True), 0x20
+    server.say((HEADERS, PADDED | priority, 1, b"\x01" + bytes(5) + block[:3] + b"\0"))
+    server.say((CONTINUATION, END_HEADERS, 1, block[3:]))
     server.say((DATA, 0, 1, sent[:3]), (DATA, PADDED, 1, b"\x02" + sent[3:12] + b"\0\0"), (DATA, 0, 1, sent[12:]))
     call.wait_for_headers(soon())
-    assert call.headers == b"name: value"
+    assert call.headers == {"name": "value"}
     assert [call.receive(soon()) for _ in range(3)] == [b"first", b"", b"third"]
     with pytest.raises(TimeoutError):
         call.receive(at_once())
@@ -128,6 +131,16 @@ def test_send_respects_the_server_flow_control_window(ends: tuple[StreamCall, Se
     server.say((WINDOW_UPDATE, 0, 1, number(15)))
     call.send(b"y" * 10, soon())
     assert server.frame() == (DATA, 0, 1, message(b"y" * 10))
+
+
+def test_reserved_bits_are_ignored(ends: tuple[StreamCall, Server]) -> None:
+    (call, server), reserved = ends, 1 << 31
+    server.say((WINDOW_UPDATE, 0, reserved, number(reserved | 5)), (WINDOW_UPDATE, 0, reserved | 1, number(7)))
+    call.look()
+    assert (call._connection_window, call._call_window) == (65_540, 65_542)
+    server.say((GOAWAY, 0, 0, number(reserved) + number(0)))
+    with pytest.raises(CallEnded):
+        call.look()
 
 
 def shrink_window(call: StreamCall, server: Server, window_bytes: int) -> None:

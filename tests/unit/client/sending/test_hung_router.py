@@ -42,10 +42,10 @@ def test_read_stream_is_closed_after_a_timeout_only_if_it_is_silent(is_hung, cal
     async def scenario():
         stream = ReadStream(StreamCall(), None)
         await asyncio.sleep(0.1)
-        slow_read = asyncio.create_task(give_up_on(stream.read(0, b"", 3), callers_timeout_s))
+        slow_read = asyncio.create_task(give_up_on(stream.reads.read(0, b"", 3), callers_timeout_s))
         await asyncio.sleep(1)
         if not is_hung:
-            await stream.read(0, HEALTHY, 3)
+            await stream.reads.read(0, HEALTHY, 3)
         await asyncio.gather(slow_read, asyncio.sleep(3))
         assert stream.is_ready != is_hung
         stream.close()

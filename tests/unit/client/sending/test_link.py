@@ -20,7 +20,7 @@ from engine.rpc.tcp_transport.caller_connections import (
 from engine.rpc.tcp_transport.frames import encode_greeting
 from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
 from postingengine.sending import link, stream
-from postingengine.sending.link import BinaryConnection, TransportOffer, parse_offer_headers
+from postingengine.sending.link import BinaryConnection, TransportOffer, parse_offer
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
@@ -247,13 +247,11 @@ async def test_binary_connection_cancelled_while_connecting_raises_connection_er
 @pytest.mark.parametrize(
     ("headers", "port"),
     [
-        (b"\x00\x12postingengine-link\x25" + b"7001 " + b"c" * 32, 7001),
-        (b"\x00\x12postingengine-link\xa5" + b"7001 " + b"c" * 32, None),  # compressed
-        (b"\x00\x12postingengine-link\x04none", None),
-        (b"\x00\x14postingengine-stream\x0atimeout_ms", None),
-        (b"postingengine-link", None),
+        ({"postingengine-link": "7001 " + "c" * 32}, 7001),
+        ({"postingengine-link": "none"}, None),
+        ({"postingengine-stream": "timeout_ms"}, None),
     ],
 )
-def test_binary_transport_offer_is_accepted_only_with_a_valid_port(headers: bytes, port: int | None) -> None:
-    offer = parse_offer_headers(headers)
+def test_binary_transport_offer_is_accepted_only_with_a_valid_port(headers: dict, port: int | None) -> None:
+    offer = parse_offer(headers)
     assert (None if offer is None else offer.port) == port

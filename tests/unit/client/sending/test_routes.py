@@ -22,7 +22,7 @@ ACCOUNT = bytes(range(16))
 
 def routes_for(settings: Settings) -> Routes:
     headers = dict(build_routes_metadata(settings, ADDRESSES))
-    routes = Routes.from_headers(lambda key: headers.get(key, ""))
+    routes = Routes.from_headers(headers)
     assert routes is not None
     return routes
 
@@ -46,13 +46,22 @@ def test_the_client_chooses_the_group_that_a_router_would_choose(version: int) -
             assert routes.group_of(pack(Kind.POST, ACCOUNT, *accounts, 1, 1)) == expected
 
 
-def test_client_never_bypasses_the_router_for_reversals_chains_sweeps_or_internal_accounts() -> None:
+def test_client_never_bypasses_the_router_for_reversals_unfinished_chains_sweeps_or_internal_accounts() -> None:
     routes, internal = routes_for(cluster_settings()), b"\xff" * 8 + bytes(8)
     assert routes.group_of(pack(Kind.COMMIT, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1, flags=Flag.KEEP_REST)) is not None
     assert routes.group_of(pack(Kind.REVERSE, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1)) is None
     assert routes.group_of(pack(Kind.POST, ACCOUNT, internal, internal, 1, 1)) is None
     for flag in (Flag.LINKED, Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT):
         assert routes.group_of(pack(Kind.POST, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1, flags=flag)) is None
+
+
+def test_chain_goes_to_a_leader_only_if_it_has_one_group_and_no_dependent_transfer() -> None:
+    routes, first = routes_for(cluster_settings()), pack(Kind.POST, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1, flags=Flag.LINKED)
+    home, accounts = routes.group_of_accounts([ACCOUNT]), (bytes([number]) * 16 for number in range(1, 99))
+    abroad = next(account for account in accounts if routes.group_of_accounts([account]) != home)
+    assert routes.group_of(first + pack(Kind.RESERVE, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1)) == home is not None
+    assert routes.group_of(first + pack(Kind.POST, ACCOUNT, abroad, abroad, 1, 1)) is None
+    assert routes.group_of(first + pack(Kind.COMMIT, ACCOUNT, ACCOUNT, ACCOUNT, 1, 1)) is None
 
 
 @pytest.mark.parametrize(
@@ -109,5 +118,5 @@ def test_client_derives_a_leader_route_from_single_group_headers_only_if_they_ar
     port_header, leaders_header, addresses
 ):
     headers = {PORT_KEY: port_header, LEADERS_KEY: leaders_header}
-    routes = Routes.from_headers(lambda key: headers.get(key, ""))
+    routes = Routes.from_headers(headers)
     assert (routes and routes.addresses) == addresses

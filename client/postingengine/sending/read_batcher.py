@@ -1,0 +1,128 @@
+"""Packs the concurrent reads of an asyncio client into shared frames (`postingengine.read_frames`)."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from math import inf
+from typing import Final, TypeAlias
+
+import grpc
+from google.rpc.status_pb2 import Status
+
+from postingengine.faults import ErrorStatus, decode_status
+from postingengine.read_frames import FAILED, ResultDecoder, encode_requests
+
+FRAME_READS: Final = 32
+"""A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
+_LOST: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the response arrived")
+_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "the server did not respond in time")
+_BATCH_NUMBER_TAG: Final = b"\x08"
+
+ReadResult: TypeAlias = bytes | ErrorStatus | None
+"""A serialized response, an error, or None if the server has declined the read."""
+_PendingRead: TypeAlias = "tuple[asyncio.Future[ReadResult], float, bytes]"
+"""A read's future, its deadline and its request."""
+
+
+def decode_failure(status: bytes) -> ErrorStatus | None:
+    """Decode the result of a read whose number has the bit `FAILED`."""
+    return decode_status(Status.FromString(status)) if status else None
+
+
+def rejects_reads(response: bytes) -> bool:
+    """Return whether a `StreamTransfersResponse` has no batch number, because an older server took reads for posts."""
+    return not response.startswith(_BATCH_NUMBER_TAG)
+
+
+class ReadBatcher:
+    """The unfinished reads of one connection to a leader or a router. Use it only on the event loop."""
+
+    def __init__(
+        self,
+        send: Callable[[bytes], None],
+        on_unresponsive: Callable[[], None],
+        silence_s_max: float,
+        *,
+        expects_heartbeats: bool,
+    ) -> None:
+        """`on_unresponsive` is called after the server has sent nothing for `silence_s_max`.
+
+        Without heartbeats, silence counts only if a read also times out, because the read may just be slow.
+        """
+        self._loop, self._send_frame, self._on_unresponsive = asyncio.get_running_loop(), send, on_unresponsive
+        self._silence_s_max, self._heartbeat_s_max = silence_s_max, silence_s_max if expects_heartbeats else inf
+        self.frame_reads, self.has_responded, self.last_used_s = FRAME_READS, False, self._loop.time()
+        self._unsent = defaultdict[int, list[_PendingRead]](list)
+        self._pending: dict[int, _PendingRead] = {}
+        self._decoder, self._next_number = ResultDecoder(), 0
+        self._silent_since_s = inf
+        """The time since which a frame from the server is due."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = inf
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every read has its result."""
+        return not (self._pending or self._unsent)
+
+    def read(self, method: int, request: bytes, deadline_s: float) -> "asyncio.Future[ReadResult]":
+        """Send a read with the next frame."""
+        future: asyncio.Future[ReadResult] = self._loop.create_future()
+        if not self._unsent:
+            self._loop.call_soon(self._flush)
+        reads = self._unsent[method]
+        reads.append((future, deadline_s, request))
+        if len(reads) == self.frame_reads:
+            self._send(method, self._unsent.pop(method))
+        return future
+
+    def receive(self, frame: bytes) -> None:
+        """Deliver the results of a frame. Raises ValueError if the frame is malformed."""
+        for number, result in self._decoder.decode(frame):
+            read = self._pending.pop(number & ~FAILED, None)
+            if read is not None and not read[0].done():
+                read[0].set_result(result if number < FAILED else decode_failure(result))
+        is_frame_due = self._pending and self._heartbeat_s_max < inf
+        self.has_responded, self._silent_since_s = True, self._loop.time() if is_frame_due else inf
+
+    def close(self) -> None:
+        """Fail the unfinished reads with a transient error."""
+        if self._timer is not None:
+            self._timer.cancel()
+        for reads in (self._pending.values(), *self._unsent.values()):
+            for future, _, _ in reads:
+                if not future.done():
+                    future.set_result(_LOST)
+        self._pending.clear()
+        self._unsent.clear()
+
+    def _flush(self) -> None:
+        while self._unsent:
+            self._send(*self._unsent.popitem())
+
+    def _send(self, method: int, reads: list[_PendingRead]) -> None:
+        first_number, now_s = self._next_number, self._loop.time()
+        self._next_number, self.last_used_s = first_number + len(reads), now_s
+        self._silent_since_s = min(self._silent_since_s, now_s)
+        self._pending.update(enumerate(reads, first_number))
+        timeouts_s = [deadline_s - now_s for _, deadline_s, _ in reads]
+        self._set_timer(now_s + min(timeouts_s))
+        self._send_frame(encode_requests(method, first_number, timeouts_s, [request for _, _, request in reads]))
+
+    def _set_timer(self, deadline_s: float) -> None:
+        if (due_s := min(deadline_s, self._silent_since_s + self._heartbeat_s_max)) < self._timer_due_s:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_due_s = self._loop.call_at(due_s, self._expire_due), due_s
+
+    def _expire_due(self) -> None:
+        now_s, self._timer_due_s = max(self._loop.time(), self._timer_due_s), inf  # A timer may fire slightly early.
+        expired_numbers = [number for number, read in self._pending.items() if read[1] <= now_s]
+        for number in expired_numbers:
+            future = self._pending.pop(number)[0]
+            if not future.done():
+                future.set_result(_TIMED_OUT)
+        if now_s >= self._silent_since_s + (self._silence_s_max if expired_numbers else self._heartbeat_s_max):
+            self._on_unresponsive()
+        elif self._pending:
+            self._set_timer(min(read[1] for read in self._pending.values()))

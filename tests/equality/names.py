@@ -1,0 +1,23 @@
+"""Converts the names in scripts to ids and back. A name such as `shop_k1` has the placement key "k1"."""
+
+import re
+
+from postingengine.ids import KEY_MARKER
+
+KEYED_NAME_CHARACTERS_MAX = 11
+_KEYED_NAME = re.compile(rf"(.{{1,{KEYED_NAME_CHARACTERS_MAX}}})_(k\w)")
+
+
+def id_of(name: str) -> bytes:
+    """Pad a name to a 16-byte id."""
+    if "_k" in name and (keyed := _KEYED_NAME.fullmatch(name)):
+        padded = keyed[1].encode().ljust(KEYED_NAME_CHARACTERS_MAX, b"\0")
+        return padded[:4] + keyed[2].encode() + KEY_MARKER + padded[4:]
+    return name.encode().ljust(16, b"\0")
+
+
+def name_of(data: bytes) -> str:
+    """Return the name that a 16-byte id contains."""
+    if data[6:9] == KEY_MARKER:
+        return f"{name_of(data[:4] + data[9:])}_{data[4:6].decode()}"
+    return data.rstrip(b"\0").decode()
