@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -23,11 +24,12 @@ from engine.rpc.faults import FAILED_PRECONDITION, Fault, Reason
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.replica import Replica
 from engine.service.snapshots import apply_journal_blocks
-from engine.storage.archive.manifest import ArchiveManifest, newest_archive, read_manifest
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
 from engine.storage.archive.reader import ArchivedJournalReader
 
 LOG: Final = logging.getLogger(__name__)
 
+SPANS_PER_SAVE: Final = 4
 ARCHIVE_POLL_INTERVAL_S: Final = 1.0
 NS_PER_S: Final = 10**9
 STANDBY_FAULT: Final = Fault(
@@ -181,9 +183,9 @@ class ArchiveFollower:
         if archived_group.path and not machine.applied_index:  # the store is empty, so its disk was lost
             await self._replica.applier.run(lambda: machine.set_origin(archived_group.path, is_live_copy=False))
         while not self._replica.space_warning:  # a full disk would end the process and stop reads
-            if not (span := await asyncio.to_thread(journal.next_span, archived_group, until_ns)):
+            if not (blocks := await asyncio.to_thread(_read_next_blocks, journal, archived_group, until_ns)):
                 break
-            await apply_journal_blocks(self._replica, [span.data])
+            await apply_journal_blocks(self._replica, blocks)
             self._log.log_index = self._replica.machine.applied_index
             self._replica.applier.skip_to(self._log.log_index)
         if self._replica.space_warning:
@@ -195,3 +197,7 @@ class ArchiveFollower:
         return GROUP_ADDED_MESSAGE.format(
             group=added_group.group, archive=self._archive, folder="FOLDER" if file is None else file.parent
         )
+
+
+def _read_next_blocks(journal: ArchivedJournalReader, group: ArchivedGroup, until_ns: int) -> list[memoryview]:
+    return [span.data for span in islice(iter(lambda: journal.next_span(group, until_ns), None), SPANS_PER_SAVE)]

@@ -320,7 +320,7 @@ class Checkpoints:
         """Count newly saved journal bytes toward the next checkpoint."""
         self._journal_bytes += journal_bytes
 
-    def is_due(self, ledger_state: LedgerState, log_index: int = 0) -> bool:
+    def is_due(self, ledger_state: LedgerState, log_index: int) -> bool:
         """Return whether the journal, which ends at `log_index`, has grown enough to start a checkpoint."""
         threshold_bytes = max(self._journal_bytes_max, 2 * ledger_state.account_count * RECORD_BYTES)
         table_rows = ledger_state.account_count + ledger_state.open_reservation_count

@@ -443,7 +443,7 @@ def _read_spans_from(journal: Journal, cursor: JournalEventCursor) -> Spans:
     if log_index == UNKNOWN_LOG_INDEX:
         last_header = journal.last_header()
         if last_header is None or position < last_header.first_position:
-            return journal.spans_from(position, applied=True, bytes_max=SPAN_BYTES)
+            return journal.spans_from(position, applied=True, bytes_max=SPAN_BYTES, needs_hashes=False)
         # Even at the end of the journal, one block must be read to complete the cursor.
         position, log_index = last_header.first_position, last_header.log_index - 1
-    return journal.spans_after(position, log_index, applied=True, bytes_max=SPAN_BYTES)
+    return journal.spans_after(position, log_index, applied=True, bytes_max=SPAN_BYTES, needs_hashes=False)

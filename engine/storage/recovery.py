@@ -274,7 +274,7 @@ class _JournalReplayer:
 
     def _read_until_checkpoint(self, position: int) -> Spans:
         log_index = self._checkpoints.manifest.log_index
-        with closing(self._journal.spans_from(position)) as spans:
+        with closing(self._journal.spans_from(position, needs_hashes=False)) as spans:
             for span in spans:
                 if earlier := span.slice(0, int(span.log_indexes.searchsorted(log_index, "right"))):
                     yield earlier

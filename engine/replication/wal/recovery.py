@@ -26,10 +26,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.replication.wal.entry_scan import EntrySeries, read_valid_records
 from engine.replication.wal.segment_format import (
     FORMAT_VERSION,
     READ_CHUNK_BYTES,
@@ -51,6 +50,9 @@ from engine.replication.wal.segment_format import (
     unpack_position,
 )
 from engine.replication.wal.segments import SegmentFiles
+
+if TYPE_CHECKING:
+    from engine.replication.wal.entry_scan import EntrySeries
 
 # The in-memory index of each entry's disk position and term, which uses 12 bytes per entry. Entries are kept in chunks
 # with payload totals, so that no operation has to visit every entry.
@@ -373,6 +375,9 @@ def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_Lo
 
 def _replay_segment(files: SegmentFiles, segment: _Segment, limit: int, replayer: "_LogReplayer") -> int:
     """Replay a segment's records until `limit` or the first invalid record, and return the offset after them."""
+    # Commands that open no log import this module too, and must not wait for Numba.
+    from engine.replication.wal.entry_scan import EntrySeries, read_valid_records  # noqa: PLC0415
+
     read_segment, offset = partial(files.read, segment.number), SEGMENT_HEADER_BYTES
     while offset < limit:
         records, valid_bytes = read_valid_records(read_segment, offset, limit, segment.header.seed)
@@ -471,7 +476,7 @@ class _LogReplayer:
         elif kind != RecordKind.MARK:
             raise _build_damage_error(f"the log has a record of unknown kind {kind}")
 
-    def apply_entries(self, position: int, series: EntrySeries) -> None:
+    def apply_entries(self, position: int, series: "EntrySeries") -> None:
         """Apply valid entries whose offsets count from `position`."""
         self._require_next(series.first_index)
         self.last_synced_to = series.last_synced_to

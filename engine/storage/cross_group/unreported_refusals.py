@@ -61,7 +61,9 @@ class UnreportedRefusals:
 
     def scan_journal_end(self, journal: Journal, end: int) -> None:
         """Record the refused prepare steps among the last journal rows before position `end`."""
-        with closing(journal.spans_from(max(journal.hot_start.position, end - STARTUP_SCAN_ROWS))) as spans:
+        with closing(
+            journal.spans_from(max(journal.hot_start.position, end - STARTUP_SCAN_ROWS), needs_hashes=False)
+        ) as spans:
             for span in spans:
                 self.record_rows(span.rows, span.first_position)
 

@@ -339,8 +339,9 @@ class IdempotencyIndex:
             self.stored_runs.spill()
         self._entries_max = entries_max
         if any(memtable.count > entries_max for memtable in self._memtables.values()):
-            self.flush()  # Otherwise every start until the next transfer would index the same blocks again.
-            self.stored_runs.spill()
+            self.flush()
+        if self._end_position - self.covered_position > 2 * entries_max:
+            self.stored_runs.spill(0)  # Otherwise the first start after a restore would index the same blocks again.
 
     def limit_backlog(self, log_index: int) -> None:
         """Flush the memtables if a start would read too many log records, of which `log_index` is the last.

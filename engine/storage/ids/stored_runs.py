@@ -157,11 +157,13 @@ class StoredRuns:
         self.first_recent_generation = generation
         self._directories.clear()
 
-    def take_pending_writes(self, journal_bytes: int = 0, *, merge: bool = True) -> PendingRunWrites:
+    def take_pending_writes(
+        self, journal_bytes: int = 0, *, merge: bool = True, waiting_max: int = WAITING_GENERATIONS_MAX
+    ) -> PendingRunWrites:
         """Return a bounded set of writes to perform in the save of the next `journal_bytes` of journal blocks.
 
-        The previous writes must be committed. If `merge` is false, merges make no progress. Raises
-        `EngineStopped(INDEX_DAMAGED)`.
+        The previous writes must be committed. If `merge` is false, merges make no progress. If more than `waiting_max`
+        generations are unsaved, all are written. Raises `EngineStopped(INDEX_DAMAGED)`.
         """
         self._writes = [partial(self._store.delete_part, run=run, part=part) for run, part in self._merged_parts]
         self._merged_parts.clear()
@@ -170,7 +172,7 @@ class StoredRuns:
                 self._advance_merges(journal_bytes)
             except PartDamagedError as error:
                 raise self._store.report_damage(error) from error
-        self._write_new_parts()
+        self._write_new_parts(waiting_max)
         manifest = self._build_planned_manifest()
         is_changed = manifest != self._manifest
         if is_changed or not manifest.runs:  # The seed is saved no later than any data that was computed with it.
@@ -191,13 +193,13 @@ class StoredRuns:
         self._manifest, self._has_full_level = self._build_planned_manifest(), bool(self._list_full_levels())
         self._directories.clear()
 
-    def spill(self) -> None:
-        """During startup, save the unsaved runs if there are many, because a rebuild could otherwise exhaust memory."""
-        if len(self._unsaved_generations) <= WAITING_GENERATIONS_MAX or self._store.is_readonly:
+    def spill(self, waiting_max: int = WAITING_GENERATIONS_MAX) -> None:
+        """During startup, save all unsaved generations if there are over `waiting_max`, which bounds their memory."""
+        if len(self._unsaved_generations) <= waiting_max or self._store.is_readonly:
             return
         # Do not merge, because the open read transaction on the journal keeps LMDB from reusing the pages that merges
         # free.
-        pending_writes = self.take_pending_writes(merge=False)
+        pending_writes = self.take_pending_writes(merge=False, waiting_max=0)
         with self._store.write_transaction() as transaction:
             pending_writes.write(transaction)
         self.load_live_runs()
@@ -216,9 +218,9 @@ class StoredRuns:
         parts = self._runs_in_memory.get(run)
         return self._store.locate_part(run, part) if parts is None else parts[part].ctypes.data
 
-    def _write_new_parts(self) -> None:
+    def _write_new_parts(self, waiting_max: int) -> None:
         """Write the next parts of the unsaved generations, and list each completed generation in the manifest."""
-        is_limited, part_count = len(self._unsaved_generations) <= WAITING_GENERATIONS_MAX, 0
+        is_limited, part_count = len(self._unsaved_generations) <= waiting_max, 0
         while self._unsaved_generations:
             end_position, runs, unwritten_parts = self._unsaved_generations[0]
             while unwritten_parts:

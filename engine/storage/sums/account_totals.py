@@ -249,7 +249,9 @@ class AccountSummer:
             return
         extractor = MovementExtractor(self._ledger_state)
         with closing(
-            self._journal.spans_from(positions.start, positions.stop, applied=True, bytes_max=STEP_BYTES)
+            self._journal.spans_from(
+                positions.start, positions.stop, applied=True, bytes_max=STEP_BYTES, needs_hashes=False
+            )
         ) as spans:
             for block in describe_spans(spans, self._ledger_state):
                 self._pause()

@@ -78,7 +78,7 @@ def scan_settled_reservations(
     this.
     """
     id_arrays, position, count = list[Words](), first if previous is None else previous.end, 0
-    with closing(journal.spans_from(position, end)) as spans:
+    with closing(journal.spans_from(position, end, needs_hashes=False)) as spans:
         for span in spans:
             position = span.end_position
             # The day may end in the middle of the first block.

@@ -239,7 +239,7 @@ def compute_day_totals(
     start_position = journal.position_after_time(window.previous_day.cut_ns) if window.previous_day.cut_ns else 0
     # Start one row earlier, because the blocks without rows that follow it may count retries.
     start_position = max(own_from, start_position - 1)
-    with closing(journal.spans_from(start_position, accounts.position)) as spans:
+    with closing(journal.spans_from(start_position, accounts.position, needs_hashes=False)) as spans:
         for span in spans:
             accumulator.add(span)
     return accumulator.total()

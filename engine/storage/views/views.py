@@ -29,7 +29,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host import threads
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.cold.records import Chunk
-from engine.storage.environment import CopyEnvironment
+from engine.storage.environment import CopyEnvironment, build_damaged_error
 from engine.storage.journal.block_span import SPAN_BYTES, join_blocks
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts
@@ -240,12 +240,11 @@ class Views:
     def _reset_to_manifest(self, manifest: ViewsManifest) -> None:
         """Discard the in-memory part of the statement index, so that indexing resumes where the stored part ends."""
         self._use_manifest(manifest)
-        self._last_hash = manifest.block_hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
         self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
         self._publish(ViewsProgress(manifest.log_index, manifest.end_position, last_ns))
-        self._next_run: tuple[ViewsTail, ViewsProgress, bytes] | None = None
-        """The rows that become a run after they are saved, their end, and the hash of their last block."""
+        self._next_run: tuple[ViewsTail, ViewsProgress] | None = None
+        """The rows that become a run after they are saved, and their end."""
         self._carrier = TotalsCarrier(self._store, self._journal) if self._journal.may_drop_blocks else None
 
     def _use_manifest(self, manifest: ViewsManifest) -> None:
@@ -738,7 +737,6 @@ class Views:
         if not self._tail.append(block, self._ledger_state):
             return False
         last_ns = block.last_ns or self._covered.timestamp_ns
-        self._last_hash = block.header.hash
         self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
         return True
 
@@ -748,7 +746,7 @@ class Views:
         recent.note_progress("read models", progress.log_index)
         bytes_max = SPAN_BYTES if progress.log_index < recent.cached.preceding_log_index else STEP_BYTES
         with contextlib.closing(
-            self._journal.spans_after(progress.position, progress.log_index, bytes_max=bytes_max)
+            self._journal.spans_after(progress.position, progress.log_index, bytes_max=bytes_max, needs_hashes=False)
         ) as spans:
             wanted = (span.slice(0, max(1, int(span.row_starts.searchsorted(rows_max)))) for span in islice(spans, 1))
             yield from self._pace_blocks(describe_spans(wanted, self._ledger_state))
@@ -811,14 +809,16 @@ class Views:
         The next call then stores the same rows, because queries may keep the tail ahead of every save.
         """
         with self._tail_lock:
-            self._next_run = self._next_run or (self._tail.freeze(), self._covered, self._last_hash)
-        prefix, progress, last_hash = self._next_run
+            self._next_run = self._next_run or (self._tail.freeze(), self._covered)
+        prefix, progress = self._next_run
         if self._journal.recent.saved_index < progress.log_index:
             return False
         self._next_run, self._worked_since_s = None, time.monotonic()
+        if (last_block := self._journal.block_for_log_index(progress.log_index)) is None:
+            raise build_damaged_error(f"the journal has no block for log index {progress.log_index}")
         info, sections = make_run(prefix, progress.timestamp_ns, self._pause_between_steps)
         manifest = ViewsManifest(
-            (*self._manifest.runs, info), progress.log_index, last_hash, pages=self._manifest.pages
+            (*self._manifest.runs, info), progress.log_index, last_block.header.hash, pages=self._manifest.pages
         )
         self._store.write_account_updates(info, pack_updates(info, prefix.account_updates))
         manifest = self._store.write_run(manifest, sections, pause=self._pause_between_steps)
@@ -853,7 +853,9 @@ class Views:
         if not unindexed_runs:
             return False
         run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._texts)
-        with contextlib.closing(self._journal.spans_from(run.first_position, run.end_position)) as spans:
+        with contextlib.closing(
+            self._journal.spans_from(run.first_position, run.end_position, needs_hashes=False)
+        ) as spans:
             for block in describe_spans(spans, self._ledger_state):
                 tail.append(block, block.header.first_position - run.first_position, self._ledger_state)
         runs = [*self._manifest.runs]
@@ -912,7 +914,7 @@ def rebuild_run(
 ) -> tuple[ViewRunInfo, RunSections]:
     """Build a stored run again from the journal. Raises `EngineStopped(CHECK_FAILED)` if an account is unknown."""
     tail, last_ns = ViewsTailWithTexts(run.first_position, texts), 0
-    with contextlib.closing(journal.spans_from(run.first_position, run.end_position)) as spans:
+    with contextlib.closing(journal.spans_from(run.first_position, run.end_position, needs_hashes=False)) as spans:
         for block in describe_spans(spans, ledger_state):
             if block.header.row_count:
                 message = (

@@ -7,14 +7,28 @@ import pytest
 
 from bench.history.journal import JournalGenerator, build_wallet
 from engine.core.ledger_state import LedgerState
+from engine.core.settings_change import AnnounceLedger, DeleteCursor, SaveCursor, SubscriptionCursor
 from engine.storage import block_replay
+from engine.storage.archive.rebuild import rebuild_store
+from engine.storage.folder import open_folder
+from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block_span import SPAN_BYTES, join_blocks
 from tests.support.core.histories import settings
 from tests.support.core.step_histories import HistoryOfLives
 from tests.support.core.velocity_limit_histories import Limited
 from tests.support.seeds import seeds
 from tests.support.storage.bulk_replay import check_bulk_replay
-from tests.support.storage.histories import ROOMY, scratch_folder, texts_record
+from tests.support.storage.histories import (
+    IDENTITY,
+    ROOMY,
+    TINY,
+    History,
+    apply_all,
+    change_record,
+    opened,
+    scratch_folder,
+    texts_record,
+)
 from tests.support.storage.step_histories import world
 from tests.support.storage.stored_twins import StoredTwins
 
@@ -59,3 +73,24 @@ def test_single_wallet_payments_are_replayed_in_one_kernel_call():
     assert len(span) > 500
     assert replay_rows.call_count == 1
     assert state.next_position == generator.ledger_state.next_position
+
+
+def test_restore_saves_the_id_index_and_reports_all_rows(tmp_path):
+    generator, progress = JournalGenerator(build_wallet(20), 300), []
+    spans = join_blocks(block for blocks in generator.generate_blocks() for block in blocks)
+    with open_folder(tmp_path, IDENTITY) as folder:
+        rebuild_store(folder, 0, spans, TINY, advance=progress.append)
+    with patch.object(IdempotencyIndex, "add_span") as add_span, opened(tmp_path) as machine:
+        assert sum(progress) == machine.head.next_position
+    assert not add_span.called
+
+
+def test_bulk_replay_applies_cursors_and_settings_between_transfers(tmp_path):
+    cursors = [SaveCursor(SubscriptionCursor(name, 3, 5, 7)) for name in ("relay", "audit")]
+    changes = [*cursors, AnnounceLedger(77, "XTS", 2), DeleteCursor("audit")]
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, (history := History(3)).first_records())
+        for change in changes:
+            apply_all(machine, [history.record(3), change_record(change)])
+            check_bulk_replay(machine)
+        assert len(machine.ledger_state.cursors) == 1
