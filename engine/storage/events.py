@@ -55,7 +55,7 @@ from engine.storage.journal.journal import Journal, Spans
 from engine.storage.journal.row_reader import BOOKED_NS
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.journal.texts import StoredTexts
-from engine.storage.row_callers import read_row_caller, read_row_callers, read_span_callers  # noqa: F401
+from engine.storage.row_callers import read_span_callers
 from engine.storage.span_sections import (
     decode_span_steps,
     find_blocks,

@@ -490,14 +490,26 @@ class IdempotencyIndex:
 
     def read_adjustments(self, ids: Words) -> Adjustments:
         """Return the combined effect of the adjustments of each reservation in `ids`, shape (n, 2)."""
-        totals = self._sum_entries(ids, key_shifts=2)
-        return Adjustments(totals[:, 5] != 0, totals[:, 3:5], totals[:, 5] >> POSITION_SHIFT)
+        return _decode_adjustments(self._sum_entries(ids, key_shifts=2))
+
+    def read_reservation_effects(self, ids: Words) -> tuple[DependentTotals, Words, Adjustments]:
+        """Return the dependent totals, committed amounts and adjustments of the reservations `ids` from one search."""
+        count, repeated_ids = len(ids), np.concatenate((ids, ids, ids))
+        keys, totals = self._fingerprint_ids(repeated_ids), allocate_totals(count)
+        convert_to_committed_keys(keys[count:])
+        convert_to_committed_keys(keys[2 * count :])
+        sums = self._sum_under_keys(repeated_ids, keys)
+        split_dependent_sums(sums[:count], np.arange(count), *totals)
+        return totals, sums[count : 2 * count, 3:5], _decode_adjustments(sums[2 * count :])
 
     def _sum_entries(self, ids: Words, key_shifts: int) -> Words:
         """Add up each id's `FOLLOWED` entries under its fingerprint plus `key_shifts` times `COMMITTED_KEY_OFFSET`."""
         keys = self._fingerprint_ids(ids)
         for _ in range(key_shifts):
             convert_to_committed_keys(keys)
+        return self._sum_under_keys(ids, keys)
+
+    def _sum_under_keys(self, ids: Words, keys: npt.NDArray[np.uint64]) -> Words:
         matches = self._search(EntryFamily.FOLLOWED, ids, keys, _repeat_scope(RECENT, len(ids)))
         totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
         sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
@@ -614,6 +626,10 @@ class IdempotencyIndex:
         if len(self._scratch[family]) < row_count:
             self._scratch[family] = np.empty((2 * row_count, ENTRY_WORDS[family]), np.uint64)
         return self._scratch[family]
+
+
+def _decode_adjustments(sums: Words) -> Adjustments:
+    return Adjustments(sums[:, 5] != 0, sums[:, 3:5], sums[:, 5] >> POSITION_SHIFT)
 
 
 def _repeat_scope(scope: int | np.uint8, count: int) -> npt.NDArray[np.uint8]:

@@ -86,7 +86,7 @@ def test_restore_saves_the_id_index_and_reports_all_rows(tmp_path):
 
 
 def test_bulk_replay_applies_cursors_and_settings_between_transfers(tmp_path):
-    cursors = [SaveCursor(SubscriptionCursor(name, 3, 5, 7)) for name in ("relay", "audit")]
+    cursors = [SaveCursor(SubscriptionCursor(name, 3, 5)) for name in ("relay", "audit")]
     changes = [*cursors, AnnounceLedger(77, "XTS", 2), DeleteCursor("audit")]
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, (history := History(3)).first_records())
