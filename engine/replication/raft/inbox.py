@@ -248,9 +248,10 @@ class MessageDispatcher:
         self._components.transport.send_now(peer, self._components.election.handle_pre_vote_request(peer, request))
         return True
 
-    def _handle_pre_vote(self, peer: str, response: PreVote, _: memoryview) -> None:
+    def _handle_pre_vote(self, peer: str, response: PreVote, _: memoryview) -> bool:
         self._components.election.handle_pre_vote(peer, response)
         self._components.read_index.handle_response(peer, response)
+        return self._components.core.is_leader and bool(self._components.read_index.rounds)
 
     def _handle_clock_request(self, peer: str, request: ClockRequest, _: memoryview) -> None:
         electorate = self._components.electorate

@@ -862,9 +862,11 @@ class RaftLog:
             return
         if core.applied_index < core.commit_index:
             self._delivery.advance()
+        if self._read_index.rounds:  # Its reads may have waited for this message or this delivery.
+            self._end_confirmed_rounds()
+            if self._pending.has_barriers:
+                self._scheduler.request_turn()
         self._pending.run_callbacks()
-        if self._read_index.rounds:  # its reads may have waited for this delivery
-            self._scheduler.request_turn()
 
     def _run_callbacks(self) -> None:
         """Run role listeners and proposal callbacks. They run last because they may call back into the log."""
