@@ -16,6 +16,7 @@ from apps.common.connection import LedgerInfo, Server
 from apps.common.output import json_option, print_json, print_table, progress_bar
 from apps.common.settings_changes import build_add_ledger_request, require_in_use
 from apps.common.values import format_amount, format_timestamp, id_text
+from cli.import_history import history
 from cli.options import with_server
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.settings import Ledger
@@ -33,7 +34,7 @@ def _validate_book_name(ctx: click.Context, param: click.Parameter, value: str) 
     return value
 
 
-@click.group(name="import")
+@click.group(name="import", commands=[history])
 def import_ledger() -> None:
     """Import a ledger from another program."""
 

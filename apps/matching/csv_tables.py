@@ -7,7 +7,7 @@ import io
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from apps.matching.amounts import CURRENCIES
@@ -25,6 +25,10 @@ WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
 DAY: Final = re.compile(r"(?:[0-9]{1,4}[./-][0-9]{1,2}[./-][0-9]{2,4}|20[0-9]{6})(?:[ T][0-9:]+.*)?")
 HEADING_CURRENCY: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
 """Matches a currency named in the text above the header row."""
+_TRUNCATED_MESSAGE: Final = "line {} ends within a row: the file is truncated, so download it again"
+_EXTRA_CELLS_MESSAGE: Final = (
+    "line {} has more cells than the header: put quotes around text that contains the separator"
+)
 
 
 class HeaderRow(NamedTuple):
@@ -110,33 +114,59 @@ def read_data_rows(
     - `date_title`: the title of the date column, which is used to detect stray quotes.
     - `labels`: lower-case labels to search for in all cells.
     """
-    lines = (line for chunk in split_into_chunks(text) for line in io.StringIO(chunk, newline=""))
-    reader = csv.reader(lines, delimiter=header.separator, strict=True)
     columns = {title: index for index, title in enumerate(titles) if only is None or title in only}
     index_by_title = {title: index for index, title in enumerate(columns)}
     tidy = lru_cache(CELL_CACHE_SIZE)(tidy)
     is_complete = allow_short_last_row or get_last_character(text) in ("\n", "\r")
-    line_number, cells = 0, list[str]()
-    for row_index, (line_number, cells) in enumerate(_read_csv_rows(reader)):
+    line_number, cells, date_index = 0, list[str](), None if date_title is None else columns.get(date_title)
+    for row_index, (line_number, cells) in enumerate(_read_file_rows(text, header)):
         if row_index <= header.number or not any(map(str.strip, cells)):
             continue
-        if len(cells) > len(titles) and any(cells[len(titles) :]):
-            raise MatchingError(
-                f"line {line_number} has more cells than the header: put quotes around text that contains the separator"
-            )
-        if (
-            date_title in columns
-            and "\n" in "".join(cells)
-            and _has_swallowed_rows(cells, header.separator, columns[date_title])
-        ):
-            raise MatchingError(
-                f"line {line_number} ends a quoted cell that contains other rows: remove the stray opening quote"
-            )
+        _require_one_row(line_number, cells, header, len(titles), date_index)
         selected_cells = [tidy(cells[index]) if index < len(cells) else "" for index in columns.values()]
         label = min(labels.intersection(cell.strip(" :").lower() for cell in cells), default="") if labels else ""
         yield CsvRow(line_number, tuple(selected_cells), index_by_title, len(cells), label)
     if not is_complete and len(cells) < len(titles):
-        raise MatchingError(f"line {line_number} ends within a row: the file is truncated, so download it again")
+        raise MatchingError(_TRUNCATED_MESSAGE.format(line_number))
+
+
+def read_row_chunks(
+    text: FileText, header: HeaderRow, date_index: int | None, rows_max: int
+) -> Iterator[tuple[Sequence[int], Sequence[list[str]]]]:
+    """Yield the rows below the header in chunks, as line numbers and untrimmed cells. Raise `MatchingError`.
+
+    This is `read_data_rows` for very large files: it examines single rows only in a chunk with an irregular row. Each
+    row has one cell per title, and may be blank.
+    """
+    numbered_rows, width = islice(_read_file_rows(text, header), header.number + 1, None), len(header.cells)
+    width_max = max(map(len, (header.cells, *header.sample_rows[:1])))
+    last_line, last_width = header.number + 1, width
+    while chunk := list(islice(numbered_rows, rows_max)):
+        lines, rows = zip(*chunk, strict=True)
+        is_regular = lines[-1] - last_line == len(rows) and set(map(len, rows)) == {width}
+        last_line, last_width = lines[-1], len(rows[-1])
+        for line_number, cells in () if is_regular else chunk:
+            _require_one_row(line_number, cells, header, width, date_index)
+            if len(cells) > width_max and any(cells):
+                raise MatchingError(_EXTRA_CELLS_MESSAGE.format(line_number))
+            cells[width:] = [""] * (width - len(cells))
+        yield lines, rows
+    if last_width < width and get_last_character(text) not in ("\n", "\r"):
+        raise MatchingError(_TRUNCATED_MESSAGE.format(last_line))
+
+
+def _read_file_rows(text: FileText, header: HeaderRow) -> Iterator[tuple[int, list[str]]]:
+    lines = chain.from_iterable(io.StringIO(chunk, newline="") for chunk in split_into_chunks(text))
+    return _read_csv_rows(csv.reader(lines, delimiter=header.separator, strict=True))
+
+
+def _require_one_row(line_number: int, cells: list[str], header: HeaderRow, width: int, date_index: int | None) -> None:
+    if len(cells) > width and any(cells[width:]):
+        raise MatchingError(_EXTRA_CELLS_MESSAGE.format(line_number))
+    if date_index is not None and "\n" in "".join(cells) and _has_swallowed_rows(cells, header.separator, date_index):
+        raise MatchingError(
+            f"line {line_number} ends a quoted cell that contains other rows: remove the stray opening quote"
+        )
 
 
 def _has_swallowed_rows(cells: Sequence[str], separator: str, date_title: int) -> bool:

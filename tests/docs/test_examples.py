@@ -31,7 +31,8 @@ from tests.support.seeds import seeds
 from tests.support.servers.postgres_server import postgres_server
 
 CLIENT_GUIDE: Final = ROOT / "docs/clients.md"
-RECIPES: Final = sorted(ROOT.glob("docs/recipes/*.md"))
+MIGRATION_RECIPE: Final = ROOT / "docs/recipes/migration.md"
+RECIPES: Final = sorted(set(ROOT.glob("docs/recipes/*.md")) - {MIGRATION_RECIPE})
 OTHER_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "client/README.md",
@@ -110,6 +111,20 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
         # Balances printed along the way differ in a second run, because the later steps have already happened.
         run_examples([example for example in examples if example.language != "clock"], cluster, environment)
         assert read_totals(cluster) == totals
+
+
+@pytest.mark.long
+def test_migration_recipe_moves_the_books_out_of_postgresql_and_back(cluster: ExampleCluster) -> None:
+    examples = read_examples(MIGRATION_RECIPE)
+    start = max(index for index, example in enumerate(examples, 1) if "import history" in example.code)
+    (old_books,) = re.findall(r"```sql\n(.*?)```", MIGRATION_RECIPE.read_text(), re.DOTALL)
+    shutil.rmtree(cluster.working_directory / "data")
+    with postgres_server() as postgres, postgres.connect() as connection:
+        connection.execute(old_books)
+        differences = run_examples(examples[:start], cluster, {"DATABASE_URL": postgres.url})
+        cluster.start_without_supervisor()
+        differences += run_examples(examples[start:], cluster, {"DATABASE_URL": postgres.url})
+    assert not differences, "\n".join(differences)
 
 
 @pytest.mark.long

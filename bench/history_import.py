@@ -1,0 +1,70 @@
+"""Measures the time, memory and disk that `posting-engine import history` needs for generated transfers."""
+
+import os
+import random
+import sys
+import tempfile
+import time
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Final
+
+import click
+
+ACCOUNTS: Final = 10_000
+START: Final = datetime(2015, 1, 1)
+SPAN: Final = timedelta(days=3650)
+
+
+def write_files(folder: Path, rows: int, *, has_times: bool) -> None:
+    """Write ten years of transfers with distinct descriptions, their accounts and their final balances."""
+    generator, balances, step = random.Random(1), [0] * ACCOUNTS, SPAN / rows
+    with (folder / "transfers.csv").open("w") as file:
+        file.write("id,booked_at,debit,credit,amount,description\n")
+        for number in range(1, rows + 1):
+            debit, cents, booked = generator.randrange(ACCOUNTS), generator.randrange(100_000), START + number * step
+            credit = (debit + generator.randrange(1, ACCOUNTS)) % ACCOUNTS
+            balances[debit], balances[credit] = balances[debit] - cents, balances[credit] + cents
+            file.write(
+                f"{number},{booked if has_times else booked.date()},customer:{debit},customer:{credit},"
+                f"{cents / 100:.2f},Invoice {number} of customer {debit}\n"
+            )
+    (folder / "accounts.csv").write_text("id\n" + "".join(f"customer:{number}\n" for number in range(ACCOUNTS)))
+    lines = (f"customer:{number},{balance}\n" for number, balance in enumerate(balances))
+    (folder / "balances.csv").write_text("account,balance_minor\n" + "".join(lines))
+
+
+@click.command()
+@click.option("--rows", "sizes", type=click.IntRange(1), multiple=True, default=(1_000_000, 10_000_000))
+@click.option("--groups", type=click.IntRange(1), default=1)
+@click.option("--replicas", type=click.IntRange(1), default=1)
+@click.option("--times/--dates", "has_times", default=True, help="Give each row its own time, or only a date.")
+def main(sizes: tuple[int, ...], groups: int, replicas: int, has_times: bool) -> None:
+    """Import generated files of each size, and print one line per size."""
+    for rows in sizes:
+        with tempfile.TemporaryDirectory(prefix="posting-engine-import-") as name:
+            folder = Path(name)
+            write_files(folder, rows, has_times=has_times)
+            command = [sys.executable, "-m", "cli", "import", "history", f"--to={folder}/data", "--ledger=EUR:2"]
+            command += [f"--{kind}={folder}/{kind}.csv" for kind in ("accounts", "transfers", "balances")]
+            command += [f"--groups={groups}", f"--replicas={replicas}"]
+            started_s, output_to_stderr = time.monotonic(), [(os.POSIX_SPAWN_DUP2, 2, 1)]
+            _, status, usage = os.wait4(
+                os.posix_spawn(command[0], command, os.environ, file_actions=output_to_stderr), 0
+            )
+            elapsed_s = time.monotonic() - started_s
+            if status:
+                raise click.ClickException(f"the import of {rows} rows failed: see its output above")
+            replica_bytes, work_bytes = (
+                sum(file.stat().st_size for file in folder.glob(f"data/{part}/**/*"))
+                for part in ("group-*/a", ".import")
+            )
+            click.echo(
+                f"{rows} rows, {groups} groups: {elapsed_s:.1f} s, {usage.ru_utime + usage.ru_stime:.1f} CPU s, "
+                f"{usage.ru_maxrss * 1024 // 10**6} MB of memory; bytes per row: {replica_bytes // rows} in one copy "
+                f"of the data, {work_bytes // rows} in working files"
+            )
+
+
+if __name__ == "__main__":
+    main()

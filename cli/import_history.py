@@ -1,0 +1,144 @@
+"""Defines `posting-engine import history`, which builds a new cluster from another system's exported books."""
+
+from collections.abc import Callable
+from pathlib import Path
+from stat import S_ISREG
+from typing import Any, TypeVar
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import click
+from click.core import ParameterSource
+
+from apps.common.cluster_file import ClusterShape, parse_ledgers
+from apps.common.output import json_option, print_json, print_line
+from apps.matching.amounts import DECIMAL_SEPARATORS
+from apps.matching.dates import DATE_ORDERS
+from cli.cluster.kernels import compile_with_progress
+from cli.options import groups_option, ledger_option, port_option, replicas_option, routers_option
+from engine.formatting import escape_for_terminal
+
+Command = TypeVar("Command", bound=Callable[..., None])
+
+
+def _require_regular_files(_: click.Context, __: click.Parameter, paths: tuple[Path, ...]) -> tuple[Path, ...]:
+    for path in paths:
+        if not S_ISREG(path.stat().st_mode):
+            raise click.BadParameter(f"{path} is not a regular file, and must be read twice: save it to a file first")
+    return paths
+
+
+def _files_option(name: str, contents: str) -> Callable[[Command], Command]:
+    return click.option(
+        name,
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        multiple=True,
+        callback=_require_regular_files,
+        help=f"File of {contents}. May be repeated.",
+    )
+
+
+def _parse_zone(_: click.Context, __: click.Parameter, name: str) -> ZoneInfo:
+    try:
+        return ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError) as error:
+        raise click.BadParameter(f"{name!r} is not a time zone: pass a name such as Europe/Berlin") from error
+
+
+def _check_dates(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
+    if text is not None and text not in DATE_ORDERS and "%" not in text:
+        raise click.BadParameter(f"{text!r} is not a date format: pass dmy, mdy, or a pattern such as %y%m%d")
+    return text
+
+
+def _report(message: str) -> None:
+    click.echo(escape_for_terminal(message), err=True)
+
+
+@click.command()
+@click.option(
+    "--to",
+    "folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    required=True,
+    help="Folder for the cluster. It must be new, or hold an import that was never started.",
+)
+@_files_option("--accounts", "accounts: id, and optionally ledger, name, opened_at, limit and overdraft")
+@_files_option("--transfers", "transfers, oldest first: id, booked_at, debit, credit and amount")
+@_files_option("--holds", "open reservations, with the columns of transfers and optionally expires_at")
+@_files_option("--balances", "the old system's final balances, which must match: account and balance")
+@click.option("--mapping", type=click.Path(dir_okay=False, path_type=Path), help="TOML file that maps other columns.")
+@click.option("--zone", default="UTC", callback=_parse_zone, show_default=True, help="Zone of times without an offset.")
+@click.option(
+    "--dates", callback=_check_dates, help="Format of ambiguous dates: dmy, mdy, or a pattern such as %y%m%d."
+)
+@click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a file is ambiguous.")
+@click.option("--encoding", help="Encoding of CSV files that are not UTF-8, such as cp1252.")
+@click.option("--sort", is_flag=True, help="Sort the transfers by time. Rows with equal times keep their order.")
+@click.option("--dry-run", is_flag=True, help="Check the files, and import nothing.")
+@ledger_option
+@groups_option
+@replicas_option
+@routers_option
+@port_option
+@json_option
+def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: Any) -> None:
+    """Build a new cluster from CSV or Parquet history.
+
+    The cluster keeps the files' order, booking times and opening dates. All files are checked first, and nothing is
+    imported if a row is bad or a balance differs. After an interruption, run the same command again.
+
+    Further runs can add files until the cluster's first start, and skip the rows that are already imported. The
+    manual's page "Import files" lists all columns.
+    """
+    compile_with_progress()
+    # Imported late so that `--help` does not load the compiled kernels.
+    from apps.history_import.cells import FileFormats
+    from apps.history_import.check import ImportFiles
+    from apps.history_import.importer import open_import
+    from apps.history_import.mapping import FileKind, read_layouts
+    from apps.history_import.problems import BadRows
+
+    paths, folder, ledgers = (
+        {kind: options[kind] for kind in FileKind},
+        folder.resolve(),
+        parse_ledgers(options["ledgers"]),
+    )
+    if not any(paths.values()):
+        raise click.UsageError("there is nothing to import: pass --accounts FILE and --transfers FILE")
+    formats = FileFormats._make(options[name] for name in FileFormats._fields)
+    files = ImportFiles(paths, read_layouts(options["mapping"]), formats, sort)
+    shape = ClusterShape(options["groups"], options["replicas"], options["routers"], options["port"])
+    with open_import(folder, ledgers, shape, _report) as importer:
+        _require_same("ledgers", "--ledger", ledgers == importer.ledgers)
+        _require_same("groups", "--groups", shape.groups == len(importer.layout))
+        _require_same("replicas", "--replicas", shape.replicas == len(importer.layout[0]))
+        try:
+            summary = importer.run(files, is_dry_run=dry_run)
+        except BadRows as error:
+            for problem in error.problems:
+                _report(problem)
+            raise
+    labels = {
+        "accounts": "accounts",
+        "transfers": "transfers",
+        "holds": "holds",
+        "repeated_rows": "rows skipped as already imported",
+        "postponed_rows": "accounts and holds moved to the end of the earlier import",
+        "compared_balances": "matching balances",
+    }
+    counts = {name: getattr(summary, name) for name in labels}
+    if as_json:
+        print_json(counts)
+        return
+    for name in filter(counts.get, labels):
+        print_line(f"{labels[name]}: {counts[name]}")
+    print_line(
+        "The files are valid. Nothing was imported."
+        if dry_run
+        else f"Import further files, or start the cluster with `posting-engine up --folder {folder}`."
+    )
+
+
+def _require_same(parameter: str, flag: str, is_same: bool) -> None:
+    if not is_same and click.get_current_context().get_parameter_source(parameter) is not ParameterSource.DEFAULT:
+        raise click.UsageError(f"{flag} differs from the first import into this folder: omit it, or name a new folder")
