@@ -250,13 +250,15 @@ class _JournalReplayer:
     def roll_forward(self, head: JournalHead, ids_position: int) -> Spans:
         """Replay the journal from the checkpoint up to `head`, and yield all blocks from `ids_position` on.
 
-        Every block is verified, because a damaged id would let its transfer be posted twice.
+        Each block is verified by its hash or its pack's checksum, because a damaged id could be posted twice.
         """
         since, previous_hash = self._checkpoints.manifest, self._checkpoints.manifest.hash
         if since.log_index and ids_position <= since.next_position:
             yield from self._read_until_checkpoint(ids_position)
         with closing(
-            self._journal.spans_after(since.next_position, since.log_index, previous_hash=since.hash)
+            self._journal.spans_after(
+                since.next_position, since.log_index, previous_hash=since.hash, needs_hashes=False
+            )
         ) as spans:
             for span in spans:
                 replay_span(self._ledger_state, span)

@@ -60,6 +60,8 @@ class RunSection(IntEnum):
     SUM_ACCOUNTS = 4
     SUM_STARTS = 5
     SUMS = 6
+    SHORT_AMOUNTS = 7
+    """See `engine.storage.views.short_amounts`. It may be empty, and earlier releases ignore it."""
     VALUE_ACCOUNTS = 11
     VALUE_STARTS = 12
     VALUE_ENTRIES = 13
@@ -134,7 +136,7 @@ def build_run(
         in_order, times = _sort_by_time(selected_keys, times)
         sections |= _build_sections(in_order, movements, order)
         sections[RunSection(_TIMES_SECTION + order)] = times
-    return sections | range_sections
+    return sections | range_sections | {RunSection.SHORT_AMOUNTS: np.empty(0, np.uint32)}
 
 
 def _build_range_sections(

@@ -75,6 +75,7 @@ from engine.storage.views.run_list import (
 )
 from engine.storage.views.run_store import ViewRunReader, ViewStore, delete_views, open_views
 from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
+from engine.storage.views.short_amounts import pack_short_amounts
 from engine.storage.views.statements import StatementReader
 from engine.storage.views.tail import RUN_ROWS, ViewsTail
 from engine.storage.views.tail_links import ROWS_PER_STEP
@@ -895,22 +896,28 @@ def account_id_to_words(account_id: bytes) -> Words:
 
 
 def make_run(
-    tail: ViewsTail, last_ns: int, pause: Callable[[], None] = lambda: None
+    tail: ViewsTail, last_ns: int, pause: Callable[[], None] = lambda: None, *, stores_amounts: bool = False
 ) -> tuple[ViewRunInfo, RunSections]:
     """Convert the in-memory part of the statement and search indexes into an immutable run that can be stored.
 
-    `last_ns` is the timestamp of its last journal row. `pause` is called between steps.
+    `last_ns` is the timestamp of its last journal row. `pause` is called between steps. `stores_amounts` adds the
+    section `SHORT_AMOUNTS`.
     """
     movements = tail.snapshot_movements()
     value_bounds, booking_bounds = (_time_bounds(times) for times in (movements.value_ns, movements.booked_ns))
     run = ViewRunInfo(tail.first_position, tail.end_position, *value_bounds, last_ns, *booking_bounds)
     run, search_entries = add_search_index(run, tail.snapshot_search_entries())
     pause()
-    return run, build_run(movements, pause, tail.is_system_owned) | search_entries
+    sections = build_run(movements, pause, tail.is_system_owned) | search_entries
+    if stores_amounts:
+        pause()
+        row_count = run.end_position - run.first_position
+        sections[RunSection.SHORT_AMOUNTS] = pack_short_amounts(movements, sections, row_count)
+    return run, sections
 
 
 def rebuild_run(
-    run: ViewRunInfo, journal: Journal, texts: StoredTexts, ledger_state: LedgerState
+    run: ViewRunInfo, journal: Journal, texts: StoredTexts, ledger_state: LedgerState, *, stores_amounts: bool = False
 ) -> tuple[ViewRunInfo, RunSections]:
     """Build a stored run again from the journal. Raises `EngineStopped(CHECK_FAILED)` if an account is unknown."""
     tail, last_ns = ViewsTailWithTexts(run.first_position, texts), 0
@@ -923,7 +930,7 @@ def rebuild_run(
                 )
                 require(tail.append(block, ledger_state), ExitCode.CHECK_FAILED, message)
                 last_ns = block.last_ns
-    info, sections = make_run(tail, last_ns)
+    info, sections = make_run(tail, last_ns, stores_amounts=stores_amounts)
     if run.first_booked_ns == NOT_RECORDED:
         info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
         sections |= {section: words[:0] for section, words in sections.items() if section.name.startswith("BOOKED")}
