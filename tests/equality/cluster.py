@@ -21,6 +21,7 @@ from engine.service.recovery.worker import SCAN_INTERVAL_S
 from engine.service.resharding.cutover_participant import POLL_INTERVAL_S
 from engine.storage.verify.outcomes import OutcomeChecker
 from engine.storage.views.views import Views
+from tests.equality.names import id_of
 from tests.simulation.groups.node import Node, RouterNode
 from tests.simulation.groups.process import own_tasks
 from tests.simulation.groups.scenario import _end, _folder, _product
@@ -238,12 +239,11 @@ class Cluster:
 
 def config_of(layout: Layout) -> ClusterConfig:
     """Build a cluster configuration that assigns each named account's slot to the group that the layout specifies."""
-    homes = {
-        compute_account_slot(name.encode().ljust(16, b"\0"), HASH_SEED, NEWEST_HASH_VERSION): home
-        for name, home in layout.homes
+    slot_homes = {
+        (compute_account_slot(id_of(name), HASH_SEED, NEWEST_HASH_VERSION), home) for name, home in layout.homes
     }
-    if len(homes) != len(layout.homes):
-        raise ValueError("two accounts have one slot: name one of them otherwise")
+    if len(homes := dict(slot_homes)) != len(slot_homes):
+        raise ValueError("two accounts with different homes have one slot: name one of them otherwise")
     spread = layout.groups if layout.unique_ids else 1
     owners = [homes.get(slot, slot % layout.groups if slot < 8 else slot * spread // SLOTS) for slot in range(SLOTS)]
     ranges: list[list[tuple[int, int]]] = [[] for _ in range(layout.groups)]
