@@ -53,6 +53,7 @@ nav:
       - recipes/balancing-legs.md
       - recipes/exchange.md
       - recipes/opening-balances.md
+      - recipes/migration.md
       - recipes/events-to-database.md
       - recipes/month-end.md
       - recipes/back-office.md
@@ -86,6 +87,7 @@ nav:
       - reference/http.md
       - reference/clients.md
       - reference/ids.md
+      - reference/import.md
       - reference/limits.md
       - reference/edge-cases.md
       - reference/cross-group-differences.md
