@@ -5,10 +5,12 @@ that its caller may read, and its contents must be validated like any other inpu
 """
 
 import base64
+from functools import cache
 from typing import Final
 
 import msgspec
 import xxhash
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from engine.rpc.faults import CallFailed, Reason, invalid
@@ -62,10 +64,15 @@ def token_arguments(request: Message) -> tuple[object, ...]:
     """Return the arguments that a request's page tokens are tied to: the filters that the caller chose."""
     filters = type(request)()
     filters.CopyFrom(request)
-    for field in ("page_size", "page_token", "consistency", "visible_ledgers"):
-        if field in filters.DESCRIPTOR.fields_by_name:
-            filters.ClearField(field)
+    for field in _list_unbound_fields(request.DESCRIPTOR):
+        filters.ClearField(field)
     return (filters.SerializeToString(deterministic=True),)
+
+
+@cache
+def _list_unbound_fields(request: Descriptor) -> list[str]:
+    names = "page_size", "page_token", "consistency", "visible_ledgers"
+    return [name for name in names if name in request.fields_by_name]
 
 
 def statement_token_arguments(request: ListEntriesRequest, basis: int) -> tuple[object, ...]:

@@ -10,7 +10,8 @@ class StoreAccess:
 
     def __init__(self) -> None:
         """Start closed, with no readers."""
-        self._changed = threading.Condition()
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
         self._readers, self._is_open = 0, False
 
     def open(self) -> None:
@@ -26,18 +27,29 @@ class StoreAccess:
             while self._readers:
                 self._changed.wait()
 
+    def enter(self, timeout_s: float = 0.0) -> bool:
+        """Keep the store open until `leave`, or return False if it did not open within `timeout_s`."""
+        with self._lock:
+            is_open = self._is_open or self._changed.wait_for(lambda: self._is_open, timeout_s)
+            self._readers += is_open
+            return is_open
+
+    def leave(self) -> None:
+        """End a read that `enter` has admitted."""
+        with self._lock:
+            self._readers -= 1
+            if not self._readers:
+                self._changed.notify_all()
+
     @contextmanager
     def reading(self, timeout_s: float = 0.0) -> Iterator[bool]:
         """Keep the store open for the duration of the block.
 
         Yields False if the store did not open within `timeout_s`.
         """
-        with self._changed:
-            is_open = self._changed.wait_for(lambda: self._is_open, timeout_s)
-            self._readers += is_open
+        is_open = self.enter(timeout_s)
         try:
             yield is_open
         finally:
-            with self._changed:
-                self._readers -= is_open
-                self._changed.notify_all()
+            if is_open:
+                self.leave()

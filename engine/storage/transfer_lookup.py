@@ -94,6 +94,8 @@ def look_up_positions(machine: StateMachine, positions: Positions, stored: RowBu
 def _find_earliest_positions(machine: StateMachine, ids: Words) -> Positions:
     """Return the lowest position that the id index lists for each id, or `NO_POSITION`."""
     matches = narrow_by_id_checks(machine.store.journal, ids, machine.loader.ids.find_ids(ids))
+    if matches.key_indexes.tolist() == [*range(len(ids))]:  # Each id has exactly one row.
+        return matches.entries[:, 1].copy()
     positions = np.full(len(ids), _NO_POSITION)
     np.minimum.at(positions, matches.key_indexes, matches.entries[:, 1])
     return positions
@@ -164,13 +166,14 @@ def _add_reservation_totals(machine: StateMachine, records: TransferRecords, ind
         sides = records.details[indexes, SIDES : SIDES + 2].astype(np.uint16)
         sides = ledger_state.reshard_view.remap_sides(records.rows[indexes], records.positions[indexes], sides)
         records.details[indexes, SIDES : SIDES + 2] = sides
-    table_rows, adjustments = ledger_state.find_reservations(ids), id_index.read_adjustments(ids)
+    table_rows = ledger_state.find_reservations(ids)
+    totals, committed, adjustments = id_index.read_reservation_effects(ids)
     status.apply_reservation_totals(
         *(records.rows, records.details, records.statuses, indexes, ledger_state.group),
         table_rows >= 0,
         ledger_state.tables.reservations[table_rows, reservations.REMAINING : reservations.REMAINING + 2],
-        id_index.read_dependent_totals(ids).ended,
-        id_index.read_committed_amounts(ids),
+        totals.ended,
+        committed,
         adjustments.is_adjusted,
         adjustments.changes,
     )

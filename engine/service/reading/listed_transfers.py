@@ -22,8 +22,9 @@ from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.views.account_pages import PageSlices
 from engine.storage.views.dependents import lacks_reference
 from engine.storage.views.entry_loops import U64Array
+from engine.storage.views.entry_ranges import SortKey
 from engine.storage.views.query_types import ViewsProgress
-from engine.storage.views.transfer_search import AMOUNT_MAX, SearchSortKey, TransferSearchQuery
+from engine.storage.views.transfer_search import AMOUNT_MAX, TransferSearchQuery
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN, StoredTransfer
@@ -44,7 +45,7 @@ class TransferPages(NamedTuple):
     inheriting: frozenset[int] = frozenset()
     """The positions of the rows that match through the reference of their original."""
 
-    def select(self, pages: Mapping[int, tuple[list[int], SearchSortKey | None]]) -> "TransferPages":
+    def select(self, pages: Mapping[int, tuple[list[int], SortKey | None]]) -> "TransferPages":
         """Return other pages of these rows, given the row indexes and the next cursor of each."""
         indexes, slices = list[int](), {}
         for item, (page, cursor) in pages.items():

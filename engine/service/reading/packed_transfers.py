@@ -4,7 +4,7 @@ Building the messages field by field in Python takes many times longer, and woul
 posts.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import pairwise
 from typing import Final
 
@@ -29,7 +29,7 @@ from engine.core.formats.records import (
     Kind,
     Words,
 )
-from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference
+from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, may_have_texts
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.storage.journal.row_reader import COORDINATOR
 from engine.storage.transfer_lookup import TransferRecords
@@ -56,6 +56,8 @@ from engine.storage.transfer_status import (
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState
 
 Bytes = npt.NDArray[np.uint8]
+ReadTexts = Callable[[Collection[bytes]], Mapping[bytes, bytes]]
+"""A function like `StoredTexts.read_stored_values`."""
 
 TRANSFER_BYTES_MAX: Final = 384
 """Maximum encoded size of one transfer, excluding the contents of its texts."""
@@ -314,17 +316,21 @@ def _write_transfers(
         offsets[item] = max(offsets[item], offsets[item - 1])
 
 
-def encode_records(records: TransferRecords, item_count: int, group: int, texts: Mapping[bytes, bytes]) -> list[bytes]:
-    """Return a StoredTransfer as field 1 of an enclosing message for each item of a lookup, or b"" if it has none.
-
-    `texts` is the result of `StoredTexts.read_stored_values` for the rows' references.
-    """
+def encode_records(records: TransferRecords, item_count: int, group: int, read_texts: ReadTexts) -> list[bytes]:
+    """Return a StoredTransfer as field 1 of an enclosing message for each item of a lookup, or b"" if it has none."""
     packed_texts, text_lengths = _NO_TEXTS, np.zeros((len(records.rows), 2), np.int64)
-    if texts:
-        pair_by_key = {key: (text, texts.get(extract_reference(text), b"")) for key, text in texts.items()}
-        keys = records.rows[:, REFERENCE : REFERENCE + 2].view("V16")[:, 0].tolist()
-        pieces = [piece for key in keys for piece in pair_by_key.get(key, (b"", b""))]
-        packed_texts, text_lengths.flat[:] = np.frombuffer(bytearray().join(pieces), np.uint8), [*map(len, pieces)]
+    (indexes,) = records.rows[:, REFERENCE].nonzero()  # The key of a text has its version in this word.
+    if len(indexes):
+        references = records.rows[indexes, REFERENCE : REFERENCE + 2]
+        is_key = may_have_texts(references)
+        keys = references.view("V16")[is_key, 0].tolist()
+        if keys and (texts := read_texts(set(keys))):
+            pieces = list[bytes]()
+            for key in keys:
+                text = texts.get(key, b"")
+                pieces += text, text and texts.get(extract_reference(text), b"")
+            text_lengths[indexes[is_key]] = np.fromiter(map(len, pieces), np.int64).reshape(-1, 2)
+            packed_texts = np.frombuffer(bytearray().join(pieces), np.uint8)
     buffer = np.empty(TRANSFER_BYTES_MAX * len(records.rows) + TEXT_GROWTH_MAX * len(packed_texts), np.uint8)
     offsets = np.zeros(item_count + 1, np.int64)
     _write_transfers(*records, group, packed_texts, text_lengths, buffer, offsets)

@@ -208,8 +208,10 @@ class StatementReader:
                 if time.monotonic() >= until_s:
                     raise CallFailed(deadline_passed(_READ_MODELS_LATE))
 
-        with self._translate_errors():
+        try:
             return await loop.run_in_executor(self._threads, run)
+        except (ColdStorageFailed, EngineStopped) as error:
+            raise self._translate(error) from error
 
     async def catch_up(self, log_index: int) -> bool:
         """Extend the read models to an applied record, or return False if only their own thread can do that.
@@ -218,32 +220,28 @@ class StatementReader:
         """
         if (current := self._views) is not None and current.is_caught_up(log_index):
             return True
-        with self._translate_errors():
+        try:
             return bool(
                 self._run_without_waiting(lambda views: views.catch_up(log_index, is_short=True))
                 or await asyncio.get_running_loop().run_in_executor(
                     self._batch_thread, self._run_without_waiting, lambda views: views.catch_up(log_index)
                 )
             )
+        except (ColdStorageFailed, EngineStopped) as error:
+            raise self._translate(error) from error
 
     async def run_short(self, job: Callable[[Views], T], *, on_thread: bool = False) -> T | None:
         """Run a job of about a millisecond on the event loop, or on a thread if recent jobs waited for the disk.
 
         Returns None if the read models are closed or the job needs cold storage. Raises `CallFailed`.
         """
-
-        def run() -> T | None:
-            started_s, earlier_reads = time.perf_counter(), count_disk_reads()
-            result = self._run_without_waiting(job)
-            is_slow = time.perf_counter() - started_s > INLINE_DURATION_S_MAX and count_disk_reads() > earlier_reads
-            self._backoff_jobs = BACKOFF_JOBS if is_slow else max(0, self._backoff_jobs - 1)
-            return result
-
-        with self._translate_errors():
+        try:
             if on_thread or self._backoff_jobs:
-                return await asyncio.get_running_loop().run_in_executor(self._batch_thread, run)
+                return await asyncio.get_running_loop().run_in_executor(self._batch_thread, self._run_timed, job)
             await asyncio.sleep(0)  # Payments go first.
-            return run()
+            return self._run_timed(job)
+        except (ColdStorageFailed, EngineStopped) as error:
+            raise self._translate(error) from error
 
     def build_read_point(self, progress: ViewsProgress, consistency: Consistency) -> ReadPoint:
         """Return the point up to which a read is complete, with its age if the read is stale."""
@@ -270,24 +268,31 @@ class StatementReader:
 
     # -- Internals
 
-    @contextlib.contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except ColdStorageFailed as error:
-            raise CallFailed(cold_history_unavailable(str(error))) from error
-        except JournalDamaged as damage:
-            raise self._replica.handle_journal_damage(damage) from damage
+    def _translate(self, error: ColdStorageFailed | EngineStopped) -> Exception:
+        if isinstance(error, ColdStorageFailed):
+            return CallFailed(cold_history_unavailable(str(error)))
+        if isinstance(error, JournalDamaged):
+            return self._replica.handle_journal_damage(error)
         # A failure of the read models must not stop the replica, because posting still works.
-        except EngineStopped as error:
-            raise CallFailed(unavailable(Reason.NOT_READY, str(error))) from error
+        return CallFailed(unavailable(Reason.NOT_READY, str(error)))
+
+    def _run_timed(self, job: Callable[[Views], T]) -> T | None:
+        started_s, earlier_reads = time.perf_counter(), count_disk_reads()
+        result = self._run_without_waiting(job)
+        is_slow = time.perf_counter() - started_s > INLINE_DURATION_S_MAX and count_disk_reads() > earlier_reads
+        self._backoff_jobs = BACKOFF_JOBS if is_slow else max(0, self._backoff_jobs - 1)
+        return result
 
     def _run_without_waiting(self, job: Callable[[Views], T]) -> T | None:
-        with self._access.reading() as is_open, limit_fetching({}):
-            try:
-                return job(self._views) if is_open and self._views is not None else None
-            except ChunksMissing:
-                return None
+        if not self._access.enter():
+            return None
+        try:
+            with limit_fetching({}):
+                return None if self._views is None else job(self._views)
+        except ChunksMissing:
+            return None
+        finally:
+            self._access.leave()
 
     async def _save_through(self, log_index: int, deadline_s: float) -> None:
         machine = self._replica.machine

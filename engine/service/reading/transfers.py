@@ -17,7 +17,7 @@ from engine.core.formats.records import (
     TIMESTAMP,
     Words,
 )
-from engine.core.formats.texts import list_text_keys
+from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.u128 import ALL_ONES
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
@@ -110,7 +110,7 @@ Encode: TypeAlias = Callable[[Replica, Words], EncodedTransfers]
 
 def encode_transfers(replica: Replica, ids: Words) -> EncodedTransfers:
     """Look up and encode the transfers with `ids`, shape (n, 2). Runs on the apply thread."""
-    return _encode(replica, look_up_ids(replica.machine, np.array(ids, order="C")), len(ids))
+    return _encode(replica, look_up_ids(replica.machine, ids.copy()), len(ids))
 
 
 def encode_ignoring_locks(replica: Replica, ids: Words) -> EncodedTransfers:
@@ -128,13 +128,13 @@ def encode_transfers_at(
 
 
 def _encode(replica: Replica, records: TransferRecords, item_count: int) -> EncodedTransfers:
-    stored_texts = replica.machine.store.texts
-    text_keys = list_text_keys(records.rows) if stored_texts.has_any else []
-    texts = stored_texts.read_stored_values(text_keys) if text_keys else {}
-    messages = encode_records(records, item_count, replica.identity.group, texts)
-    return EncodedTransfers(
-        messages, records, _find_overdue(replica, records), _find_locks(replica, records), replica.read_point()
+    messages = encode_records(
+        records, item_count, replica.identity.group, replica.machine.store.texts.read_stored_values
     )
+    ledger_state = replica.machine.ledger_state
+    overdue = _find_overdue(replica, records) if ledger_state.tables.counters[REMOTE_DEADLINE_COUNT] else _NO_REFERENCES
+    locks = _find_locks(replica, records) if ledger_state.open_transaction_count else {}
+    return EncodedTransfers(messages, records, overdue, locks, replica.read_point())
 
 
 def _find_locks(replica: Replica, records: TransferRecords) -> dict[int, OpenReferences]:
@@ -158,8 +158,10 @@ def _mask_remote_reservations(records: TransferRecords, group: int) -> npt.NDArr
 
 
 def _find_overdue(replica: Replica, records: TransferRecords) -> OpenReferences:
-    machine, has_reservations = replica.machine, len(records.select_needing(status.NEEDS_RESERVATION)) > 0
-    if not has_reservations or not machine.ledger_state.has_overdue_remote_reservation(now_ns := replica.now_ns()):
+    machine, now_ns = replica.machine, replica.now_ns()
+    if not machine.ledger_state.has_overdue_remote_reservation(now_ns):
+        return _NO_REFERENCES
+    if not len(records.select_needing(status.NEEDS_RESERVATION)):
         return _NO_REFERENCES
     rows = records.rows[_mask_remote_reservations(records, replica.identity.group)]
     accounts = machine.ledger_state.find_accounts(rows[:, DEBIT : CREDIT + 2].copy().reshape(-1, 2))

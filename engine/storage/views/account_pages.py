@@ -20,10 +20,9 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import DEBIT, LAST_WORD, OPEN, TIMESTAMP, Kind, Words, extract_kinds
+from engine.core.formats.records import DEBIT, LAST_WORD, TIMESTAMP, Kind, Words, extract_kinds
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel import reservations
-from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.ledger_state import LedgerState
 from engine.storage.journal.journal import Journal
@@ -46,14 +45,20 @@ from engine.storage.views.entry_loops import (
     fill_queries,
     order_candidates,
 )
+from engine.storage.views.entry_ranges import SortKey
 from engine.storage.views.query_types import ViewsProgress, ViewsSnapshot
 from engine.storage.views.run_list import ViewRunInfo
 from engine.storage.views.run_store import CACHED_RUNS_MAX, ViewRunReader
 from engine.storage.views.search_index import ACCOUNT_SALT
-from engine.storage.views.transfer_search import SearchSortKey, TransferSearchQuery, iterate_segments, match_rows
+from engine.storage.views.transfer_search import (
+    TransferSearchQuery,
+    iterate_segments,
+    list_open_reservations,
+    match_rows,
+)
 
 Mask = npt.NDArray[np.bool_]
-PageSlices: TypeAlias = dict[int, tuple[slice, SearchSortKey | None]]
+PageSlices: TypeAlias = dict[int, tuple[slice, SortKey | None]]
 """The rows of each query's page by the query's index, and the sort key after which any further page starts."""
 
 FIRST_DEPTH_MAX: Final = 64
@@ -63,7 +68,6 @@ WALKED_LINKS_MAX: Final = 1 << 12
 """Maximum number of the tail's links that are followed for one list."""
 UNCLIPPED_ENTRIES_MAX: Final = 128
 """The longest list without booking times whose rows are all read to find where a time range starts or ends."""
-_NO_FILTER: Final = TransferSearchQuery()
 _NO_CANDIDATES: Final = np.empty((0, CANDIDATE_WORDS), np.uint64)
 
 
@@ -98,8 +102,6 @@ class AccountRows(NamedTuple):
     is_complete: Mask
     """Whether each query's range has no further row. An abandoned query is incomplete and has no rows. Shape (n,)."""
     covered: ViewsProgress
-    are_movements: bool
-    """Whether all rows come from the lists of movements, which have no refusal and no hash collision."""
     stored: RowBuffers
     """All candidates as the journal stores them. They have their details unless the source is `MOVEMENTS`."""
     stored_indexes: I64Array
@@ -113,15 +115,12 @@ class AccountRows(NamedTuple):
     def select(self, is_kept: Mask) -> "AccountRows":
         """Return the rows that a mask keeps."""
         columns = self.items[is_kept], self.rows.compress(is_kept, axis=0), self.positions[is_kept]
-        return AccountRows(
-            *columns, self.is_complete, self.covered, self.are_movements, self.stored, self.stored_indexes[is_kept]
-        )
+        return AccountRows(*columns, self.is_complete, self.covered, self.stored, self.stored_indexes[is_kept])
 
     def filter(self, query: TransferSearchQuery, account_ids: Words) -> "AccountRows":
         """Return the rows that match a filter without a reference or metadata, given each query's account."""
-        if self.are_movements and query == _NO_FILTER:
-            return self
-        return self.select(match_rows(self.rows, query, account_ids.take(self.items, axis=0)))
+        matches = match_rows(self.rows, query, account_ids.take(self.items, axis=0))
+        return self.select(matches) if 0 in matches.tobytes() else self
 
     def mask_debits(self, account_ids: Words) -> Mask:
         """Return which movements debit their query's account."""
@@ -190,23 +189,15 @@ class AccountPageReader:
         positions, is_complete = candidates[:, POSITION] ^ flip, np.empty(len(queries), np.bool_)
         stored = self._journal.read(positions, with_details=source is not RowSource.MOVEMENTS)
         rows, (scratch, order, items) = stored.rows.copy(), np.empty((3, len(queries) + len(positions)), np.int64)
-        count, search_count = order_candidates(
-            queries, candidates, rows, flip, depth, scratch, order, items, is_complete
-        )
+        count = order_candidates(queries, candidates, rows, flip, depth, scratch, order, items, is_complete)
         order = order[:count]
         columns = items[:count], rows.take(order, 0), positions.take(order)
-        are_movements = not search_count and source is not RowSource.OPEN_RESERVATIONS
-        return AccountRows(*columns, is_complete, self._snapshot.covered, are_movements, stored, order)
+        return AccountRows(*columns, is_complete, self._snapshot.covered, stored, order)
 
     def _collect_reservations(self, queries: Words, flip: np.uint64) -> Words:
         """Do the work of `_collect` for all open reservations of the accounts."""
-        tables = self._ledger_state.tables  # The apply thread replaces this object when a table grows.
-        table, accounts = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])], queries[:, MOVEMENTS]
-        is_wanted = np.zeros(int(accounts.max()) + 2, np.bool_)
-        is_wanted[accounts] = True
-        is_side_wanted = is_wanted.take(table[:, reservations.ROWS].copy().view(np.uint32), mode="clip")
-        table = table[is_side_wanted[::2] | is_side_wanted[1::2]]
-        table = table[(table[:, OPEN] != 0) & (table[:, reservations.POSITION] < self._snapshot.covered.position)]
+        accounts = queries[:, MOVEMENTS]
+        table = list_open_reservations(self._ledger_state, accounts, self._snapshot.covered.position)
         sides = table[:, reservations.ROWS]
         is_on_account = (sides & LOW_32_MASK == accounts[:, None]) | (sides >> SHIFT_32 == accounts[:, None])
         queries[is_on_account.sum(axis=1) > UNCLIPPED_ENTRIES_MAX, IS_SERVED] = False

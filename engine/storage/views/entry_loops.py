@@ -374,7 +374,7 @@ def _sort_candidates(
             successors[previous] = index
 
 
-@entry("UniTuple(i8, 2)(u8[:, ::1], u8[:, ::1], u8[:, ::1], u8, i8, i8[::1], i8[::1], i8[::1], b1[::1])")
+@entry("i8(u8[:, ::1], u8[:, ::1], u8[:, ::1], u8, i8, i8[::1], i8[::1], i8[::1], b1[::1])")
 def order_candidates(
     queries: Words,
     candidates: Words,
@@ -385,13 +385,13 @@ def order_candidates(
     order: I64Array,
     items: I64Array,
     is_complete: npt.NDArray[np.bool_],
-) -> tuple[int, int]:
+) -> int:
     """Write the indexes of each query's first candidates to `order`, up to the `depth`-th entry of either list.
 
     `items` receives their queries. `scratch` needs an element per query and per candidate. Returns the number of
-    candidates written, and how many of them are search entries.
+    candidates written.
     """
-    heads, successors, count, search_total = scratch[: len(queries)], scratch[len(queries) :], 0, 0
+    heads, successors, count = scratch[: len(queries)], scratch[len(queries) :], 0
     _sort_candidates(queries, candidates, rows, flip, heads, successors)
     for item in range(len(queries)):
         index, movement_count, search_count = heads[item], 0, 0
@@ -403,8 +403,7 @@ def order_candidates(
             order[count], items[count] = index, item
             count, index = count + 1, successors[index]
         is_complete[item] = queries[item, IS_SERVED] != ZERO and max(movement_count, search_count) < depth
-        search_total += search_count
-    return count, search_total
+    return count
 
 
 @helper

@@ -10,10 +10,11 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, RECORD_WORDS, TIMESTAMP, Words
+from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, TIMESTAMP, Words
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.storage.jit import entry
 from engine.storage.journal.journal import Journal
+from engine.storage.views.entry_ranges import EntryRangeReader, SortKey, count_entries_before
 from engine.storage.views.query_types import (
     TIME_MAX,
     SideTotals,
@@ -59,16 +60,6 @@ class StatementLines(NamedTuple):
     times: U64Array
     """The time by which each of the `n` statement lines is ordered: its booking time or its value time. Shape (n,)."""
 
-    @classmethod
-    def empty(cls) -> "StatementLines":
-        """Return an empty set of lines."""
-        return cls(
-            np.empty((0, RECORD_WORDS), np.uint64),
-            np.empty(0, np.uint64),
-            np.empty(0, np.bool_),
-            np.empty(0, np.uint64),
-        )
-
     def concatenate(self, other: "StatementLines") -> "StatementLines":
         """Return these lines with `other` appended."""
         return StatementLines._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
@@ -77,26 +68,10 @@ class StatementLines(NamedTuple):
         """Return at most the first `count` lines."""
         return StatementLines._make(values[:count] for values in self)
 
-    def last(self, count: int) -> "StatementLines":
-        """Return at most the last `count` lines. `count` must be positive."""
-        return StatementLines._make(values[-count:] for values in self)
-
-    def sorted_by_time(self) -> "StatementLines":
+    def sorted_by_time(self, *, newest_first: bool) -> "StatementLines":
         """Return the lines sorted by time and then by position."""
-        order = np.lexsort((self.positions, self.times))
+        order = np.lexsort((self.positions, self.times))[:: -1 if newest_first else 1]
         return StatementLines._make(values[order] for values in self)
-
-    def after(self, after: tuple[int, int]) -> "StatementLines":
-        """Return the lines that sort after a (time, position) pair."""
-        time_ns, position = np.uint64(after[0]), after[1]
-        is_after = (self.times > time_ns) | ((self.times == time_ns) & (self.positions.astype(np.int64) > position))
-        return StatementLines._make(values[is_after] for values in self)
-
-    def before(self, before: tuple[int, int]) -> "StatementLines":
-        """Return the lines that sort before a (time, position) pair."""
-        time_ns, position = np.uint64(before[0]), np.uint64(before[1])
-        is_before = (self.times < time_ns) | ((self.times == time_ns) & (self.positions < position))
-        return StatementLines._make(values[is_before] for values in self)
 
 
 @entry("void(u8[::1], u8[:, ::1], b1[::1], u8[:, ::1])")
@@ -262,7 +237,7 @@ class StatementReader:
     def __init__(self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal) -> None:
         """Read from a snapshot of the statement index. The LMDB read transaction of `reader` must stay open."""
         self._snapshot, self._reader, self._journal = snapshot, reader, journal
-        self._position_cache: dict[int, int] = {}
+        self._ranges = EntryRangeReader(snapshot, reader, journal)
 
     def balance_before(self, account: int, basis: StatementBasis, time_ns: int) -> SideTotals:
         """Return an account's total posted debits and credits before `time_ns`, by booking time or by value date."""
@@ -310,8 +285,8 @@ class StatementReader:
         end_position = self._snapshot.covered.position
         if cursor and query.basis is StatementBasis.VALUE:
             end_position = min(end_position, cursor.end_position)
-        start_key = (cursor.time_ns, cursor.position) if cursor else (query.from_ns, -1)
-        lines = self._collect_lines(query, _TIME_BASES[query.basis], start_key, end_position)
+        start = (cursor.time_ns, cursor.position + 1) if cursor else (query.from_ns, -1)
+        lines = self._collect_lines(query, start, (query.to_ns, -1), end_position, newest_first=False)
         return self._build_page(query.limit, lines, opening_totals, end_position, newest_first=False)
 
     def read_page_backwards(self, query: StatementQuery) -> StatementPage:
@@ -322,9 +297,8 @@ class StatementReader:
         cursor, end_position = query.cursor, self._snapshot.covered.position
         closing = cursor.posted if cursor else self.balance_before(query.account, query.basis, query.to_ns)
         end_position = min(end_position, cursor.end_position) if cursor else end_position
-        end_key = (cursor.time_ns, cursor.position) if cursor else (query.to_ns, 0)
-        lines = self._collect_earlier_lines(query, _TIME_BASES[query.basis], end_key, end_position)
-        lines = StatementLines._make(values[::-1].copy() for values in lines)
+        end = (cursor.time_ns, cursor.position) if cursor else (query.to_ns, -1)
+        lines = self._collect_lines(query, (query.from_ns, -1), end, end_position, newest_first=True)
         return self._build_page(query.limit, lines, closing, end_position, newest_first=True)
 
     def _build_page(
@@ -336,14 +310,6 @@ class StatementReader:
         if len(lines.rows) > limit:
             next_cursor = StatementCursor(int(times[-1]), int(positions[-1]), end_position, decode_side_totals(total))
         return StatementPage(rows, positions, debited, sums, next_cursor, self._snapshot.covered)
-
-    def _position_at(self, time_ns: int) -> int:
-        """Return the journal position after all indexed rows whose timestamp is before `time_ns`."""
-        if time_ns > self._snapshot.covered.timestamp_ns:
-            return self._snapshot.covered.position
-        if time_ns not in self._position_cache:
-            self._position_cache[time_ns] = self._journal.position_after_time(time_ns - 1) if time_ns else 0
-        return self._position_cache[time_ns]
 
     def _find_timed_entries(self, sections: RunSections, account: int, time_basis: _TimeBasis) -> AccountEntries | None:
         """Return an account's entries in one statement index run, sorted by booking or value time, with those times.
@@ -374,7 +340,7 @@ class StatementReader:
         if last_ns < time_ns:
             count = len(entries)
         elif (times := compute_booking_times(sections, account, entries)) is None:
-            count = _count_entries_before(entries, run, self._position_at(time_ns))
+            count = count_entries_before(entries, self._ranges.find_position(time_ns) - run.first_position)
         else:
             is_earlier = times < np.uint64(time_ns)
             count = len(entries) if is_earlier.all() else int(is_earlier.argmin())
@@ -396,138 +362,36 @@ class StatementReader:
         if len(timed_entries.entries):
             sums.add_last(run, timed_entries, int(np.searchsorted(timed_entries.times, np.uint64(time_ns))))
         else:
-            first = _count_entries_before(account_entries.entries, run, self._position_at(time_ns))
+            first = count_entries_before(
+                account_entries.entries, self._ranges.find_position(time_ns) - run.first_position
+            )
             sums.add_last(run, account_entries, first)
 
     # Statement lines.
 
     def _collect_lines(
-        self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
+        self, query: StatementQuery, start: SortKey, end: SortKey, end_position: int, *, newest_first: bool
     ) -> StatementLines:
-        """Return up to `limit` + 1 statement lines that sort after the (time, journal position) pair `after`."""
-        lines = self._tail_lines(query, time_basis, after, end_position)
+        """Return at least the first `limit` + 1 lines between two keys, without the rows from `end_position` on."""
+        bounds = _TIME_BASES[query.basis].bounds
+
+        def read_segment(run: ViewRunInfo | None) -> StatementLines:
+            first_position, entries, _ = self._ranges.read(run, query.account, query.basis, start, end)
+            if run is None or run.end_position > end_position:
+                entries = entries[entries >> np.uint32(1) < max(0, end_position - first_position)]
+            entries = entries[-query.limit - 1 :] if newest_first else entries[: query.limit + 1]
+            return read_lines(self._journal, first_position, entries, query.basis)
 
         def may_have_lines(run: ViewRunInfo) -> bool:
-            first_ns, last_ns = time_basis.bounds(run)  # Both are 0 if the run has no posted transfers.
-            return last_ns >= max(1, after[0]) and first_ns < query.to_ns and run.first_position < end_position
+            first_ns, last_ns = bounds(run)  # Both are 0 if the run has no posted transfers.
+            return last_ns >= max(1, start[0]) and (first_ns, -1) < end and run.first_position < end_position
 
-        for run in self._snapshot.runs.select_sorted(may_have_lines, lambda run: time_basis.bounds(run)[0]):
-            if int((lines.times < np.uint64(time_basis.bounds(run)[0])).sum()) > query.limit:
+        lines = read_segment(None)
+        for run in self._snapshot.runs.select_sorted(
+            may_have_lines, lambda run: -bounds(run)[1] if newest_first else bounds(run)[0]
+        ):
+            first_ns, last_ns = bounds(run)
+            if np.count_nonzero(lines.times > last_ns if newest_first else lines.times < first_ns) > query.limit:
                 break
-            lines = lines.concatenate(self._run_lines(query, time_basis, run, after, end_position))
-        return lines.sorted_by_time().first(query.limit + 1)
-
-    def _run_lines(
-        self, query: StatementQuery, time_basis: _TimeBasis, run: ViewRunInfo, after: tuple[int, int], end_position: int
-    ) -> StatementLines:
-        """Return up to `limit` + 1 statement lines from one stored index run that sort after the cursor `after`.
-
-        `after` is a (time, journal position) pair.
-        """
-        sections = self._reader.read_account_sections(run, query.account, after[0])
-        account_entries = self._find_timed_entries(sections, query.account, time_basis)
-        if account_entries is None:
-            account_entries = find_booked_entries(sections, query.account)
-        if not len(account_entries.entries):
-            entries = find_account_entries(sections, query.account, JOURNAL_ORDER).entries
-            start, end = self._position_at(after[0]), min(self._position_at(query.to_ns), end_position)
-            # A row at exactly the cursor's time may precede the cursor, so read one extra row and then filter.
-            page_entries = entries[
-                _count_entries_before(entries, run, start) : _count_entries_before(entries, run, end)
-            ][: query.limit + 2]
-            return (
-                read_lines(self._journal, run.first_position, page_entries, query.basis)
-                .after(after)
-                .first(query.limit + 1)
-            )
-        equal_start, equal_end = (
-            np.searchsorted(account_entries.times, np.uint64(after[0])),
-            np.searchsorted(account_entries.times, np.uint64(after[0]), side="right"),
-        )
-        start = int(equal_start) + _count_entries_before(
-            account_entries.entries[equal_start:equal_end], run, after[1] + 1
-        )
-        page_entries = account_entries.entries[
-            start : int(np.searchsorted(account_entries.times, np.uint64(query.to_ns)))
-        ]
-        if run.end_position > end_position:
-            page_entries = page_entries[page_entries >> np.uint32(1) < end_position - run.first_position]
-        return read_lines(self._journal, run.first_position, page_entries[: query.limit + 1], query.basis)
-
-    def _tail_lines(
-        self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
-    ) -> StatementLines:
-        tail, tail_position = self._snapshot.tail, self._snapshot.tail_position
-        indexes = self._snapshot.find_movements(query.account, 0 if time_basis is _BY_VALUE else after[0])
-        times, offsets = time_basis.times(tail)[indexes], tail.offsets[indexes].astype(np.int64)
-        is_selected = offsets < end_position - tail_position
-        is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - tail_position)
-        is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(query.to_ns))
-        indexes = indexes[is_selected][np.argsort(times[is_selected], kind="stable")][: query.limit + 1]
-        debit_bits = (tail.debited[indexes] == query.account).astype(np.uint32)
-        return read_lines(self._journal, tail_position, tail.offsets[indexes] << np.uint32(1) | debit_bits, query.basis)
-
-    # Statement lines, from the newest backwards.
-
-    def _collect_earlier_lines(
-        self, query: StatementQuery, time_basis: _TimeBasis, before: tuple[int, int], end_position: int
-    ) -> StatementLines:
-        """Return, in ascending order, the last `limit` + 1 lines before the (time, position) pair `before`."""
-        lines = self._earlier_tail_lines(query, time_basis, before, end_position)
-
-        def may_have_lines(run: ViewRunInfo) -> bool:
-            first_ns, last_ns = time_basis.bounds(run)
-            return last_ns >= max(1, query.from_ns) and first_ns <= before[0] and run.first_position < end_position
-
-        for run in self._snapshot.runs.select_sorted(may_have_lines, lambda run: -time_basis.bounds(run)[1]):
-            if int((lines.times > np.uint64(time_basis.bounds(run)[1])).sum()) > query.limit:
-                break
-            lines = lines.concatenate(self._earlier_run_lines(query, time_basis, run, before, end_position))
-        return lines.sorted_by_time().last(query.limit + 1)
-
-    def _earlier_run_lines(
-        self,
-        query: StatementQuery,
-        time_basis: _TimeBasis,
-        run: ViewRunInfo,
-        before: tuple[int, int],
-        end_position: int,
-    ) -> StatementLines:
-        sections = self._reader.read_account_sections(run, query.account, query.from_ns)
-        timed_entries = self._find_timed_entries(sections, query.account, time_basis) or find_booked_entries(
-            sections, query.account
-        )
-        if len(timed_entries.entries):
-            entries, times = timed_entries.entries, timed_entries.times
-            start, equal_start = times.searchsorted(np.array([query.from_ns, before[0]], np.uint64)).tolist()
-            equal_entries = entries[equal_start : times.searchsorted(np.uint64(before[0]), "right")]
-            entries = entries[start : equal_start + _count_entries_before(equal_entries, run, before[1])]
-            if run.end_position > end_position:
-                entries = entries[entries >> np.uint32(1) < end_position - run.first_position]
-        else:
-            entries = find_account_entries(sections, query.account, JOURNAL_ORDER).entries
-            start, end = self._position_at(query.from_ns), min(self._position_at(before[0] + 1), end_position)
-            entries = entries[_count_entries_before(entries, run, start) : _count_entries_before(entries, run, end)]
-        # A row at exactly the cursor's time may follow the cursor, so read one extra row and then filter.
-        return read_lines(self._journal, run.first_position, entries[-query.limit - 2 :], query.basis).before(before)
-
-    def _earlier_tail_lines(
-        self, query: StatementQuery, time_basis: _TimeBasis, before: tuple[int, int], end_position: int
-    ) -> StatementLines:
-        tail, tail_position = self._snapshot.tail, self._snapshot.tail_position
-        indexes = self._snapshot.find_movements(query.account, 0 if time_basis is _BY_VALUE else query.from_ns)
-        times, positions = time_basis.times(tail)[indexes], tail.offsets[indexes] + np.uint64(tail_position)
-        is_selected = (times < np.uint64(before[0])) | ((times == np.uint64(before[0])) & (positions < before[1]))
-        is_selected &= (times >= np.uint64(query.from_ns)) & (positions < end_position)
-        indexes = indexes[is_selected][np.argsort(times[is_selected], kind="stable")][-query.limit - 1 :]
-        debit_bits = (tail.debited[indexes] == query.account).astype(np.uint32)
-        return read_lines(self._journal, tail_position, tail.offsets[indexes] << np.uint32(1) | debit_bits, query.basis)
-
-
-def _count_entries_before(entries: U32Array, run: ViewRunInfo, position: int) -> int:
-    """Return how many of an account's entries in a statement index run are before the journal position `position`.
-
-    The entries must be in journal order.
-    """
-    offset = min(max(0, position - run.first_position), 1 << 31)
-    return int(np.searchsorted(entries, np.uint64(offset << 1)))
+            lines = lines.concatenate(read_segment(run))
+        return lines.sorted_by_time(newest_first=newest_first)

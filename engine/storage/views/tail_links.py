@@ -72,7 +72,8 @@ class LinkedEntries(NamedTuple):
 
     def find_heads(self, keys: U64Array) -> tuple[U32Array, Words]:
         """Return the arguments `heads` and `links` of the loops in `entry_loops`."""
-        self.link()
+        if self.links.row_count < len(self.times):
+            self.link()
         return self.links.find_heads(keys)
 
     def select(self, keys: U64Array, from_ns: int = 0) -> I64Array:

@@ -10,7 +10,6 @@ Each pair of a metadata filter has its own list in the index. The lists are inte
 common pair is cheap in combination with a rare pair or an account.
 """
 
-import heapq
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import chain
@@ -23,8 +22,6 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import (
     AMOUNT,
-    CREDIT,
-    DEBIT,
     DEPENDENT_KINDS,
     ID,
     LAST_WORD,
@@ -37,24 +34,24 @@ from engine.core.formats.records import (
     Words,
     extract_codes,
     extract_kinds,
-    extract_outcomes,
 )
 from engine.core.formats.records import FOLLOWED as FOLLOWED_ID
 from engine.core.formats.texts import extract_encoded_pairs
-from engine.core.formats.words import LOW_32_MASK, LOW_64_BITS, SHIFT_32
+from engine.core.formats.words import LOW_32_MASK, LOW_64_BITS
 from engine.core.id_tables import hash_ids
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.reservations import POSITION, RESERVED_AT, ROWS
 from engine.core.kernel.u128 import ONE
 from engine.core.ledger_state import LedgerState
-from engine.storage.jit import LAST_EFFECTIVE_OUTCOME
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts, restore_references
 from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.dependents import NO_DEPENDENTS, DependentFinder, Dependents
-from engine.storage.views.query_types import TIME_MAX, ViewsProgress, ViewsSnapshot
-from engine.storage.views.run import JOURNAL_ORDER, RunSection, U64Array, find_account_entries, find_booked_entries
+from engine.storage.views.entry_ranges import EntryRangeReader, SortKey
+from engine.storage.views.query_types import TIME_MAX, StatementBasis, ViewsProgress, ViewsSnapshot
+from engine.storage.views.row_filter import EITHER, match_common_filters
+from engine.storage.views.run import RunSection, U64Array
 from engine.storage.views.run_list import ViewRunInfo
 from engine.storage.views.run_store import ViewRunReader
 from engine.storage.views.search_index import (
@@ -75,9 +72,6 @@ INDEX_ENTRIES_PER_EXAMINED_ROW: Final = 256
 """Number of index entries whose scan counts as much toward that limit as reading one journal row."""
 AMOUNT_MAX: Final = (1 << 128) - 1
 TRANSFER_KINDS: Final = frozenset((Kind.POST, Kind.RESERVE, *DEPENDENT_KINDS))
-
-SearchSortKey: TypeAlias = tuple[int, int]
-"""The sort key of search results: (booking time, position)."""
 
 _RowSelector: TypeAlias = Callable[[Words, U64Array], npt.NDArray[np.bool_]]
 """A function that selects among journal rows, shape (n, 16), given the rows and their positions."""
@@ -160,10 +154,10 @@ class SearchPageRequest(NamedTuple):
 
     newest_first: bool
     limit: int
-    cursor: SearchSortKey | None = None
+    cursor: SortKey | None = None
     """The sort key at which the previous page ended, or None for the first page."""
 
-    def clip(self, from_ns: int, to_ns: int) -> tuple[SearchSortKey, SearchSortKey]:
+    def clip(self, from_ns: int, to_ns: int) -> tuple[SortKey, SortKey]:
         """Return the inclusive start and exclusive end of the part of a time range that lies beyond the cursor."""
         start_key, end_key = (from_ns, -1), (to_ns, -1)
         if self.cursor is None:
@@ -183,7 +177,7 @@ class TransferSearchPage(NamedTuple):
     """
     positions: U64Array
     """The journal position of each of the page's `n` transfers. Shape (n,)."""
-    next_cursor: SearchSortKey | None
+    next_cursor: SortKey | None
     """The cursor for the next page, or None if this is the last page."""
     covered: ViewsProgress
     may_miss_undecided: bool = False
@@ -200,6 +194,16 @@ class _CandidateList(NamedTuple):
     def sublist(self, first: int, end: int) -> "_CandidateList":
         """Return the candidates from index `first` up to `end`."""
         return _CandidateList(self.positions[first:end], None if self.times is None else self.times[first:end])
+
+    def clip(self, start: SortKey, end: SortKey) -> "_CandidateList":
+        """Return the candidates that sort from `start` up to but excluding `end`. The list must have times."""
+        if self.times is None or not len(self.times):
+            return self
+        bounds = []
+        for time_ns, position in (start, end):
+            first, last = (int(self.times.searchsorted(np.uint64(time_ns), side)) for side in ("left", "right"))
+            bounds.append(first + int(self.positions[first:last].searchsorted(np.uint64(max(0, position)))))
+        return self.sublist(*bounds)
 
     def intersect(self, other: "_CandidateList") -> "_CandidateList":
         """Return the candidates that are also in `other`."""
@@ -242,7 +246,7 @@ class TransferSearcher:
         self._snapshot, self._reader, self._journal, self._ledger_state = snapshot, reader, journal, ledger_state
         self._texts = texts
         self._dependent_finder = DependentFinder(snapshot, reader, journal, ledger_state)
-        self._position_cache: dict[int, int] = {}
+        self._ranges = EntryRangeReader(snapshot, reader, journal)
 
     def search_page(
         self, query: TransferSearchQuery, account_row: int, page_request: SearchPageRequest
@@ -263,32 +267,38 @@ class TransferSearcher:
             self._journal, self._texts, query, page_request, end if page_request.newest_first else start_key
         )
         if query.only_open_reservations:
-            reservations = list_open_reservations(self._ledger_state, account_row, self._snapshot.covered.position)
-            page.scan(self._clip(reservations, start_key, end), page_request.limit + 1)
+            account_rows = np.array([account_row], np.uint64)
+            table = list_open_reservations(self._ledger_state, account_rows, self._snapshot.covered.position)
+            order = np.lexsort((table[:, POSITION], table[:, RESERVED_AT]))
+            reservations = _CandidateList(table[order, POSITION], table[order, RESERVED_AT])
+            page.scan(reservations.clip(start_key, end), page_request.limit + 1)
             return page.build_page(self._snapshot.covered)
         dependents = self._walk_to_dependents(query, term_hashes)
         select_dependents = partial(self._select_dependents, query)
         if dependents.rows is not None and len(dependents.rows.positions):
-            candidates = self._clip(_CandidateList(*dependents.rows), start_key, end)
+            candidates = _CandidateList(*dependents.rows).clip(start_key, end)
             page.scan(candidates, page_request.limit + 1, select_dependents)
+        is_by_account = query.account is not None and not query.is_by_reference
+        only_reported_here = not (is_by_account or query.substituted_groups)
         for segment in iterate_segments(self._snapshot, start_key[0], end[0], newest_first=page_request.newest_first):
             if page.is_full_before(segment):
                 break
             candidate_lists = [
-                candidates
+                self._list_indexed(segment.run, term_hash, only_reported_here=only_reported_here).clip(start_key, end)
                 for term_hash in term_hashes
-                for candidates in self._list_candidates(segment, query, account_row, term_hash)
             ]
+            if is_by_account and not query.only_refusals:  # A refusal moves no money.
+                candidate_lists.append(self._list_movements(segment, account_row, start_key, end))
             candidate_lists = self._narrow_by_pairs(candidate_lists, segment, pair_hashes, page)
             if not candidate_lists and dependents.rows is not None:
                 continue
             count = page_request.limit + 1 - page.count_before(segment)
             for candidates in candidate_lists:
-                page.scan(self._clip(candidates, start_key, end), count)
+                page.scan(candidates, count)
             if dependents.rows is None:
                 rows, entry_count = self._dependent_finder.list_possible_dependents(segment.run, start_key[0], end[0])
                 page.add_examined_rows(entry_count // INDEX_ENTRIES_PER_EXAMINED_ROW)
-                page.scan(self._clip(_CandidateList(*rows), start_key, end), count, select_dependents)
+                page.scan(_CandidateList(*rows).clip(start_key, end), count, select_dependents)
         return page.build_page(self._snapshot.covered)._replace(may_miss_undecided=dependents.may_have_undecided)
 
     def _narrow_by_pairs(
@@ -394,33 +404,10 @@ class TransferSearcher:
                 break
         return np.sort(positions)[:limit]
 
-    def _list_candidates(
-        self, segment: _Segment, query: TransferSearchQuery, account_row: int, term_hash: np.uint64
-    ) -> list[_CandidateList]:
-        if query.is_by_reference or query.account is None:
-            return [self._list_indexed(segment.run, term_hash, only_reported_here=not query.substituted_groups)]
-        if query.only_refusals:  # A refusal moves no money.
-            return [self._list_indexed(segment.run, term_hash)]
-        return [self._list_movements(segment, account_row), self._list_indexed(segment.run, term_hash)]
-
-    def _list_movements(self, segment: _Segment, account_row: int) -> _CandidateList:
+    def _list_movements(self, segment: _Segment, account_row: int, start: SortKey, end: SortKey) -> _CandidateList:
         """Return the transfers in one segment of the index that posted money to or from an account."""
-        if segment.run is None:
-            tail = self._snapshot.tail
-            indexes = self._snapshot.find_movements(account_row)
-            indexes = indexes[np.argsort(tail.booked_ns[indexes], kind="stable")]
-            return _CandidateList(
-                tail.offsets[indexes] + np.uint64(self._snapshot.tail_position), tail.booked_ns[indexes]
-            )
-        sections = self._reader.read_account_sections(segment.run, account_row)
-        account_entries, times = find_booked_entries(sections, account_row), None
-        if len(account_entries.entries):
-            times = account_entries.times
-        else:
-            account_entries = find_account_entries(sections, account_row, JOURNAL_ORDER)
-        return _CandidateList(
-            (preload_if_small(account_entries.entries) >> np.uint32(1)) + np.uint64(segment.run.first_position), times
-        )
+        first_position, entries, times = self._ranges.read(segment.run, account_row, StatementBasis.BOOKED, start, end)
+        return _CandidateList((preload_if_small(entries) >> np.uint32(1)) + np.uint64(first_position), times)
 
     def _list_indexed(
         self, run: ViewRunInfo | None, term_hash: np.uint64, *, only_reported_here: bool = False
@@ -444,33 +431,6 @@ class TransferSearcher:
             positions, times = positions[is_reported], times[is_reported]
         return _CandidateList(positions, times)
 
-    def _clip(self, candidates: _CandidateList, start_key: SearchSortKey, end: SearchSortKey) -> _CandidateList:
-        """Return the candidate transfers that sort from `start_key` up to but excluding `end`."""
-        return candidates.sublist(self._count_before(candidates, start_key), self._count_before(candidates, end))
-
-    def _count_before(self, candidates: _CandidateList, key: SearchSortKey) -> int:
-        """Return how many of the candidate transfers sort before `key`, a (booking time, journal position) pair."""
-        time_ns, position = key
-        if candidates.times is None:
-            key_position = self._position_at(time_ns)
-            if position > key_position:  # At most one row has exactly this time.
-                key_position = min(position, self._position_at(time_ns + 1))
-            return int(candidates.positions.searchsorted(np.uint64(key_position)))
-        equal_start, equal_end = (
-            int(np.searchsorted(candidates.times, np.uint64(time_ns), side)) for side in ("left", "right")
-        )
-        return equal_start + int(
-            np.searchsorted(candidates.positions[equal_start:equal_end], np.uint64(max(0, position)))
-        )
-
-    def _position_at(self, time_ns: int) -> int:
-        """Return the journal position after all indexed rows whose timestamp is before `time_ns`."""
-        if time_ns > self._snapshot.covered.timestamp_ns:
-            return self._snapshot.covered.position
-        if time_ns not in self._position_cache:
-            self._position_cache[time_ns] = self._journal.position_after_time(time_ns - 1) if time_ns else 0
-        return self._position_cache[time_ns]
-
 
 class _PageCollector:
     """Collects matching transfers from several index segments until no further segment can change the page of
@@ -483,14 +443,14 @@ class _PageCollector:
         texts: StoredTexts,
         query: TransferSearchQuery,
         page_request: SearchPageRequest,
-        begin: SearchSortKey,
+        begin: SortKey,
     ) -> None:
         self._journal, self._texts, self._begin = journal, texts, begin
         self._query, self._limit, self._newest_first = query, page_request.limit, page_request.newest_first
         self._rows = np.empty((0, RECORD_WORDS), np.uint64)
         self._positions = np.empty(0, np.uint64)
         self._examined_rows = 0
-        self._scan_limit: SearchSortKey | None = None
+        self._scan_limit: SortKey | None = None
         """The (booking time, position) at which the search stopped early.
 
         Transfers beyond it belong to a later page.
@@ -576,30 +536,28 @@ class _PageCollector:
             count, cursor = self._limit, keys[self._limit - 1]
         return TransferSearchPage(rows[:count], positions[:count], cursor, views_progress)
 
-    def _limit_scan(self, key: SearchSortKey) -> None:
+    def _limit_scan(self, key: SortKey) -> None:
         if self._scan_limit is None or self._is_within_scan(key):
             self._scan_limit = key
 
-    def _is_within_scan(self, key: SearchSortKey) -> bool:
+    def _is_within_scan(self, key: SortKey) -> bool:
         scan_limit = self._scan_limit or key
         return key >= scan_limit if self._newest_first else key <= scan_limit
 
 
-def list_open_reservations(ledger_state: LedgerState, account_row: int, end_position: int) -> _CandidateList:
-    """Return an account's open reservations that were made before `end_position`.
+def list_open_reservations(ledger_state: LedgerState, account_rows: U64Array, end_position: int) -> Words:
+    """Return the table rows of the accounts' open reservations that were made before `end_position`.
 
     Any thread may call this. Reservations that open or end during the call may or may not be included.
     """
-    tables = (
-        ledger_state.tables
-    )  # Read this once, because the apply thread replaces the whole object when a table grows.
-    rows = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])]
-    accounts = rows[:, ROWS]
-    is_on_account = (accounts & LOW_32_MASK == account_row) | (accounts >> SHIFT_32 == account_row)
-    reservations = rows[np.flatnonzero(is_on_account & (rows[:, OPEN] != 0))]
-    reservations = reservations[reservations[:, POSITION] < np.uint64(end_position)]
-    reservations = reservations[np.lexsort((reservations[:, POSITION], reservations[:, RESERVED_AT]))]
-    return _CandidateList(reservations[:, POSITION].copy(), reservations[:, RESERVED_AT].copy())
+    tables = ledger_state.tables  # The apply thread replaces this object when a table grows.
+    table = tables.reservations[: int(tables.counters[RESERVATION_HIGH_WATER])]
+    is_wanted = np.zeros(int(account_rows.max()) + 2, np.bool_)
+    is_wanted[account_rows] = True
+    is_side_wanted = is_wanted.take(table[:, ROWS].copy().view(np.uint32), mode="clip")
+    table = table[is_side_wanted[::2] | is_side_wanted[1::2]]
+    reservations: Words = table[(table[:, OPEN] != 0) & (table[:, POSITION] < end_position)]
+    return reservations
 
 
 def iterate_segments(snapshot: ViewsSnapshot, from_ns: int, until_ns: int, *, newest_first: bool) -> Iterator[_Segment]:
@@ -608,12 +566,17 @@ def iterate_segments(snapshot: ViewsSnapshot, from_ns: int, until_ns: int, *, ne
         lambda run: run.last_ns >= from_ns and _first_ns(run) <= until_ns,
         lambda run: -run.last_ns if newest_first else _first_ns(run),
     )
-    tail = _Segment(None, snapshot.tail_first_ns, TIME_MAX)
-    return heapq.merge(
-        (_Segment(run, _first_ns(run), run.last_ns) for run in runs),
-        [tail] if tail.last_ns >= from_ns and tail.first_ns <= until_ns else [],
-        key=lambda segment: -segment.last_ns if newest_first else segment.first_ns,
-    )
+    tail = _Segment(None, snapshot.tail_first_ns, TIME_MAX) if snapshot.tail_first_ns <= until_ns else None
+    if tail and newest_first:
+        yield tail
+        tail = None
+    for run in runs:
+        if tail and tail.first_ns < _first_ns(run):
+            yield tail
+            tail = None
+        yield _Segment(run, _first_ns(run), run.last_ns)
+    if tail:
+        yield tail
 
 
 def _first_ns(run: ViewRunInfo) -> int:
@@ -623,38 +586,28 @@ def _first_ns(run: ViewRunInfo) -> int:
 
 
 def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None = None) -> npt.NDArray[np.bool_]:
-    """Return which journal rows, shape (n, 16), match the search filter. This also removes hash collisions.
+    """Return which contiguous journal rows, shape (n, 16), match the filter. This also removes hash collisions.
 
     `accounts`, shape (n, 2), gives each row its own account to match, if the filter has none.
     """
-    last_words = rows[:, LAST_WORD]
-    kinds = extract_kinds(last_words)
-    matches: npt.NDArray[np.bool_] = _build_kind_table(query.kinds or TRANSFER_KINDS)[kinds]
-    if not query.with_refusals:
-        matches &= extract_outcomes(last_words) <= LAST_EFFECTIVE_OUTCOME
-    if query.only_refusals:
-        matches &= extract_outcomes(last_words) > LAST_EFFECTIVE_OUTCOME
+    if accounts is None:
+        accounts = np.frombuffer(bytearray(query.account or b""), np.uint64).reshape(-1, 2)
+    refused = EITHER if query.with_refusals and not query.only_refusals else int(query.only_refusals)
+    debited, matches = EITHER if query.debited is None else int(query.debited), np.empty(len(rows), np.bool_)
+    match_common_filters(rows, _build_kind_table(query.kinds or TRANSFER_KINDS), refused, accounts, debited, matches)
     if query.ledger:
         matches &= rows[:, LEDGER] & LOW_32_MASK == query.ledger
     if query.visible_ledgers:
         matches &= np.isin(rows[:, LEDGER] & LOW_32_MASK, list(query.visible_ledgers))
     if query.codes:
-        matches &= np.isin(extract_codes(last_words), list(query.codes))
+        matches &= np.isin(extract_codes(rows[:, LAST_WORD]), list(query.codes))
     if query.reference is not None:
         matches &= field_matches_any(rows, REFERENCE, query.references)
-    if query.account is not None:
-        accounts = np.frombuffer(query.account, np.uint64).reshape(1, 2)
-    if accounts is not None:
-        debits, credits = (
-            (rows[:, word] == accounts[:, 0]) & (rows[:, word + 1] == accounts[:, 1]) for word in (DEBIT, CREDIT)
-        )
-        matches &= debits | credits
-        if query.debited is not None:
-            matches &= (debits != (kinds == Kind.REVERSE)) == query.debited
     if (query.amount_min, query.amount_max) != (0, AMOUNT_MAX):
         is_within = ~_is_amount_below(rows, query.amount_min) & (_is_amount_below(rows, query.amount_max + 1))
         # The reader checks the amounts of these rows. A prepared reservation's row has only an upper bound.
         is_within |= (read_row_steps(rows) == Step.RESERVE) & query.only_open_reservations
+        kinds = extract_kinds(rows[:, LAST_WORD])
         matches &= is_within | (kinds == Kind.RELEASE) | (kinds == Kind.ADJUST)
     return matches
 

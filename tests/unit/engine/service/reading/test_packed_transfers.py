@@ -23,16 +23,16 @@ from postingengine.v1.types_pb2 import Uint128
 GROUP = 3
 WORDS = (0, 1, 127, 128, 1 << 35, (1 << 64) - 1)
 IDS = (NO_ID, bytes(range(1, 17)), b"\xff" * 16, b"\1" + bytes(15))
-TEXT_KEY = b"k" * 16
+TEXT_KEY = b"\x8b" * 16
 TEXTS = {
     TEXT_KEY: encode_reference_text("invoice № 7"),
-    b"a" * 16: encode_description(NO_ID, "rent"),
-    b"b" * 16: encode_description(IDS[3], "é" * 128),
-    b"c" * 16: encode_description(TEXT_KEY, "with a reference text"),
-    b"d" * 16: encode_description(b"a" * 16, "with a reference that is the key of a description"),
-    b"e" * 16: bytes([TextKind.METADATA]) + NO_ID + b"\0a=\0b=c=d\0long=" + b"x" * 500,
-    b"f" * 16: bytes([TextKind.METADATA]) + TEXT_KEY + b"tea\0order=17",
-    b"g" * 16: bytes([TextKind.NEW_DESCRIPTION]) + NO_ID + b"of an account",
+    b"\x81" * 16: encode_description(NO_ID, "rent"),
+    b"\x82" * 16: encode_description(IDS[3], "é" * 128),
+    b"\x83" * 16: encode_description(TEXT_KEY, "with a reference text"),
+    b"\x84" * 16: encode_description(b"\x81" * 16, "with a reference that is the key of a description"),
+    b"\x85" * 16: bytes([TextKind.METADATA]) + NO_ID + b"\0a=\0b=c=d\0long=" + b"x" * 500,
+    b"\x86" * 16: bytes([TextKind.METADATA]) + TEXT_KEY + b"tea\0order=17",
+    b"\x87" * 16: bytes([TextKind.NEW_DESCRIPTION]) + NO_ID + b"of an account",
 }
 OPTIONAL_AMOUNTS = {
     "moved": (status.KNOWS_MOVED, status.MOVED),
@@ -118,7 +118,7 @@ def build_expected(event, records, index):
 @given(st.lists(EVENTS, min_size=1, max_size=8), st.integers(0, 1000))
 def test_compiled_transfer_encoder_produces_the_same_messages_as_protobuf(events, seed):
     records = build_records(as_words(bytearray(b"".join(map(pack, events)))), seed)
-    messages = encode_records(records, 2 * len(events) + 1, GROUP, TEXTS)
+    messages = encode_records(records, 2 * len(events) + 1, GROUP, lambda _: TEXTS)
     assert messages[::2] == [b""] * (len(events) + 1)
     assert [TransferAnswer.FromString(message).stored for message in messages[1::2]] == [
         build_expected(event, records, index) for index, event in enumerate(events)
@@ -132,12 +132,12 @@ def test_largest_possible_transfer_encodes_within_the_per_transfer_buffer_limit(
     records.statuses[:] = records.positions[:] = WORDS[-1]
     records.statuses[0, [status.OUTCOME, status.LEG, status.RESERVATION_END]] = 65535, 8189, 3
     records.details[:, COORDINATOR] = 1023
-    _, message = encode_records(records, 2, 1023, {})
+    _, message = encode_records(records, 2, 1023, lambda _: {})
     assert TransferAnswer.FromString(message).stored.coordinator == 1023
     assert len(message) < TRANSFER_BYTES_MAX
 
 
 def test_transfer_lookup_encoder_emits_nothing_for_unknown_ids_and_account_updates():
     rows = np.full((1, 16), Kind.UPDATE_ACCOUNT << 16, np.uint64)
-    assert encode_records(build_records(rows), 2, GROUP, {}) == [b"", b""]
-    assert encode_records(build_records(rows[:0]), 1, GROUP, {}) == [b""]
+    assert encode_records(build_records(rows), 2, GROUP, lambda _: {}) == [b"", b""]
+    assert encode_records(build_records(rows[:0]), 1, GROUP, lambda _: {}) == [b""]
