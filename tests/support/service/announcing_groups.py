@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 from collections import Counter
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import cast
 
@@ -22,7 +22,8 @@ from engine.service.reused_ids.fingerprint_store import FingerprintStore
 from engine.service.reused_ids.posted_ids import FingerprintBatch, PostedIdBatch, read_batch, read_fingerprints
 from engine.service.reused_ids.worker import ReusedIdDetector
 from engine.storage.journal.block import HEADER, MAGIC, Block, decode_block
-from engine.storage.journal.journal import JournalHead
+from engine.storage.journal.block_span import join_blocks
+from engine.storage.journal.journal import JournalHead, Spans
 from engine.storage.journal.rows import PackedBlock, RecentBlocks
 from engine.storage.store import Store
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
@@ -43,9 +44,10 @@ def copy_store(leader: FingerprintStore, follower: FingerprintStore) -> None:
 class MemoryJournal:
     """Stands in for a store and its journal. The block at index i has the log index i + 1."""
 
-    def __init__(self, cached_rows: int = 0) -> None:
+    def __init__(self, cached_rows: int = 0, span_bytes: int = 1) -> None:
         self.journal, self.recent = self, RecentBlocks(0, 0, cached_rows)
         self.blocks: list[Block] = []
+        self._encoded_blocks, self._span_bytes = list[bytes](), span_bytes
         self.ids = set[bytes]()
         self.rows_read = 0
 
@@ -55,8 +57,9 @@ class MemoryJournal:
         rows[:, :2] = encode_ids(numbers)
         rows[:, LAST_WORD] = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(Outcome.POSTED) << OUTCOME_SHIFT
         position, log_index = self.head().next_position, len(self.blocks) + 1
-        data = HEADER.pack(MAGIC, 1, 0, 8, log_index, 1, 0, position, len(rows), 0, 0, 0, b"", b"")
-        data += bytes(8) + rows.tobytes()
+        data = HEADER.pack(MAGIC, 1, 0, 64, log_index, 1, 0, position, len(rows), 0, 0, 0, b"", b"")
+        data += bytes(64) + rows.tobytes()
+        self._encoded_blocks.append(data)
         self.blocks.append(decode_block(data))
         self.recent.append(PackedBlock(position, log_index, data), len(rows))
         self.recent.mark_saved(log_index)
@@ -65,13 +68,13 @@ class MemoryJournal:
     def head(self) -> JournalHead:
         return JournalHead(len(self.blocks), 1, self.blocks[-1].header.end_position if self.blocks else 0)
 
-    def blocks_after(self, _position: int, log_index: int) -> Generator[Block, None, None]:
-        for block in self.blocks[log_index:]:
-            self.rows_read += len(block.rows)
-            yield block
+    def spans_after(self, _position: int, log_index: int, **_options: bool) -> Spans:
+        for span in join_blocks(self._encoded_blocks[log_index:], self._span_bytes):
+            self.rows_read += len(span.rows)
+            yield span
 
-    def blocks_from(self, position: int) -> Generator[Block, None, None]:
-        return self.blocks_after(0, sum(block.header.first_position <= position for block in self.blocks) - 1)
+    def spans_from(self, position: int, **_options: bool) -> Spans:
+        return self.spans_after(0, sum(block.header.end_position <= position for block in self.blocks))
 
 
 class AnnouncingGroup:

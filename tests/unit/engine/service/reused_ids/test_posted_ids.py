@@ -16,16 +16,15 @@ from tests.support.service.announcing_groups import MemoryJournal
 SETTINGS = Settings(cluster_id="", hash_seed=5, ledgers=(), slots=(SlotRange(3, 0, 999), SlotRange(1, 1000, 4095)))
 
 
-@pytest.mark.parametrize("cached_rows", [0, 200, 1000])
+@pytest.mark.parametrize("span_bytes", [1, 1 << 20])
 @pytest.mark.parametrize("since", [0, 103])
 @pytest.mark.parametrize(("rows_max", "blocks_max"), [(1, 100), (150, 100), (1000, 2), (1000, 100)])
 def test_id_fingerprint_batches_cover_every_journal_row_exactly_once(
-    monkeypatch: pytest.MonkeyPatch, cached_rows: int, since: int, rows_max: int, blocks_max: int
+    monkeypatch: pytest.MonkeyPatch, span_bytes: int, since: int, rows_max: int, blocks_max: int
 ) -> None:
     monkeypatch.setattr(posted_ids, "ANNOUNCED_ROWS_MAX", rows_max)
     monkeypatch.setattr(posted_ids, "ANNOUNCED_BLOCKS_MAX", blocks_max)
-    monkeypatch.setattr(posted_ids, "BLOCKS_PER_READ_MAX", 2)
-    journal, row_count = MemoryJournal(cached_rows), 0
+    journal, row_count = MemoryJournal(span_bytes=span_bytes), 0
     for size in (3, 0, 0, 0, 100, 1, 2, 200, 65, 64, 0):
         journal.post(range(row_count, row_count + size))  # Each id equals its position.
         row_count += size
