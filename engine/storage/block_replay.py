@@ -7,25 +7,20 @@ it: after a change of the settings, after an amount in tagged settings, and at t
 from collections.abc import Iterator
 from typing import Final
 
-import numpy as np
-
 from engine.core.account_amounts import has_amounts, write_tagged_amounts
 from engine.core.apply.batch import advance_position, apply_change, apply_settings
 from engine.core.apply.replay import enter_limit_day, replay_rows, replay_steps
-from engine.core.cross_group.joined_steps import decode_joined_steps
 from engine.core.formats.log_record import (
     IN_DOUBT_RULES,
     READABLE_VERSIONS,
     LogRecordDamaged,
     RecordKind,
-    read_format_version,
     read_record_kind,
 )
 from engine.core.formats.tagged_settings import decode_settings_payload, decode_tagged_settings
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import decode_settings
 from engine.core.settings_change import DeleteCursor, SaveCursor, SetAccountMetadata, apply_cursor_change, decode_change
-from engine.storage.journal.block import Block
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.span_sections import build_malformed_error, decode_span_steps, find_payloads, read_span_origins
 
@@ -91,25 +86,3 @@ def _replay_in_kernel(ledger_state: LedgerState, span: BlockSpan) -> None:
     times_ns = span.timestamps_ns[(span.versions >= IN_DOUBT_RULES) | (span.kinds == int(RecordKind.CHANGE))]
     if len(times_ns):
         advance_position(ledger_state, span.rows, times_ns.item(-1), IN_DOUBT_RULES)
-
-
-def replay_block(ledger_state: LedgerState, block: Block) -> None:
-    """Do the work of `replay_span` for one decoded block."""
-    kind, time_ns, rules = (
-        read_record_kind(block.preamble),
-        block.header.timestamp_ns,
-        read_format_version(block.preamble),
-    )
-    if kind == RecordKind.CHANGE:
-        apply_change(ledger_state, decode_change(block.extra), time_ns)
-    elif not len(block.rows):
-        advance_position(ledger_state, block.rows, time_ns, rules)
-    elif kind == RecordKind.SETTINGS:
-        apply_settings(ledger_state, decode_settings(block.extra), time_ns)
-    elif kind == RecordKind.STEPS and block.extra:
-        steps = decode_joined_steps(block.rows, [block.extra], np.array([len(block.rows)]))
-        replay_steps(ledger_state, steps, time_ns, rules, block.origins)
-    else:
-        replay_rows(ledger_state, block.rows, time_ns, block.origins)
-        if block.extra:
-            write_tagged_amounts(ledger_state, block.rows, decode_settings_payload(block.extra).by_row)

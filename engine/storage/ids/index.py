@@ -4,7 +4,7 @@ The package docstring explains the design. Use this module only on the apply thr
 `EngineStopped(INDEX_DAMAGED)` if it reads damaged data.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -13,7 +13,7 @@ import numpy.typing as npt
 from engine.core.apply.batch import as_kernel_array
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import step_words
-from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.log_record import RecordKind
 from engine.core.formats.records import FOLLOWED, LAST_WORD, Kind, Words, copy_word_pairs, extract_outcomes
 from engine.core.id_claims import decode_claims
 from engine.core.outcomes import Outcome
@@ -50,7 +50,6 @@ from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.span_sections import decode_span_steps, find_blocks, find_payloads, split_before
 
 _SPARE_MATCH_SLOTS: Final = 64
-_REPLAY_BATCH_ROWS: Final = 512
 BACKLOG_RECORDS_MAX: Final = 1 << 18
 """Number of log records after which the memtables are flushed even if they are not full."""
 _STARTUP_RUN_SIZE_FACTOR: Final = 16
@@ -373,50 +372,6 @@ class IdempotencyIndex:
         withdrawals = find_blocks(span, np.flatnonzero(extract_outcomes(rows[:, LAST_WORD]) == Outcome.WITHDRAWN))
         return [*find_blocks(span, leg_rows[is_repeated[leg_rows]]).tolist(), *(withdrawals + 1).tolist()]
 
-    def _add_block_claims(self, block: Block) -> None:
-        if not len(block.rows) and read_record_kind(block.preamble) == RecordKind.CLAIMS:
-            self.add_claims(decode_claims(block.extra))
-
-    def add_blocks(self, blocks: Iterable[Block]) -> None:
-        """During startup, index the journal blocks that the saved part of the id index does not cover.
-
-        Those start at `covered_position`. If nothing is saved, they are the whole journal.
-        """
-        entries_max, self._entries_max = self._entries_max, _STARTUP_RUN_SIZE_FACTOR * self._entries_max
-        start = self._end_position
-        new_blocks = (block for block in blocks if block.header.end_position > start or not len(block.rows))
-        for rows, first_position, later_steps in self._join_blocks(new_blocks):
-            self.add(rows, first_position, later_steps)
-            self.stored_runs.spill()
-        self._entries_max = entries_max
-
-    def add_replayed(self, blocks: Iterable[Block]) -> None:
-        """Add the ids in consecutive journal blocks that were copied from another replica to the index."""
-        for rows, first_position, later_steps in self._join_blocks(blocks):
-            self.add(rows, first_position, later_steps)
-
-    def _join_blocks(self, blocks: Iterable[Block]) -> Iterator[tuple[Words, int, LaterSteps | None]]:
-        """Add the claims of consecutive journal blocks, and yield the arguments of `add` for their rows.
-
-        Small blocks are joined, because the overhead of one call exceeds the cost of a hundred rows. A block that may
-        repeat an id is not joined to earlier blocks, because `add` must find that id in the index.
-        """
-        rows, later_steps, first_position = list[Words](), list[LaterSteps](), 0
-        for block in blocks:
-            block_steps = read_later_steps(block)
-            is_full = max(len(rows), block.header.first_position - first_position) >= _REPLAY_BATCH_ROWS
-            if rows and (is_full or (block_steps is not None and len(find_non_first_legs(block.rows)))):
-                yield _concatenate_rows(rows), first_position, _concatenate_later_steps(later_steps)
-                rows, later_steps = [], []
-            if not rows:
-                first_position = block.header.first_position
-            rows.append(np.array(block.rows))  # A saved block is valid only until the next block is read.
-            self._add_block_claims(block)
-            if block_steps is not None:
-                later_steps.append(block_steps)
-        if rows:
-            yield _concatenate_rows(rows), first_position, _concatenate_later_steps(later_steps)
-
     def find(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
         """Look up the ids of a batch of transfers, shape (n, 16), without changing the index.
 
@@ -636,14 +591,6 @@ def _repeat_scope(scope: int | np.uint8, count: int) -> npt.NDArray[np.uint8]:
     scopes = np.empty(count, np.uint8)
     scopes.fill(scope)
     return scopes
-
-
-def _concatenate_rows(rows: Sequence[Words]) -> Words:
-    return rows[0] if len(rows) == 1 else np.concatenate(rows)
-
-
-def _concatenate_later_steps(later_steps: Sequence[LaterSteps]) -> LaterSteps | None:
-    return LaterSteps(*map(np.concatenate, zip(*later_steps, strict=True))) if later_steps else None
 
 
 def is_entire_batch(rows: Words, lookup: BatchLookup) -> bool:
