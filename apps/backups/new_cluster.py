@@ -18,6 +18,7 @@ from apps.common.cluster_file import (
     replica_folder,
 )
 from apps.common.group_sections import write_group
+from apps.common.output import report_progress
 from apps.common.values import NS_PER_US, format_timestamp
 from engine.config import ClusterConfig
 from engine.core.roles import Policy
@@ -66,7 +67,9 @@ def restore_cluster(
     beyond = at_ns is None and any(group.group in tails for group in manifest.groups)
     with staged_cluster(folder, archive) as staging_folder:
         layout = _lay_out_folders(staging_folder, manifest, shape.replicas)
-        settings = restore.restore(archive, manifest, until_ns, cluster_id, layout, report, tails, beyond=beyond)
+        settings = restore.restore(
+            archive, manifest, until_ns, cluster_id, layout, report, tails, beyond=beyond, show_progress=report_progress
+        )
         secure = was_secure(archive, settings)
         text = _format_config(cluster_id, settings, layout, shape, secure=secure and not plain)
         write_durably(staging_folder / FILE_NAME, text.encode())
@@ -107,7 +110,7 @@ def create_standby(
     archive, manifest, until_ns = _find_standby_start(archive_root)
     with staged_cluster(folder, archive) as staging_folder:
         layout = _lay_out_folders(staging_folder, manifest, shape.replicas)
-        settings = restore.prepare_standby(archive, manifest, until_ns, layout, report)
+        settings = restore.prepare_standby(archive, manifest, until_ns, layout, report, show_progress=report_progress)
         secure = was_secure(archive, settings)
         text = _format_config(manifest.cluster_id, settings, layout, shape, secure=secure and not plain)
         text += STANDBY_CONFIG_TEMPLATE.format(archive=json.dumps(str(archive_root)))
@@ -137,7 +140,7 @@ def add_standby_groups(
         for leftover in layout[group.group].values():
             # Left by an earlier attempt; cluster.yml does not list it yet.
             shutil.rmtree(leftover, ignore_errors=True)
-        restore.prepare_standby(archive, group_manifest, until_ns, layout, report)
+        restore.prepare_standby(archive, group_manifest, until_ns, layout, report, show_progress=report_progress)
         write_group(path, group.group, replicas)
         yield group.group, until_ns
 

@@ -1,12 +1,14 @@
 """The `verify` command, which checks a stopped replica's data folder or a backup archive offline."""
 
+import gc
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from apps.backups.read_only_folder import open_lockable_view
-from apps.common.output import json_option, print_json
+from apps.common.output import json_option, print_json, report_progress
 from cli.cluster.kernels import compile_with_progress
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode, require
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
 
 
 HASH_DIGITS: Final = 64
+COLLECTED_ALLOCATIONS: Final = 100_000
+"""Allocations between garbage collections. With Python's default, each record of the model is scanned repeatedly."""
 
 
 @click.command()
@@ -30,7 +34,7 @@ HASH_DIGITS: Final = 64
 @click.option(
     "--outcomes/--no-outcomes",
     default=True,
-    help="Recompute every outcome from the rules, at about 50 µs and 2 KB of memory per transfer. With "
+    help="Recompute every outcome from the rules, which is much slower and writes temporary files in TMPDIR. With "
     "--no-outcomes, hashes and balances are still checked, but a wrong decision is not found.",
 )
 @click.option(
@@ -61,6 +65,8 @@ def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, 
     from engine.storage.folder import STANDBY_FILE
     from engine.storage.verify.verify import verify as verify_folder
 
+    click.get_current_context().call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(COLLECTED_ALLOCATIONS)
     folder = newest_archive(folder)
     if is_archive(folder):
         if expected_head is not None:
@@ -72,7 +78,11 @@ def verify(folder: Path, head: str | None, outcomes: bool, config: Path | None, 
     with open_lockable_view(folder) as lockable_folder:
         try:
             report = verify_folder(
-                lockable_folder, audited_head=expected_head, outcomes=outcomes, cold_storage=cold_storage
+                lockable_folder,
+                audited_head=expected_head,
+                outcomes=outcomes,
+                cold_storage=cold_storage,
+                show_progress=report_progress,
             )
         except EngineStopped as error:
             if expected_head is None or error.code != ExitCode.DATA_DAMAGED:
@@ -101,7 +111,7 @@ def _format_log_summary(log: "LogReport | None") -> str:
 def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
     from engine.storage.archive.verify import verify_archive
 
-    reports = verify_archive(archive, outcomes=outcomes)
+    reports = verify_archive(archive, outcomes=outcomes, show_progress=report_progress)
     require(
         bool(reports),
         ExitCode.DATA_MISSING,

@@ -19,7 +19,6 @@ from engine.exit_codes import EngineStopped
 from engine.service.reading.statements import StatementReader
 from engine.service.recovery.worker import SCAN_INTERVAL_S
 from engine.service.resharding.cutover_participant import POLL_INTERVAL_S
-from engine.storage.verify.outcomes import OutcomeChecker
 from engine.storage.views.views import Views
 from tests.equality.names import id_of
 from tests.simulation.groups.node import Node, RouterNode
@@ -29,6 +28,7 @@ from tests.simulation.groups.shared_log import ReplicaLog, SharedLog
 from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.groups.wire import CLIENTS, Wire
 from tests.simulation.virtual_loop import VirtualLoop
+from tests.support.storage.outcomes import check_outcomes
 
 HASH_SEED = 7
 ROUTER = "router"
@@ -205,10 +205,7 @@ class Cluster:
             assert node.replica is not None
             machine = node.replica.machine
             machine.save()
-            rules = OutcomeChecker(*machine.store.resolve_role(None, node.group))
-            for block in machine.store.journal.blocks_from(0):
-                rules.check_block(block)
-            rules.compare_final_state(machine.ledger_state)
+            check_outcomes(machine, node.group)
 
     def now_ns(self) -> int:
         """Return the time in nanoseconds that all clocks in the cluster show."""

@@ -261,7 +261,7 @@ class Model(LedgerRules):
         stored_records = [self.bound_ids.get(event.id) or self.history.get(event.id) for event in events]
         if any(stored_records):
             return self._respond_to_known_ids(events, stored_records)
-        if any(
+        if self._waiting_events and any(
             self._is_order_dependent(waiting_event, event) for waiting_event in self._waiting_events for event in events
         ):
             return [ModelResult(0, 0, 0, ResultFlag.IN_DOUBT, self.group)] * len(events)
@@ -291,7 +291,8 @@ class Model(LedgerRules):
         undecided cross-group transaction, or a split account's local bucket is underfunded, nothing is stored, because
         a retry may succeed.
         """
-        accounts, originals = self._take_snapshot(events)
+        # A single transfer is refused before it has changed anything.
+        accounts, originals = self._take_snapshot(events) if len(events) > 1 else ({}, [])
         chain, has_failed, unpaid_amount = RecordedChain(), False, 0
         for event in events:
             amount = None

@@ -572,7 +572,8 @@ class LedgerRules:
         if self.is_full_reversal(event):
             original = self.history[event.followed]
             return original.moved - original.reversed
-        sides = self._list_balancing_sides(event)
+        if not (sides := self._list_balancing_sides(event)):
+            return event.amount
         if self.rules < IN_DOUBT_RULES:
             return min([event.amount, *(side.available for side in sides)])
         return min([event.amount, *(min(side.available, BALANCE_BOUND - 1 - side.used) for side in sides)])
@@ -582,6 +583,8 @@ class LedgerRules:
 
         An account in another group is omitted, because that group checks it.
         """
+        if not event.flags & VARIABLE_FLAGS:
+            return []
         sides = [
             self._describe_balancing_side(account_id, side)
             for side, account_id in enumerate((event.debit, event.credit))
@@ -724,6 +727,8 @@ class LedgerRules:
         """Return the velocity limits on a payment's debit account and credit account, each as (side, account id,
         account, limit).
         """
+        if not self.velocity_account_count:
+            return []
         sides = [(side, account_id, self.accounts[account_id]) for side, account_id in enumerate(account_ids or ())]
         return [
             (side, account_id, account, velocity_limit)

@@ -1,7 +1,6 @@
 """The data classes of the reference model: accounts, and stored records with their outcomes."""
 
 from dataclasses import dataclass, field
-from dataclasses import replace as replace_fields
 from typing import Final, NamedTuple
 
 from engine.core.account_controls import (
@@ -125,7 +124,7 @@ class StoredRecord:
 
     def copy(self) -> "StoredRecord":
         """Return a shallow copy, which belongs to the same chain."""
-        return replace_fields(self)
+        return StoredRecord(**vars(self))
 
     def undo(self, outcome: Outcome) -> None:
         """Change this transfer from successful to refused with the given outcome, after its linked chain is rolled
@@ -193,7 +192,10 @@ class ModelAccount:
 
     def copy(self) -> "ModelAccount":
         """Return a copy whose balances can change independently."""
-        return replace_fields(self, debits=replace_fields(self.debits), credits=replace_fields(self.credits))
+        copy = ModelAccount(*vars(self).values())
+        copy.debits = SideTotals(self.debits.posted, self.debits.reserved)
+        copy.credits = SideTotals(self.credits.posted, self.credits.reserved)
+        return copy
 
     @property
     def counters(self) -> tuple[int, int, int, int]:

@@ -1,17 +1,17 @@
 """Verifies an archive offline, starting from each group's first block."""
 
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from engine.core.ledger_state import LedgerState
+from engine.progress import ProgressDisplay, hide_progress
 from engine.storage.archive.manifest import ArchivedGroup, read_manifest
-from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.tail import extend_with_tails, read_tails
-from engine.storage.block_replay import replay_block
-from engine.storage.journal.block import decode_block
 from engine.storage.store import StoreRole
 from engine.storage.sums.audit import trial_balances
-from engine.storage.verify.outcomes import OutcomeChecker
+from engine.storage.verify.replay import replay_and_check
 from engine.storage.verify.report import expect
 
 
@@ -36,30 +36,30 @@ class ArchivedGroupReport(NamedTuple):
         )
 
 
-def verify_archive(archive: Path, *, outcomes: bool = True) -> list[ArchivedGroupReport]:
+def verify_archive(
+    archive: Path, *, outcomes: bool = True, show_progress: ProgressDisplay = hide_progress
+) -> list[ArchivedGroupReport]:
     """Verify an archive's committed bytes, hash chains and trial balances.
 
     If `outcomes` is true, the reference model must also reproduce every row. Raises `EngineStopped`, with DATA_DAMAGED
     for corruption or CHECK_FAILED for a result that breaks the rules.
     """
     manifest = read_manifest(archive)
-    reports = [_verify_group(archive, group, outcomes) for group in manifest.groups]
+    reports = [_verify_group(archive, group, outcomes, show_progress) for group in manifest.groups]
     # Check that the tails can be decoded, because a restore applies them.
     extend_with_tails(manifest, read_tails(archive, manifest))
     return reports
 
 
-def _verify_group(archive: Path, archived_group: ArchivedGroup, outcomes: bool) -> ArchivedGroupReport:
+def _verify_group(
+    archive: Path, archived_group: ArchivedGroup, outcomes: bool, show_progress: ProgressDisplay
+) -> ArchivedGroupReport:
     lineage = archived_group.path or (archived_group.group,)
     role = StoreRole(lineage[0], lineage[1:])
-    ledger_state, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
-    for _, data in read_blocks(archive, archived_group):
-        block = decode_block(data)
-        if outcomes:
-            outcome_checker.check_block(block)
-        replay_block(ledger_state, block)
-    if outcomes:
-        outcome_checker.compare_final_state(ledger_state)
+    ledger_state = LedgerState(role.group, future_groups=role.becomes)
+    read = partial(read_spans, archive, archived_group)
+    for _ in replay_and_check(ledger_state, role, read, archived_group.position, outcomes, show_progress):
+        pass
     for balance in trial_balances(ledger_state):
         expect(balance.is_even, f"ledger {balance.ledger} of group {archived_group.group} does not balance: {balance}")
     return ArchivedGroupReport(

@@ -1,6 +1,8 @@
 """Checks every stored outcome against the pure-Python reference model, which must reproduce each row exactly (I11)."""
 
-from collections.abc import Mapping
+import sqlite3
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -18,7 +20,6 @@ from engine.core.formats.log_record import (
     RUN_RULES,
     RecordKind,
     read_encoded_marks,
-    read_format_version,
     read_record_kind,
 )
 from engine.core.formats.record_objects import Event, unpack
@@ -39,28 +40,31 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.tagged_settings import NO_SETTINGS, AccountSettings
 from engine.core.ledger_state import LedgerState
-from engine.core.model.apply_cutover import CutoverModel
 from engine.core.model.model import ModelBatchResult
 from engine.core.model.state import ModelAccount, StoredRecord
 from engine.core.model.steps import DecodedStep, ModelStepResult, find_precedence_rank
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
-from engine.core.settings import decode_settings
+from engine.core.settings import Settings, decode_settings
 from engine.core.settings_change import decode_change
-from engine.core.split.marks import decode_marks
-from engine.storage.journal.block import Block
+from engine.core.split.marks import MARK_BYTES, decode_marks
+from engine.storage.journal.block import HEADER_BYTES, Block
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.step_rows import decode_block_steps
+from engine.storage.store import StoreRole
 from engine.storage.tagged_settings import read_tagged_settings
+from engine.storage.verify.plain_posts import book_chain
+from engine.storage.verify.recurring_ids import RecurringIds
 from engine.storage.verify.report import build_mismatch_error, expect
+from engine.storage.verify.span_chains import CALLER_BITS_MASK, SpanChains
+from engine.storage.verify.spilling_model import SpillingModel
 
 _AMOUNT_BITS: Final = 64
 _LOW_WORD_MASK: Final = (1 << _AMOUNT_BITS) - 1
 _UNDERFUNDED_OUTCOMES: Final = (Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED)
 _BALANCING_FLAGS: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
-_CALLER_BITS_MASK: Final = np.uint64(0xFFFFFFFF)
-"""Mask for the code, kind and flags that the caller supplies, in the final 64-bit word of a transfer's row."""
 
 
-class _VerificationModel(CutoverModel):
+class _VerificationModel(SpillingModel):
     """The reference model, extended to check refusals of balancing transfers whose amount another group determined.
 
     For such a refusal, the journal keeps only the requested amount. The refusal is accepted if some amount up to the
@@ -71,6 +75,41 @@ class _VerificationModel(CutoverModel):
     """The stored refusal outcomes of the block being checked, keyed by transfer id."""
     tagged_settings: Mapping[int, AccountSettings] = {}
     """The tagged settings of the block being checked, keyed by the timestamp of their command."""
+
+    def __init__(self, scratch: sqlite3.Connection, group: int, future_groups: tuple[int, ...]) -> None:
+        super().__init__(scratch, group, future_groups)
+        self._local_ledgers = dict[bytes, int]()
+        """The ledger of each caller's account that has passed the placement checks since the settings last changed."""
+
+    def apply_block(self, chains: SpanChains, index: int, time_ns: int) -> ModelBatchResult:
+        """Do the work of `apply_chains` for one block of a span, without the results for callers."""
+        self._start_batch(time_ns)
+        self._expire_due()
+        for start, end, is_plain, has_reused_id in chains.list_chains(index):
+            if is_plain and not self.locks and book_chain(chains.posts[start:end], self.accounts, self._local_ledgers):
+                self._rows += chains.rows[start:end]
+            else:
+                events = list(unpack(chains.packed_requests[start * RECORD_BYTES : end * RECORD_BYTES]))
+                (self._store_as_failed if has_reused_id else self._apply_chain)(events)
+        return self._finish_batch([])
+
+    def _check_account_placement(self, event: Event, is_local: Sequence[bool], **options: bool) -> Outcome | None:
+        """Skip the checks for accounts that have passed them before, because only a cutover moves an account."""
+        account_ids = list(compress((event.debit, event.credit), is_local))
+        for account_id in account_ids:
+            if self._local_ledgers.get(account_id) != event.ledger:
+                break
+        else:
+            return None
+        if (refusal := super()._check_account_placement(event, is_local, **options)) is None and not any(
+            options.values()
+        ):
+            self._local_ledgers.update(dict.fromkeys(account_ids, event.ledger))
+        return refusal
+
+    def _adopt_settings(self, settings: Settings) -> ModelBatchResult:
+        self._local_ledgers.clear()
+        return super()._adopt_settings(settings)
 
     def set_limits(self, account: ModelAccount, command: StoredRecord) -> None:
         """Set an account's limits, and replace their fingerprints at once (`engine.core.account_amounts`)."""
@@ -113,36 +152,40 @@ class OutcomeChecker:
     ledger state.
     """
 
-    def __init__(self, group: int, later_groups: tuple[int, ...] = ()) -> None:
-        """Start with an empty reference model of `group`.
+    def __init__(self, role: StoreRole, scratch: sqlite3.Connection, spans: Iterable[BlockSpan]) -> None:
+        """Start with an empty model, and read all `spans` once. Then pass the same spans to `check`."""
+        self._recurring_ids = RecurringIds(scratch, spans)
+        self._model = _VerificationModel(scratch, *role)
 
-        `later_groups` lists the groups that take over its ledger state at later resharding cutovers, in order.
-        """
-        self._model = _VerificationModel(group, future_groups=later_groups)
+    def check(self, span: BlockSpan) -> None:
+        """Check the next span. Raises `EngineStopped(CHECK_FAILED)` for the first row that differs."""
+        model, recurring_ids = self._model, self._recurring_ids.take(span)
+        model.keep(recurring_ids)
+        self._check_blocks(span, SpanChains(span, recurring_ids))
+        model.keep(recurring_ids)  # The span's new records lead to further ids.
+        model.trim()
 
-    def check_block(self, block: Block) -> None:
-        """Check one block against the model. Raises `EngineStopped(CHECK_FAILED)` for the first row that differs."""
-        model_result, expected_payload = self._apply_to_model(block)
-        header = block.header
-        if model_result.timestamp_ns != header.timestamp_ns:
-            raise build_mismatch_error(
-                f"the time of the journal block at position {header.first_position} does not match the timestamps of "
-                "its rows"
-            )
-        packed_rows = block.rows.tobytes()
-        if b"".join(model_result.rows) != packed_rows:
-            _raise_first_difference(block, model_result, packed_rows)
-        requested_amounts = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
-        expect(
-            requested_amounts == model_result.requested_amounts,
-            f"the requested amounts in the journal block at position {header.first_position} differ from a replay of "
-            "the ledger rules",
-        )
-        expect(
-            expected_payload == block.extra,
-            f"the cross-group steps in the journal block at position {header.first_position} differ from a replay of "
-            "the ledger rules",
-        )
+    def _check_blocks(self, span: BlockSpan, chains: SpanChains) -> None:
+        """Check each block. The usual blocks are not decoded, because that costs more than checking a payment."""
+        model, starts = self._model, span.row_starts.tolist()
+        is_events = span.kinds == int(RecordKind.EVENTS)
+        may_have_marks = span.rows_offsets - span.offsets >= HEADER_BYTES + MARK_BYTES
+        columns = is_events, span.kinds == int(RecordKind.TEXTS), may_have_marks | is_events & (span.extra_sizes > 0)
+        for index, (has_events, has_texts, has_details, version, time_ns) in enumerate(
+            zip(*(column.tolist() for column in (*columns, span.versions, span.timestamps_ns)), strict=True)
+        ):
+            model.rules, model.marks, model.tagged_settings = version, {}, {}
+            if has_details:
+                block = span.block(index)
+                model.set_marks(decode_marks(read_encoded_marks(block.preamble)))
+                model.tagged_settings = read_tagged_settings(block, range(len(block.rows))) if has_events else {}
+            if not has_events and not has_texts:
+                _compare_block(block := span.block(index), *self._apply_payload(block))
+                continue
+            result = model.apply_block(chains, index, time_ns) if has_events else model.advance_time(time_ns)
+            stored = chains.rows[starts[index] : starts[index + 1]], chains.requested_amounts.get(index, {}), time_ns
+            if (result.rows, result.requested_amounts, result.timestamp_ns) != stored:
+                _compare_block(block := span.block(index), result, block.extra)
 
     def compare_final_state(self, ledger_state: LedgerState) -> None:
         """Compare the model's accounts, velocity limits, open reservations and open transactions with the
@@ -189,17 +232,14 @@ class OutcomeChecker:
         }
         expect(digests == actual_digests, "the open cross-group transactions differ from a replay of the ledger rules")
 
-    def _apply_to_model(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
-        """Apply a journal block's requests to the reference model, and return the result and the block's expected
-        payload.
-        """
-        time_ns, self._model.rules = block.header.timestamp_ns, read_format_version(block.preamble)
-        self._model.set_marks(decode_marks(read_encoded_marks(block.preamble)))
+    def _apply_payload(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
+        """Apply a block of another kind than EVENTS and TEXTS, and return the result and the expected payload."""
+        time_ns = block.header.timestamp_ns
         if block.extra and read_record_kind(block.preamble) == RecordKind.SETTINGS:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CHANGE:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
-        if read_record_kind(block.preamble) in (RecordKind.TEXTS, RecordKind.COLD):
+        if read_record_kind(block.preamble) == RecordKind.COLD:
             return self._model.advance_time(time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CLAIMS:
             return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]
@@ -213,9 +253,7 @@ class OutcomeChecker:
             )
             _check_digests(block, steps, step_result)
             return step_result, step_result.extra
-        chains, conflicting_chains = _group_into_chains(block)
-        self._model.tagged_settings = read_tagged_settings(block, range(len(block.rows)))
-        return self._model.apply_chains(chains, time_ns, conflicting_chains), block.extra
+        return self._model.apply_chains([], time_ns), block.extra  # Ignored steps still expire reservations.
 
     def _add_bucket_amounts(self, steps: StepRecord, block: Block) -> StepRecord:
         """Return the two-phase commit steps with the available amounts filled in for refused balancing transfers.
@@ -255,18 +293,44 @@ class OutcomeChecker:
         return min(available_amounts, default=None)
 
 
+def _compare_block(block: Block, model_result: ModelBatchResult | ModelStepResult, expected_payload: bytes) -> None:
+    """Raise `EngineStopped(CHECK_FAILED)` unless a block holds exactly the model's result."""
+    header = block.header
+    if model_result.timestamp_ns != header.timestamp_ns:
+        raise build_mismatch_error(
+            f"the time of the journal block at position {header.first_position} does not match the timestamps of "
+            "its rows"
+        )
+    packed_rows = block.rows.tobytes()
+    if b"".join(model_result.rows) != packed_rows:
+        _raise_first_difference(block, model_result, packed_rows)
+    requested_amounts = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
+    expect(
+        requested_amounts == model_result.requested_amounts,
+        f"the requested amounts in the journal block at position {header.first_position} differ from a replay of "
+        "the ledger rules",
+    )
+    expect(
+        expected_payload == block.extra,
+        f"the cross-group steps in the journal block at position {header.first_position} differ from a replay of "
+        "the ledger rules",
+    )
+
+
 def _check_digests(block: Block, steps: StepRecord, model_result: ModelStepResult) -> None:
     """Check that the hash in each two-phase commit step matches its transfers and their assignment to groups.
 
     Participants trust that hash.
     """
     for step, response in zip(steps.steps, model_result.responses, strict=True):
-        digest = b"" if response.logged is None else response.logged.transaction.digest
-        transaction_id = step["chain_id"].tobytes().hex()
+        transaction = None if response.logged is None else response.logged.transaction
+        transaction_id = step["chain_id"].tobytes()
         subject = f"the block at position {block.header.first_position}"
         expect(
-            step["digest"].tobytes() == digest,
-            f"{subject} has the wrong digest or history for cross-group transaction {transaction_id}",
+            transaction is not None
+            and step["digest"].tobytes() == transaction.digest
+            and (transaction_id == transaction.transaction_id or step["step"] == Step.EXPIRE),
+            f"{subject} has the wrong digest or history for cross-group transaction {transaction_id.hex()}",
         )
 
 
@@ -281,7 +345,7 @@ def _restore_logged_steps(block: Block, steps: StepRecord) -> StepRecord:
     has_all_legs = np.repeat(is_one_of(steps.steps["step"], tuple(STEPS_WITH_ALL_LEGS)), steps.steps["rows"])
     leg = np.where(has_all_legs, np.uint64(0), (rows[:, LAST_WORD] >> LEG_SHIFT) & LEG_MASK)
     outcomes = extract_outcomes(rows[:, LAST_WORD])
-    rows[:, LAST_WORD] = (rows[:, LAST_WORD] & _CALLER_BITS_MASK) | leg << LEG_SHIFT
+    rows[:, LAST_WORD] = (rows[:, LAST_WORD] & CALLER_BITS_MASK) | leg << LEG_SHIFT
     return steps._replace(rows=rows, amounts=_restore_logged_amounts(steps, rows, outcomes))
 
 
@@ -344,27 +408,6 @@ def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], coordin
         return event.amount == AMOUNT_ALL
     is_balancing_credit = event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.BALANCING_CREDIT
     return is_balancing_credit and side[0] != side[1] == coordinator
-
-
-def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
-    """Group a journal block's requests into chains of linked transfers, and find the chains that reused a stored id.
-
-    Returns all chains, and the indexes of those that reused an id. Such a chain is recognized because every leg has the
-    outcome CHAIN_FAILED.
-    """
-    chains: list[list[Event]] = []
-    conflicting_chains: set[int] = set()
-    for row, amount_words in zip(unpack(block.rows.tobytes()), block.requested_amounts().tolist(), strict=True):
-        if row.kind == Kind.EXPIRE:
-            continue
-        if row.leg == 0:
-            conflicting_chains.add(len(chains))
-            chains.append([])
-        if row.outcome != Outcome.CHAIN_FAILED:
-            conflicting_chains.discard(len(chains) - 1)
-        event = row._replace(amount=amount_words[0] | amount_words[1] << _AMOUNT_BITS, timestamp=0, outcome=0, leg=0)
-        chains[-1].append(event)
-    return chains, conflicting_chains
 
 
 def _raise_first_difference(block: Block, model_result: ModelBatchResult | ModelStepResult, packed: bytes) -> None:

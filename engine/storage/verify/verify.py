@@ -1,20 +1,24 @@
-"""Verifies a data folder offline, by reading the journal once and comparing all other data with it."""
+"""Verifies a data folder offline, by replaying the journal and comparing all other data with it."""
 
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
+from typing import Final
+
+import numpy as np
 
 from engine.core.account_metadata import apply_metadata_change
-from engine.core.formats.log_record import read_record_kind
+from engine.core.formats.log_record import RecordKind, read_record_kind
+from engine.core.formats.texts import TextsDamaged, decode_texts
 from engine.core.ledger_state import LedgerState
 from engine.core.reshard_history import LOG_INDEX_SHIFT, to_own_log_index
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
+from engine.progress import ProgressDisplay, hide_progress
 from engine.storage.account_metadata import MetadataByAccount, list_metadata_changes
 from engine.storage.account_texts import AccountTexts, compute_account_texts
-from engine.storage.block_replay import replay_block
 from engine.storage.checkpoint import Checkpoints
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
 from engine.storage.cold.id_matches import mask_stored_ids
@@ -23,38 +27,39 @@ from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.environment import DATA_FILE, build_damaged_error, check_pages
 from engine.storage.folder import DataFolder, open_existing
 from engine.storage.ids.index import IdempotencyIndex
-from engine.storage.journal.block import GENESIS_HASH, Block, BlockDamaged, check_block, decode_block
-from engine.storage.journal.journal import Journal, JournalHead
+from engine.storage.journal.block import GENESIS_HASH
+from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.journal import JournalHead
+from engine.storage.span_sections import find_payloads
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
-from engine.storage.verify.derived import IdIndexChecker, check_checkpoint, check_views
-from engine.storage.verify.outcomes import OutcomeChecker
+from engine.storage.verify.derived import check_checkpoint, check_views
+from engine.storage.verify.id_index import IdIndexChecker
+from engine.storage.verify.replay import replay_and_check
 from engine.storage.verify.report import AuditedHead, VerificationReport, expect
+from engine.storage.verify.scratch import open_scratch
 from engine.storage.views.run_store import ViewStore
 
-# The hash chain: every block must be intact, link to its predecessor and leave no gap in positions.
+RESIDENT_BYTES_MAX: Final = 192 << 20
+"""The most memory for mapped pages of the store."""
 
 
-def read_verified_blocks(journal: Journal, head: JournalHead, audited_head: AuditedHead | None) -> Iterator[Block]:
-    """Yield every journal block from the first, verifying the hash chain and that the journal ends at `head`.
+def _read_spans(store: Store, audited_head: AuditedHead | None, checkpoint_index: int) -> Iterator[BlockSpan]:
+    """Yield the whole journal, verifying the hash chain and its end. One span ends at `checkpoint_index`.
 
-    A block's arrays are valid only until the next block is requested. Raises `EngineStopped(DATA_DAMAGED)`, naming the
-    block.
+    A span is valid only until the next is requested. Raises `EngineStopped(DATA_DAMAGED)`, naming the block.
     """
-    previous_head, has_seen_audited_head = JournalHead(), audited_head is None
-    for key, data in journal.raw_blocks_after(0, -1):
-        block = _verify_block(key, data, previous_head)
-        header = block.header
-        previous_head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
-        if audited_head is not None and header.log_index == audited_head.log_index:
-            has_seen_audited_head = True
-            if header.hash != audited_head.hash:
-                raise build_damaged_error(
-                    f"the block of log index {audited_head.log_index} has hash {header.hash.hex()}, but the expected "
-                    f"hash is {audited_head.hash.hex()}: the journal was rewritten"
-                )
-        yield block
-    if not has_seen_audited_head and audited_head is not None:
+    previous_head, head = JournalHead(), store.head()
+    with closing(store.journal.spans_after(0, -1, previous_hash=GENESIS_HASH)) as spans:
+        for span in spans:
+            _check_order(span, previous_head)
+            if audited_head is not None and _contains_audited_head(span, audited_head):
+                audited_head = None
+            header, count = span.last_header, int((span.log_indexes <= checkpoint_index).sum())
+            previous_head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
+            yield from filter(None, (span.slice(0, count), span.slice(count, len(span))))
+            store.resident.enforce_limit()
+    if audited_head is not None:
         raise build_damaged_error(
             f"the journal has no block of log index {audited_head.log_index}, so the expected hash cannot be checked"
         )
@@ -65,25 +70,31 @@ def read_verified_blocks(journal: Journal, head: JournalHead, audited_head: Audi
         )
 
 
-def _verify_block(key: tuple[int, int], data: memoryview, previous_head: JournalHead) -> Block:
-    subject = f"the journal block at position {key[0]} (log index {key[1]})"
-    try:
-        header = check_block(data, previous_head.hash if previous_head.log_index else GENESIS_HASH)
-    except BlockDamaged as error:
-        raise build_damaged_error(f"{subject} is damaged, {error}") from error
-    if key != (header.first_position, header.log_index):
+def _contains_audited_head(span: BlockSpan, audited_head: AuditedHead) -> bool:
+    """Return whether a span has the audited log index. Raises `EngineStopped` if that block has another hash."""
+    if audited_head.log_index not in (log_indexes := span.log_indexes.tolist()):
+        return False
+    if (block_hash := span.header(log_indexes.index(audited_head.log_index)).hash) != audited_head.hash:
         raise build_damaged_error(
-            f"{subject} has a header for position {header.first_position} (log index {header.log_index})"
+            f"the block of log index {audited_head.log_index} has hash {block_hash.hex()}, but the expected hash is "
+            f"{audited_head.hash.hex()}: the journal was rewritten"
         )
-    if header.first_position != previous_head.next_position:
-        raise build_damaged_error(f"{subject} follows position {previous_head.next_position}: rows are missing")
-    is_same_log = header.log_index >> LOG_INDEX_SHIFT == previous_head.log_index >> LOG_INDEX_SHIFT
-    if header.log_index <= previous_head.log_index or (header.term < previous_head.term and is_same_log):
+    return True
+
+
+def _check_order(span: BlockSpan, previous_head: JournalHead) -> None:
+    """Check that positions leave no gap, that log indexes grow, and that terms never decrease within one log."""
+    log_indexes = np.append(previous_head.log_index, span.log_indexes[:-1])
+    terms = np.append(previous_head.term, span.terms[:-1])
+    positions = previous_head.next_position + span.row_starts[:-1]
+    is_wrong = (span.terms < terms) & (span.log_indexes >> LOG_INDEX_SHIFT == log_indexes >> LOG_INDEX_SHIFT)
+    is_wrong |= (span.log_indexes <= log_indexes) | (span.first_positions != positions)
+    if is_wrong[index := int(is_wrong.argmax())]:
         raise build_damaged_error(
-            f"{subject} of term {header.term} is out of order: it follows log index {previous_head.log_index} of term "
-            f"{previous_head.term}"
+            f"the journal block at position {span.first_positions[index]} (log index {span.log_indexes[index]}) of "
+            f"term {span.terms[index]} is out of order: it follows log index {log_indexes[index]} of term "
+            f"{terms[index]}, which ends at position {positions[index]}"
         )
-    return decode_block(data)
 
 
 def verify(
@@ -92,6 +103,7 @@ def verify(
     audited_head: AuditedHead | None = None,
     outcomes: bool = True,
     cold_storage: ColdStorage | None = None,
+    show_progress: ProgressDisplay = hide_progress,
 ) -> VerificationReport:
     """Verify the data folder at `path` without changing it. No process may have the folder open.
 
@@ -99,8 +111,7 @@ def verify(
 
     - the page structure of LMDB's files;
     - the hash chain from the first block, which must contain `audited_head`;
-    - if `outcomes` is true, that the reference model reproduces every row, balance and reservation, which takes about
-      50 µs and 1 KB of memory per transfer;
+    - if `outcomes` is true, that the reference model reproduces every row, balance and reservation;
     - that the id index, the checkpoint and the views match the journal;
     - that every ledger balances, and that open reservations and transactions account for all reserved amounts.
 
@@ -116,10 +127,14 @@ def verify(
             )
         check_pages(folder.store)
         with Store(
-            folder.store, map_bytes_max=_map_bytes(folder.store), readonly=True, cold_storage=cold_storage
+            folder.store,
+            map_bytes_max=_map_bytes(folder.store),
+            resident_bytes_max=RESIDENT_BYTES_MAX,
+            readonly=True,
+            cold_storage=cold_storage,
         ) as store:
             try:
-                report = _verify_store(store, folder, audited_head, outcomes)
+                report = _verify_store(store, folder, audited_head, outcomes, show_progress)
             except ColdStorageFailed as error:
                 if cold_storage is None:
                     message = f"the older history of {path} is in cold storage: name its cluster.yml with --config"
@@ -134,34 +149,31 @@ def _map_bytes(environment: Path) -> int:
 
 
 def _verify_store(
-    store: Store, folder: DataFolder, audited_head: AuditedHead | None, outcomes: bool
+    store: Store, folder: DataFolder, audited_head: AuditedHead | None, outcomes: bool, show_progress: ProgressDisplay
 ) -> VerificationReport:
     group = folder.identity.group if folder.identity else 0
     role, head, origin = store.resolve_role(None, group), store.head(), store.read_origin()
-    ledger_state, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
+    ledger_state = LedgerState(role.group, future_groups=role.becomes)
     checkpoints = Checkpoints(store)
     checkpoint, block_count, metadata = checkpoints.manifest, 0, MetadataByAccount()
     account_texts = dict[bytes, AccountTexts]()
-    with _open_id_index(store) as ids:
-        id_checker = IdIndexChecker(ids, store.journal)
-        for block in read_verified_blocks(store.journal, head, audited_head):
-            block_count += 1
-            if outcomes:
-                outcome_checker.check_block(block)
-            replay_block(ledger_state, block)
-            id_checker.check(block)
-            for change in list_metadata_changes(read_record_kind(block.preamble), block.rows, block.extra):
-                apply_metadata_change(metadata, change)
+    read_spans = partial(_read_spans, store, audited_head, checkpoint.log_index)
+    with (
+        _open_id_index(store) as ids,
+        open_scratch() as scratch,
+        closing(replay_and_check(ledger_state, role, read_spans, head.next_position, outcomes, show_progress)) as spans,
+    ):
+        id_checker = IdIndexChecker(ids, store, scratch)
+        for span in spans:
+            block_count += len(span)
+            id_checker.check(span)
+            _apply_metadata_changes(metadata, span)
             if store.texts.has_any:
-                account_texts.update(compute_account_texts(block.rows, store.texts, lambda _: account_texts))
-            expect(
-                store.texts.has_block_texts(block),
-                "the stored references, descriptions or metadata differ from those in log record "
-                f"{block.header.log_index}",
-            )
-            if block.header.log_index == checkpoint.log_index:
+                account_texts.update(compute_account_texts(span.rows, store.texts, lambda _: account_texts))
+            _check_texts(store, span)
+            if span.last_header.log_index == checkpoint.log_index:
                 expect(
-                    block.header.hash == checkpoint.hash,
+                    span.last_header.hash == checkpoint.hash,
                     "the checkpoint's hash differs from the journal's hash at the same log index",
                 )
                 check_checkpoint(checkpoints, group, ledger_state)
@@ -177,8 +189,6 @@ def _verify_store(
         store.account_metadata.texts.matches_exactly(account_texts),
         "the stored descriptions or metadata of accounts differ from the journal",
     )
-    if outcomes:
-        outcome_checker.compare_final_state(ledger_state)
     _check_trial_balances(ledger_state, open_transactions)
     return VerificationReport(
         head=head,
@@ -191,10 +201,32 @@ def _verify_store(
         outcomes_judged=outcomes,
         checkpoint_position=checkpoint.next_position,
         id_runs_position=id_checker.covered_position,
-        views_position=_check_views(folder, store, ledger_state),
+        views_position=_check_views(folder, store, ledger_state, show_progress),
         own_log_index=to_own_log_index(head.log_index, group, copies=origin is not None and origin.is_live_copy),
         elapsed_s=0,
     )
+
+
+def _check_texts(store: Store, span: BlockSpan) -> None:
+    try:
+        texts = [
+            text for payload in span.extras(find_payloads(span, RecordKind.TEXTS)) for text in decode_texts(payload)
+        ]
+    except TextsDamaged as error:
+        raise build_damaged_error(f"after log index {span.log_indexes[0]}, {error}") from error
+    stored_texts = store.texts.read_stored_values(dict(texts)) if texts else {}
+    expect(
+        all(stored_texts.get(key) == value for key, value in texts),
+        "the stored references, descriptions or metadata differ from those in log records "
+        f"{span.log_indexes[0]} to {span.log_indexes[-1]}",
+    )
+
+
+def _apply_metadata_changes(metadata: MetadataByAccount, span: BlockSpan) -> None:
+    for index in np.union1d(find_payloads(span, RecordKind.EVENTS), find_payloads(span, RecordKind.CHANGE)).tolist():
+        block = span.block(index)
+        for change in list_metadata_changes(read_record_kind(block.preamble), block.rows, block.extra):
+            apply_metadata_change(metadata, change)
 
 
 @contextmanager
@@ -230,12 +262,14 @@ def _check_trial_balances(ledger_state: LedgerState, open_transactions: list[Ope
         )
 
 
-def _check_views(folder: DataFolder, store: Store, ledger_state: LedgerState) -> int | None:
+def _check_views(
+    folder: DataFolder, store: Store, ledger_state: LedgerState, show_progress: ProgressDisplay
+) -> int | None:
     if not exists(folder.views / DATA_FILE):
         return None
     check_pages(folder.views)
     views = ViewStore(folder.views, map_bytes_max=_map_bytes(folder.views), readonly=True)
     try:
-        return check_views(views, store, ledger_state)
+        return check_views(views, store, ledger_state, show_progress)
     finally:
         views.close()
