@@ -20,12 +20,14 @@ from apps.common.cluster_reader import ClusterReader, build_cluster_reader, clus
 from apps.common.connection import Server, require_complete
 from apps.common.event_stream import build_event_client, events_until_now, translate_stream_faults
 from apps.common.group_sections import add_group
-from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.output import PROGRESS_LINE_INTERVAL_S, json_option, print_json, print_line, print_note, print_table
 from apps.common.reversible_upgrade import find_cluster_pin
 from apps.common.settings_changes import build_incomplete_error
 from apps.common.target import ClusterTarget
 from apps.common.values import NS_PER_S, format_timestamp, id_text
 from cli.cluster.kernels import compile_with_progress
+from cli.cluster.up import LOGS_FOLDER, reload_cluster
+from cli.cluster.up_state import find_supervisor_pid
 from cli.options import TIME, server_options, with_cluster, with_server
 from cli.security.certs import certify_new_groups
 from engine.config import DEFAULT_SHARE, ClusterConfig, group_config, parse_share
@@ -117,6 +119,8 @@ def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
 HOUR_NS: Final = 3600 * NS_PER_S
 ACCOUNTS_MAX: Final = 10
 IDS_MAX: Final = 8190
+POLL_INTERVAL_S: Final = 0.5
+STALL_S_MAX: Final = 3600
 NUMERIC_COLUMNS: Final = ("transfers", "crossing", "with accounts")
 
 
@@ -150,10 +154,8 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
             for group, accounts in zip(descriptions, counts, strict=True)
         ]
         print_table(["group", "accounts", "slots"], rows, numbers=["group", "accounts", "slots"])
-        for group in descriptions:
-            for replica in group.replicas:
-                if replica.copying:
-                    print_line(f"replica {replica.replica} of group {group.group} {replica.copying}")
+        for line in _describe_copies(descriptions):
+            print_line(line)
     require_complete(cluster.undescribed_groups)
 
 
@@ -176,8 +178,14 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     show_default=True,
     help="Share of the source group's accounts that the new group takes, such as 1/3 or 0.25.",
 )
+@click.option(
+    "--wait",
+    is_flag=True,
+    help="Also reload the folder's `up`, if it runs, and show the copy's progress and time left until the group has "
+    "its accounts. Ctrl-C ends only the waiting.",
+)
 @server_options
-def add(target: ClusterTarget, replicas: int | None, split: int | None, share: Fraction) -> None:
+def add(target: ClusterTarget, replicas: int | None, split: int | None, share: Fraction, wait: bool) -> None:
     """Add a shard group to the running cluster.
 
     The new group takes over a share of the source group's accounts while both keep serving. To turn one group into
@@ -195,6 +203,9 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None, share: F
             problem = "a reversible upgrade is open, and the previous release may reject `share` in cluster.yml"
             raise EngineStopped(ExitCode.REFUSED, f"{problem}: run `posting-engine upgrade --finalize` first")
         misses_keys = len(config.groups) == 1 and cluster.description.placement_hash == UNKEYED_HASH_VERSION
+    if misses_keys and wait:
+        problem = "this cluster would never use placement keys, so no group was added"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: run `posting-engine route-chains` first, or omit --wait")
     if misses_keys:
         print_line("run `posting-engine route-chains` before the reload, or this cluster will never use placement keys")
     replicas = replicas or len(group_config(config, source).replicas)
@@ -204,8 +215,43 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None, share: F
         f"group {group} is in {target.folder / FILE_NAME}, and will take over {portion} of group {source}'s accounts"
     )
     certify_new_groups(config, target.folder)
+    if wait:
+        _reload_and_wait(target, group)
+        return
     print_line(f"now run `posting-engine up --reload --folder {target.folder}`")
-    print_line(f"`posting-engine groups list --folder {target.folder}` shows when it has them")
+    print_line(f"`posting-engine groups list --folder {target.folder}` shows the progress and the time left")
+
+
+def _reload_and_wait(target: ClusterTarget, group: int) -> None:
+    """Have the new group started, and print its progress until it has accounts. Raises `EngineStopped` if it stalls."""
+    if find_supervisor_pid(target.folder / LOGS_FOLDER) is None:
+        print_line("now give every router and node the new file, send each SIGUSR1, and start the new group's nodes")
+    else:
+        reload_cluster(target.folder)
+    printed_lines, printed_s = list[str](), time.monotonic() - PROGRESS_LINE_INTERVAL_S
+    while time.monotonic() - printed_s < STALL_S_MAX:
+        with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
+            descriptions = [description for description in cluster.description.groups if description.group == group]
+        if any(description.slots for description in descriptions):
+            print_line(f"group {group} has taken over its accounts")
+            return
+        lines = _describe_copies(descriptions)
+        if lines != printed_lines and time.monotonic() - printed_s >= PROGRESS_LINE_INTERVAL_S:
+            printed_lines, printed_s = lines, time.monotonic()
+            for line in lines:
+                print_note(line)
+        time.sleep(POLL_INTERVAL_S)
+    problem = f"group {group} has reported no progress for {STALL_S_MAX} s, but it is still being added"
+    raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: see its nodes' logs, and follow it with `groups list`")
+
+
+def _describe_copies(descriptions: Iterable[GroupDescription]) -> list[str]:
+    return [
+        f"replica {replica.replica} of group {group.group} {replica.copying}"
+        for group in descriptions
+        for replica in group.replicas
+        if replica.copying
+    ]
 
 
 @groups.command()

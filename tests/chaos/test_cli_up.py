@@ -97,9 +97,9 @@ def test_up_reload_starts_replicas_that_were_added_to_cluster_yml(up: Up) -> Non
 def test_group_is_added_without_restarting_running_processes(up: Up) -> None:
     state, folder = up.state(), str(up.folder / "c")
     server = ["--server", state["router"], "--deadline", "60"]
-    for arguments in (["groups", "add"], ["up", "--reload"]):
-        done = run(*arguments, "--folder", folder)
-        assert done.returncode == 0, done.stderr
+    done = run("groups", "add", "--wait", "--folder", folder)
+    assert done.returncode == 0, done.stderr
+    assert "group 1 has taken over its accounts" in done.stdout
 
     def slots() -> list[int]:
         listed = run("groups", "list", "--json", *server)

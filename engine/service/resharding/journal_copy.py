@@ -4,7 +4,7 @@ Each replica copies independently, from any replica of the source group that res
 new group serves nothing before the cutover. Until then it can be removed, because the source group keeps no state about
 the copy.
 
-If the source group has cold history, the copy starts from a snapshot (`source_snapshot`) instead of the first block.
+The copy starts where a snapshot of the source group ends (`source_snapshot`).
 """
 
 import asyncio

@@ -54,7 +54,7 @@ def build_resharding_tasks(
     """Build the resharding tasks that this replica needs.
 
     Every replica gets a monitor for stalled cutovers. A replica of a new group also gets a copier and a driver. `read`
-    replaces the RPC that reads the source journal. `snapshots` lets a new group skip cold history.
+    replaces the RPC that reads the source journal. `snapshots` installs the snapshot from which a new group starts.
     """
     send_change = _build_change_sender(replica, group_clients)
     monitor = StalledCutoverMonitor(replica, lambda group, change: send_change(group, change, BACKGROUND_TIMEOUT_S))
@@ -69,7 +69,7 @@ def build_resharding_tasks(
             else (monitor, CutoverDriver(replica, cutover.source, None, _build_change_sender(replica, group_clients)))
         )
     copy_snapshot = None
-    if snapshots is not None and replica.machine.store.cold_storage is not None:
+    if snapshots is not None:
         copy_snapshot = SourceSnapshotCopier(replica, log, snapshots, group_clients, source).copy
     copier = JournalCopier(replica, log, read or _build_journal_reader(replica, group_clients, source), copy_snapshot)
     fetch_source_index = None if read else _build_index_fetcher(replica, group_clients, source)

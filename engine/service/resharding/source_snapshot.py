@@ -1,4 +1,4 @@
-"""Starts a new group from a snapshot of its source group, so that the copy reads no cold history.
+"""Starts a new group from a snapshot of its source group, so that no history is replayed.
 
 Up to the cutover, a new group's store equals its source group's store. A snapshot has the hot journal, the indexes, the
 read models and the catalog, through which both groups then share the same immutable cold objects.
@@ -8,8 +8,9 @@ read models and the catalog, through which both groups then share the same immut
 3. The new replica verifies and installs the file, and copies the journal from there on (`journal_copy`).
 
 The snapshot must precede the cutover, because the source group's state lacks the moved accounts after it. The source
-replica therefore refuses a caller that comes too late, which then copies the journal from its start. After a crash of
-either replica, the transfer starts again.
+replica therefore refuses a caller that comes too late, which then follows the journal from its start. That caller
+cannot wait for its own group, whose only complete replica may be lost. After a crash of either replica, the transfer
+starts again.
 """
 
 import asyncio
@@ -27,6 +28,7 @@ from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ReadSnapshotRequest, ReadSnapshotResponse
 from engine.replication.new_group_log import NewGroupLog
 from engine.replication.raft.snapshot import Snapshot
+from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.replica import Replica
@@ -40,6 +42,7 @@ READ_SNAPSHOT: Final = "/engine.peer.v1.PeerService/ReadSnapshot"
 PIECE_BYTES: Final = 1 << 20
 READ_TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 0.2
+WRITE_RETRY_DELAY_S: Final = 10.0
 IDLE_S_MAX: Final = 60.0
 """Either side abandons a snapshot after the other side has been unresponsive for this long."""
 
@@ -68,15 +71,15 @@ class SnapshotExporter:
         replica, snapshot = self._replica, self._snapshot
         cutovers = replica.settings().cuts
         cutover_position = next((cut.position for cut in cutovers if cut.group == request.new_group), math.inf)
-        if not replica.machine.store.cold.hot_start.position:
-            return ReadSnapshotResponse(refusal="none of it is cold")
         if (replica.machine.head.next_position if snapshot is None else self._end_position) > cutover_position:
             return ReadSnapshotResponse(refusal="the cutover has already happened")
         self._requested_s = self._loop.time()
         if snapshot is None:
             if self._is_running and (self._task is None or self._task.done()):
                 self._task = start_background_task(self._keep_snapshot(), "keeping a snapshot for a new group")
-            return ReadSnapshotResponse(refusal=self._failure)
+            if self._failure:
+                raise CallFailed(unavailable(Reason.DISK_NEARLY_FULL, self._failure))
+            return ReadSnapshotResponse()
         offset = request.offset if request.digest == snapshot.digest else 0
         return ReadSnapshotResponse(
             digest=snapshot.digest,
@@ -87,11 +90,11 @@ class SnapshotExporter:
 
     async def _keep_snapshot(self) -> None:
         try:
-            snapshot = await self._snapshots.make()
+            snapshot = await self._snapshots.make(needs_views=True)
         except EngineStopped as error:
-            LOG.warning("a new group must copy all history, because no snapshot could be written: %s", error)
+            LOG.warning("a new group must wait, because no snapshot could be written: %s", error)
             self._failure = f"no snapshot could be written ({error})"
-            await asyncio.sleep(IDLE_S_MAX)
+            await asyncio.sleep(WRITE_RETRY_DELAY_S)
             self._failure = ""
             return
         try:
@@ -137,28 +140,31 @@ class SourceSnapshotCopier:
         request = ReadSnapshotRequest(
             cluster_id=identity.config.cluster_id, group=self._source, new_group=identity.group
         )
+        began_s = self._loop.time()
         while not self._replica.machine.head.log_index:
-            response = await self._read(request)
+            response, problem = await self._read(request)
             if response.refusal:
                 LOG.info("this replica copies all of group %d's journal, because %s", self._source, response.refusal)
                 break
             if response.digest != request.digest:
-                request.digest, request.offset = response.digest, 0
+                request.digest, request.offset, began_s = response.digest, 0, self._loop.time()
                 path.unlink(missing_ok=True)
-            advice = self._snapshots.explain_missing_space(response.size - request.offset)
+            advice = problem or self._snapshots.explain_missing_space(response.size - request.offset)
             if advice or not response.piece:
                 self._log.copy_progress = f"{status}: {advice or 'it is being written'}"
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
             await asyncio.to_thread(_append_piece, path, response.piece)
             request.offset += len(response.piece)
-            self._log.copy_progress = f"{status}: {(response.size - request.offset) // MEGABYTE:,} MB are left"
+            left_bytes = response.size - request.offset
+            left_s = left_bytes * (self._loop.time() - began_s) / request.offset
+            self._log.copy_progress = f"{status}: {left_bytes // MEGABYTE:,} MB are left, for about {left_s:.0f} s"
             if request.offset >= response.size:
                 return *response.lineage, identity.group
         return ()
 
-    async def _read(self, request: ReadSnapshotRequest) -> ReadSnapshotResponse:
-        """Send a request. If the replica is unavailable, choose the next one and return an empty response.
+    async def _read(self, request: ReadSnapshotRequest) -> tuple[ReadSnapshotResponse, str]:
+        """Send a request. If the replica is unavailable, choose the next one, and return an empty response and why.
 
         A transfer that has begun waits longer for its replica, because another replica has another snapshot.
         """
@@ -170,13 +176,13 @@ class SourceSnapshotCopier:
                 )
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    return ReadSnapshotResponse(refusal=f"the replica at {self._address} runs an earlier release")
+                    return ReadSnapshotResponse(refusal=f"the replica at {self._address} runs an earlier release"), ""
                 if self._loop.time() >= deadline_s:
-                    self._address = next(self._addresses)
-                    return ReadSnapshotResponse()
+                    address, self._address = self._address, next(self._addresses)
+                    return ReadSnapshotResponse(), f"the replica at {address} sends none: {error.details()}"
                 await asyncio.sleep(POLL_INTERVAL_S)
             else:
-                return ReadSnapshotResponse.FromString(data)
+                return ReadSnapshotResponse.FromString(data), ""
 
 
 def _read_piece(path: Path, offset: int) -> bytes:

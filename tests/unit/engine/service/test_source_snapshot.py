@@ -13,6 +13,7 @@ from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ReadSnapshotRequest, ReadSnapshotResponse
+from engine.rpc.faults import CallFailed
 from engine.service import snapshots
 from engine.service.resharding import source_snapshot
 from engine.service.resharding.source_snapshot import SnapshotExporter, SourceSnapshotCopier
@@ -21,20 +22,19 @@ from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import SnapshotInfo
 from tests.support.clusters.running_cluster import two_groups, until
-from tests.support.storage.cold_history import MemoryObjects, move_history
 from tests.support.storage.histories import IDENTITY, ROOMY, apply_all, change_record, make_records
 
 CUTOVER = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))))
 
 
 class Site:
-    """A source replica with cold history, and the parts of a new replica that receive its snapshot."""
+    """A source replica, and the parts of a new replica that receive its snapshot."""
 
     def __init__(self, folder: Path, machine: Any, store_snapshots: StoreSnapshots) -> None:
         self.machine, self.installed = machine, list[tuple[SnapshotInfo, tuple[int, ...]]]()
         self.faults: dict[int, str] = {}
         """What happens to the piece with each number."""
-        self._piece_count, self._folder = 0, folder
+        self._piece_count, self._folder, self.copy_progress = 0, folder, ""
         source: Any = SimpleNamespace(
             machine=machine, settings=lambda: machine.ledger_state.settings, identity=IDENTITY
         )
@@ -50,7 +50,11 @@ class Site:
         return self
 
     async def call_replica(self, _: str, __: str, data: bytes, ___: float) -> bytes:
-        response = await self.exporter.read(ReadSnapshotRequest.FromString(data))
+        try:
+            response = await self.exporter.read(ReadSnapshotRequest.FromString(data))
+        except CallFailed as error:
+            no_metadata = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(error.fault.code, no_metadata, no_metadata, error.fault.message) from error
         self._piece_count += bool(response.piece)
         fault = self.faults.pop(self._piece_count, "")
         if fault == "damaged":
@@ -84,13 +88,11 @@ class Site:
 async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     monkeypatch.setattr(source_snapshot, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(source_snapshot, "PIECE_BYTES", 8192)
-    limits = ROOMY._replace(cold_storage=MemoryObjects().connect())
     with open_folder(tmp_path / "source", IDENTITY) as folder:
-        machine, _ = open_state_machine(folder, 0, limits)
+        machine, _ = open_state_machine(folder, 0, ROOMY)
         apply_all(machine, make_records(1, 10))
-        site = Site(tmp_path, machine, StoreSnapshots(folder, IDENTITY, machine, limits, 1))
-        assert (await site.read_when_written()).refusal == "none of it is cold"
-        move_history(machine)
+        site = Site(tmp_path, machine, StoreSnapshots(folder, IDENTITY, machine, ROOMY, 1))
+        machine.save()
         site.exporter.start()
         yield site
         await site.exporter.stop()
@@ -136,8 +138,13 @@ async def test_source_group_serves_a_resharding_snapshot_only_if_it_predates_the
     assert "cutover" in (await site.read_when_written()).refusal
 
 
-async def test_source_group_with_a_full_disk_refuses_to_create_a_resharding_snapshot(
+async def test_new_group_waits_until_the_source_has_room_for_a_snapshot(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "disk_bytes_free", lambda _: 0)
-    assert "MB on the disk" in (await site.read_when_written()).refusal
+    monkeypatch.setattr(source_snapshot, "WRITE_RETRY_DELAY_S", 0.2)
+    copy = asyncio.create_task(site.copier.copy())
+    await until(lambda: "MB on the disk" in site.copy_progress, "the operator sees the reason")
+    monkeypatch.setattr(snapshots, "disk_bytes_free", lambda _: 1 << 40)
+    await asyncio.wait_for(copy, 60)
+    assert site.installed and site.copy_progress.endswith("0 MB are left, for about 0 s")
