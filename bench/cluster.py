@@ -11,16 +11,20 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import Final, NamedTuple
 
 import grpc
 
 from apps.bench.local_cluster import BenchCluster, parse_ready_file
+from apps.bench.usage import read_peak_mb
 from apps.common.connection import format_fault, status_of
 from cli.cluster.kernels import compile_with_progress
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.sockets import open_blocking_channel
 from postingengine import Fault
 from postingengine.testing import executable
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 
 # Running operator commands concurrently with a benchmark.
 
@@ -35,6 +39,51 @@ async def run_command(*words: str) -> bytes:
         message = f"`posting-engine {' '.join(words)}` ended with exit code {process.returncode}"
         raise RuntimeError(f"{message}: {output.decode()[-2000:]}")
     return output
+
+
+HISTORY_S_MAX: Final = 7200
+"""Timeout for work that reads a whole history."""
+POLL_INTERVAL_S: Final = 0.05
+
+
+class CommandCost(NamedTuple):
+    """The time and memory that a command has used. The memory includes the resident pages of mapped files."""
+
+    elapsed_s: float
+    cpu_s: float
+    peak_mb: float
+
+
+def measure_command(*words: str) -> CommandCost:
+    """Run `posting-engine` with the given arguments, and return its cost. Raise RuntimeError if it fails."""
+    began_s, began_cpu_s, peak_mb = time.monotonic(), sum(os.times()[2:4]), 0.0
+    process = subprocess.Popen([executable(), *words], stdout=subprocess.DEVNULL)
+    try:
+        while process.poll() is None and time.monotonic() - began_s < HISTORY_S_MAX:
+            peak_mb = read_peak_mb(process.pid) or peak_mb  # A child's rusage would include its parent's peak.
+            time.sleep(POLL_INTERVAL_S)
+    finally:
+        stop(process)
+    if process.returncode:
+        raise RuntimeError(f"`posting-engine {' '.join(words)}` ended with exit code {process.returncode}")
+    return CommandCost(time.monotonic() - began_s, sum(os.times()[2:4]) - began_cpu_s, peak_mb)
+
+
+def wait_for_replicas(cluster: BenchCluster, *, needs_views: bool = True) -> float:
+    """Wait until all replicas of an idle cluster have their group's journal and read models. Return the seconds."""
+    began_s = time.monotonic()
+    with open_blocking_channel(cluster.router, cluster.credentials) as channel:
+        describe = AdminServiceStub(channel).DescribeCluster
+        while not all(
+            replica.next_position == max(1, *(other.next_position for other in group.replicas))
+            and not (needs_views and replica.read_model_lag)
+            for group in describe(DescribeClusterRequest(), timeout=COMMAND_S_MAX).groups
+            for replica in group.replicas
+        ):
+            if time.monotonic() - began_s > HISTORY_S_MAX:
+                raise RuntimeError(f"the replicas still lag after {HISTORY_S_MAX} s: see their logs")
+            time.sleep(5 * POLL_INTERVAL_S)
+    return time.monotonic() - began_s
 
 
 # Progress messages.
@@ -59,6 +108,7 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
     compile_with_progress()
     print_progress(f"starting {groups} group{'s' * (groups > 1)} of {replicas} replica{'s' * (replicas > 1)}")
     ready_file = folder / "ready.json"
+    ready_file.unlink(missing_ok=True)
     command = ["posting-engine", "up", "--folder", str(folder / "cluster"), "--replicas", str(replicas)]
     command += ["--groups", str(groups), *(["--secure"] if secure else [])]
     with (folder / "up.txt").open("wb") as output:

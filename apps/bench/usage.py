@@ -118,3 +118,9 @@ def resident_mb(pid: int) -> tuple[float, float]:
     status = {name: text for name, _, text in (line.partition(":") for line in lines)}
     anonymous, file_backed_mb = (int(status[name].split()[0]) * 1024 / 1e6 for name in ("RssAnon", "RssFile"))
     return anonymous, file_backed_mb
+
+
+def read_peak_mb(pid: int) -> float:
+    """Return a child process's highest resident memory so far in MB, or 0 if it has exited."""
+    fields = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()
+    return int(fields[0]) * 1024 / 1e6 if fields else 0.0

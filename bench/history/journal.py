@@ -26,7 +26,7 @@ from engine.core.formats import log_record
 from engine.core.formats.log_record import Caller, RecordKind, decode_log_record, encode_log_record
 from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, VARIABLE_FLAGS, Words, as_records
 from engine.core.ledger_state import LedgerState
-from engine.core.settings import NEWEST_HASH_VERSION, Settings, SlotRange, encode_settings
+from engine.core.settings import NEWEST_HASH_VERSION, ChainRouting, Settings, SlotRange, encode_settings
 from engine.progress import ProgressDisplay, hide_progress
 from engine.storage.archive.writer import open_archive
 from engine.storage.journal import block
@@ -55,7 +55,14 @@ class JournalGenerator:
     def __init__(self, wallet: Wallet, payments: int) -> None:
         self._wallet, self._payments, self._rng = wallet, payments, np.random.default_rng([wallet.seed, 1])
         cluster_id, slots = wallet.derive_id("cluster").hex, (SlotRange(0, 0, SLOTS - 1),)
-        self.settings = Settings(cluster_id, wallet.seed, DEFAULT_LEDGERS, slots, placement_hash=NEWEST_HASH_VERSION)
+        self.settings = Settings(
+            cluster_id,
+            wallet.seed,
+            DEFAULT_LEDGERS,
+            slots,
+            placement_hash=NEWEST_HASH_VERSION,
+            chain_routing=ChainRouting.ON,
+        )
         self.opened_ns = self._time_ns = time.time_ns() - (payments + 1) * GAP_NS_MAX
         """A time after the opening deposits and before the first payment."""
         self.ledger_state = LedgerState(0)
