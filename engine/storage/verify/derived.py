@@ -133,12 +133,13 @@ def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
 def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, ledger_state: LedgerState) -> RunSections:
     """Compare a stored run with the journal, and return the arrays that the journal gives."""
     subject = f"the read models of positions {run.first_position} to {run.end_position - 1}"
-    info, sections = rebuild_run(run, store.journal, store.texts, ledger_state)
+    stored_sections = reader.sections(run)
+    stores_amounts = len(stored_sections[RunSection.SHORT_AMOUNTS]) > 0
+    info, sections = rebuild_run(run, store.journal, store.texts, ledger_state, stores_amounts=stores_amounts)
     if not has_search_index(run):
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
         sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
     expect(info == run, f"{subject} are recorded as {run}, but the journal gives {info}")
-    stored_sections = reader.sections(run)
     if not ledger_state.is_own_row(
         run.first_position
     ):  # Searches ignore which of the source group's transfers are marked.
