@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 from engine.storage.journal.block_span import BlockSpan
-
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.outcomes import OutcomeChecker
 from engine.storage.verify.scratch import open_scratch
