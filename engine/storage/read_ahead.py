@@ -117,7 +117,7 @@ class ValuePrefetcher:
     def lazy_value(self, cursor: lmdb.Cursor) -> memoryview:
         """Return the value under the cursor, reading only its first page. The transaction must use `buffers=True`."""
         location = self._locate_value(cursor)
-        if location is not None:
+        if location is not None and _PAGE_HEADER.size + location[1] > self._page_bytes:
             page, size = location
             offset = page * self._page_bytes
             if offset + _PAGE_HEADER.size + size <= len(self._map):

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import NamedTuple
 
+from engine.failpoints import Failpoint, reach
 from engine.host import threads
 from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
 from engine.storage.environment import write_transaction
@@ -36,7 +37,7 @@ class SaveBatch(NamedTuple):
 
         Raises `EngineStopped`, after which nothing more may be written.
         """
-        store = self.store
+        store, replacement_count = self.store, self.store.journal.pack_writer.replacement_count
         with write_transaction(store.environment, store.folder) as transaction:
             store.append(transaction, self.blocks)
             write_head(transaction, store.state, self.head)
@@ -44,6 +45,8 @@ class SaveBatch(NamedTuple):
             self.checkpoints.write(transaction)
             if self.blocks and not store.is_map_nearly_full:
                 store.padding.fill(transaction, self.blocks[-1])
+        if store.journal.pack_writer.replacement_count > replacement_count:
+            reach(Failpoint.PACK_AFTER_SAVED)
         store.resident.enforce_limit()  # Merges read all their input through the memory map.
 
 

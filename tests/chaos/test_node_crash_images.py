@@ -40,6 +40,7 @@ from tests.support.processes.calls import HEAL_S_MAX
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.recorded_writes import build_recorder
 from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
+from tests.support.storage.crash_images import Name
 
 pytestmark = pytest.mark.long
 
@@ -102,6 +103,32 @@ async def test_power_failure_at_each_step_of_moving_history_to_cold_storage_lose
         recording.rebuild(image, cut_ns, seed)
         assert await start_and_check(image / replica, config, replica, caller.books, cut_ns, f"image {seed}")
         shutil.rmtree(image)
+
+
+@pytest.mark.parametrize("point", [point for point in Failpoint if point.startswith("pack")])
+async def test_power_failure_while_packing_small_blocks_loses_no_data(
+    cluster: Cluster, tmp_path: Path, point: str
+) -> None:
+    """The power fails during each of the last writes of the store's file, and after the crash point."""
+    (replica,), recorder = cluster.replicas, build_recorder(tmp_path)
+    data, image = cluster.data_folder(replica), tmp_path / "image"
+    cluster.start(replica, environment=recorder.environment(data) | {FAILPOINT_VARIABLE: point})
+    cluster.start("router")
+    process, caller = cluster.running[replica], Caller(cluster.router, seed=SEED)
+    await caller.create_accounts()
+    load = asyncio.create_task(caller.post_until(asyncio.Event(), tasks=1, batch=1))
+    assert await asyncio.to_thread(process.wait, WAIT_S_MAX) == -signal.SIGKILL
+    await cancel_and_wait(load)
+    recording = recorder.read(process.pid, data)
+    events = recording.trace.events
+    names = (event.operation for event in events if isinstance(event.operation, Name))
+    store_file = next(name.file for name in names if name.path.match("store/data.mdb"))
+    cuts_ns = [event.began + 1 for event in events if getattr(event.operation, "file", None) == store_file]
+    for seed, cut_ns in enumerate([*cuts_ns[-IMAGES // 2 :], recording.ended_ns + 1]):
+        recording.rebuild(image, cut_ns, seed)
+        due_count = await start_and_check(image, cluster.config, replica, caller.books, cut_ns, f"image {seed}")
+        shutil.rmtree(image)
+    assert due_count
 
 
 async def test_power_failure_test_detects_a_small_log_write_that_skips_fsync(

@@ -152,7 +152,7 @@ def read_in_every_way(machine: StateMachine) -> list[Any]:
         journal.versions_at(positions).tolist(),
         [block and (block.header, block.preamble) for block in blocks],
         [next(journal.blocks_from(position)).header for position in sample],
-        [next(journal.verified_blocks_from(position)).header for position in sample],
+        [next(journal.spans_from(position, position + 1)).first_position for position in sample],
         [journal.position_after_time(int(stored.rows[index, 13]) - shift) for index in sample for shift in (0, 1)],
     ]
 

@@ -27,7 +27,8 @@ def pack_small_blocks(span: BlockSpan) -> Iterator[memoryview]:
     for first, end in pairwise([0, *(np.flatnonzero(np.diff(is_small)) + 1).tolist(), len(span)]):
         blocks = span.slice(first, end)
         if is_small[first]:
-            yield from map(memoryview, map(encode_pack, blocks.split(CONTENT_BYTES_MAX - SMALL_BLOCK_BYTES_MAX)))
+            for content in blocks.split(CONTENT_BYTES_MAX - SMALL_BLOCK_BYTES_MAX):
+                yield memoryview(encode_pack(content))
         else:
             yield blocks.data
 

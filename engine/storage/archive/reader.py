@@ -24,7 +24,6 @@ from engine.storage.archive.tail import TailRecord, Tails, decode_cutover, decod
 from engine.storage.journal.block import (
     BlockDamaged,
     BlockHeader,
-    check_block,
 )
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.journal import JournalHead
@@ -126,20 +125,6 @@ def verify_next_span(span: BlockSpan, previous_head: JournalHead, location: obje
             yield intact
     except BlockDamaged as error:
         raise _build_damaged_error(location, previous_head, str(error)) from error
-
-
-def verify_next_block(data: bytes | memoryview, previous_head: JournalHead, location: object) -> BlockHeader:
-    """Verify that a block is intact and directly follows `previous_head`, and return its header.
-
-    Raises `EngineStopped(DATA_DAMAGED)`, whose message names `location`.
-    """
-    try:
-        header = check_block(data, previous_head.hash)
-        if header.first_position != previous_head.next_position or header.log_index <= previous_head.log_index:
-            raise BlockDamaged("a block's position or log index does not follow the previous block")
-    except BlockDamaged as error:
-        raise _build_damaged_error(location, previous_head, str(error)) from error
-    return header
 
 
 def head_after_block(header: BlockHeader) -> JournalHead:

@@ -1,7 +1,6 @@
 """Packs journal blocks into the compressed chunks of an object, and unpacks a chunk."""
 
 from collections.abc import Iterable, Iterator
-from functools import cached_property
 from typing import Final
 
 import msgspec
@@ -13,10 +12,8 @@ from engine.exit_codes import JournalDamaged
 from engine.storage.cold.records import Boundary, Chunk
 from engine.storage.journal.block import (
     BlockDamaged,
-    BlockHeader,
     check_block,
     decode_header,
-    peek_header,
     view_block_rows,
 )
 from engine.storage.journal.block_span import BlockSpan, scan_blocks
@@ -35,16 +32,6 @@ class UnpackedChunk:
     def __init__(self, compressed: bytes) -> None:
         """Decompress a chunk whose digest the caller has verified."""
         self.span = _scan_content(zstandard.decompress(compressed), are_hashes_checked=True)
-
-    @cached_property
-    def blocks(self) -> list[memoryview]:
-        """The bytes of each block."""
-        return list(map(self.span.encoded, range(len(self.span))))
-
-    @cached_property
-    def headers(self) -> list[BlockHeader]:
-        """The header of each block."""
-        return list(map(peek_header, self.blocks))
 
     def block_at(self, position: int) -> memoryview:
         """Return the block that holds `position`, which must be in the chunk."""

@@ -14,7 +14,7 @@ from engine.storage.cold.chunks import UnpackedChunk
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage, ColdStorageFailed
 from engine.storage.cold.records import Chunk
 from engine.storage.cold.retained_rows import is_excerpt
-from engine.storage.journal.block import BlockLayout, read_block_layout, view_block_rows
+from engine.storage.journal.block import BlockLayout, read_block_layout
 from engine.storage.journal.rows import BlockLocator
 
 UNPACKED_CHUNKS_MAX: Final = 8
@@ -85,17 +85,15 @@ class ColdBlocks:
         """Return the block of a log record, or None if that record has no block."""
         if (chunk := self.catalog.find_chunk_by_log_index(log_index)) is None:
             return None
-        unpacked = self.unpack(chunk)
-        pairs = zip(unpacked.headers, unpacked.blocks, strict=True)
-        return next((block for header, block in pairs if header.log_index == log_index), None)
+        span = self.unpack(chunk).span
+        return next(map(span.encoded, np.flatnonzero(span.log_indexes == log_index).tolist()), None)
 
     def find_position_after_time(self, time_ns: int, end_position: int) -> int | None:
         """Return the position of the first row later than `time_ns`, or None unless it precedes `end_position`."""
         chunk = self.catalog.find_chunk_after_time(time_ns)
         if chunk is None or chunk.end.position > end_position:
             return None
-        unpacked = self.unpack(chunk)
-        rows = np.concatenate(list(map(view_block_rows, unpacked.blocks, unpacked.headers)))
+        rows = self.unpack(chunk).span.rows
         return chunk.start.position + int((rows[:, TIMESTAMP] <= np.uint64(time_ns)).sum())
 
     def unpack(self, chunk: Chunk) -> UnpackedChunk:

@@ -19,7 +19,7 @@ from engine.core.formats.records import ID, Words
 from engine.core.id_tables import hash_ids
 from engine.storage.cold.chunks import UnpackedChunk
 from engine.storage.ids.index import read_later_steps
-from engine.storage.journal.block import Block, decode_block, view_block_rows
+from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 
 CHECKS_PER_VALUE: Final = 1016
@@ -79,10 +79,9 @@ def compute_block_checks(block: Block) -> npt.NDArray[np.uint32]:
 
 def compute_chunk_checks(chunk: UnpackedChunk) -> npt.NDArray[np.uint32]:
     """Return the check of each row of a chunk. Only blocks that end a transaction are decoded, because that is slow."""
-    block_rows = list(map(view_block_rows, chunk.blocks, chunk.headers))
-    rows, block_ends = np.concatenate(block_rows), np.cumsum(list(map(len, block_rows)))
+    rows, block_ends = chunk.span.rows, chunk.span.row_starts[1:]
     checks, ending_rows = compute_id_checks(rows[:, ID : ID + 2]), np.flatnonzero(IS_LATER_STEP[read_row_steps(rows)])
     for index in np.unique(block_ends.searchsorted(ending_rows, side="right")).tolist():
-        block = decode_block(chunk.blocks[index])
+        block = chunk.span.block(index)
         checks[block_ends[index] - len(block.rows) : block_ends[index]] = compute_block_checks(block)
     return checks

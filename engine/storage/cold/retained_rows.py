@@ -19,11 +19,12 @@ _IS_RETAINED: Final = np.isin(np.arange(256), [Kind.CREATE_ACCOUNT, Kind.BUCKET,
 
 def list_retained_blocks(chunk: UnpackedChunk) -> Iterator[bytes]:
     """Yield the complete blocks and the excerpts that a replica keeps of a chunk."""
-    for header, block in zip(chunk.headers, chunk.blocks, strict=True):
+    span = chunk.span
+    retained_rows = np.flatnonzero(_IS_RETAINED[extract_kinds(span.rows[:, LAST_WORD])])
+    for index in np.unique(span.row_starts.searchsorted(retained_rows, "right") - 1).tolist():
+        header, block = span.header(index), span.encoded(index)
         rows = view_block_rows(block, header)
         is_retained = _IS_RETAINED[extract_kinds(rows[:, LAST_WORD])]
-        if not is_retained.any():
-            continue
         requested_indexes = np.frombuffer(block, "<u4", header.requested_count, header.requested_offset)
         has_commands = log_record.read_record_kind(block[HEADER_BYTES:]) == log_record.RecordKind.EVENTS
         if (header.extra_bytes and not has_commands) or is_retained[requested_indexes].any():

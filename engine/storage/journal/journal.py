@@ -9,7 +9,6 @@ import struct
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -53,8 +52,8 @@ if TYPE_CHECKING:
 
 
 DATABASE: Final = b"journal"
-BLOCKS_PER_READ_TRANSACTION: Final = 1024
-"""Maximum number of blocks that a long scan reads per transaction, because a reader keeps LMDB from reusing pages."""
+TIME_SEARCH_SPAN_BYTES: Final = 16 << 10
+"""Size of the spans that a search by time reads. They are small, because the first row often ends the search."""
 
 RawBlocks: TypeAlias = Generator[tuple[tuple[int, int], memoryview], None, None]
 """A generator of encoded blocks, as ((first position, log index), bytes)."""
@@ -74,6 +73,7 @@ class Journal:
         self._cold = ColdBlocks(self.cold_catalog, cold_storage)
         self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
         self._saved = SavedBlocks(environment, self._database, folder, self._cold)
+        self.pack_writer = self._saved.pack_writer
         self.cold_storage, self.may_drop_blocks = cold_storage, cold_storage is not None
         self.recent = RecentBlocks(1 << 63, 1 << 63)
         """The in-memory cache of the newest blocks. It stays empty unless a state machine appends to this journal."""
@@ -226,56 +226,15 @@ class Journal:
         for _, data in self.raw_blocks_after(position, log_index):
             yield self._saved.decode(data)
 
-    def blocks_within(self, position: int, end: int) -> Generator[Block, None, None]:
-        """Yield the saved blocks from `position` up to `end`, using short transactions so that LMDB can reuse pages."""
-        blocks = self.blocks_from(position)
-        while True:
-            last_header = None
-            with closing(blocks):
-                for block in islice(blocks, BLOCKS_PER_READ_TRANSACTION):
-                    last_header = block.header
-                    if last_header.first_position >= end:
-                        return
-                    yield block
-            if last_header is None:
-                return
-            blocks = self.blocks_after(last_header.end_position, last_header.log_index)
-
-    def applied_blocks_from(self, position: int) -> Generator[Block, None, None]:
-        """Yield the journal blocks from `position` on, including applied blocks that are not saved yet.
-
-        Unsaved blocks are safe to expose, because a majority of the replicas has their records in the Raft log.
-        """
-        end = log_index = 0
-        for block in self.blocks_from(position):
-            end, log_index = block.header.end_position, block.header.log_index
-            yield block
-        yield from self.applied_blocks_after(end, log_index)
-
     def applied_position_after_time(self, time_ns: int) -> int:
         """Return the position after the last applied row, saved or not, whose timestamp is at or before `time_ns`."""
         position = self.position_after_time(time_ns)
-        for block in self.applied_blocks_from(position):
-            earlier_rows = int((block.rows[:, TIMESTAMP] <= np.uint64(time_ns)).sum())
-            position = block.header.first_position + earlier_rows
-            if earlier_rows < len(block.rows):
-                break
+        with closing(self.spans_from(position, applied=True, bytes_max=TIME_SEARCH_SPAN_BYTES)) as spans:
+            for span in spans:
+                position = span.first_position + int((span.rows[:, TIMESTAMP] <= np.uint64(time_ns)).sum())
+                if position < span.end_position:
+                    break
         return position
-
-    def applied_blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
-        """Yield the applied blocks after `log_index`, saved or not.
-
-        `position` is the end of the journal as of that log index.
-        """
-        # Repeat if the cache has dropped more blocks in the meantime.
-        while (unsaved_blocks := self.recent.blocks_after(log_index)) is None:
-            start_index = log_index
-            for block in self.blocks_after(position, log_index):
-                position, log_index = block.header.end_position, block.header.log_index
-                yield block
-            if log_index == start_index:
-                return  # No state machine appends to this journal.
-        yield from (decode_block(block.data) for block in unsaved_blocks)
 
     def raw_blocks_after(self, position: int, log_index: int) -> RawBlocks:
         """Yield the encoded, unverified blocks after `log_index`.

@@ -16,6 +16,7 @@ from typing import Final
 
 import lmdb
 
+from engine.failpoints import Failpoint, reach
 from engine.storage.journal.block import KEY, BlockDamaged
 from engine.storage.journal.block_span import BlockSpan, scan_blocks, verify_span
 from engine.storage.journal.compact_block import is_compact
@@ -35,6 +36,8 @@ class PackWriter:
     """Packs the small blocks of one journal. Use it only on the thread that holds the write transaction."""
 
     def __init__(self) -> None:
+        self.replacement_count = 0
+        """How often this writer has replaced loose blocks."""
         self._content_bytes = 3 * PACK_BYTES
         """The size of the blocks that are expected to fill the next pack, judging by the previous pack."""
         self._may_end_loose = True
@@ -57,6 +60,9 @@ class PackWriter:
         for _ in loose_blocks:
             cursor.last()
             cursor.delete()
+        if loose_blocks:
+            self.replacement_count += 1
+            reach(Failpoint.PACK_AFTER_BLOCKS_DELETED)
         cursor.putmulti(list(self._encode_items([*loose_blocks, *blocks], is_closed)), append=True)
 
     def _encode_items(self, blocks: list[PackedBlock], is_closed: bool) -> Iterator[tuple[bytes, bytes | memoryview]]:

@@ -123,7 +123,7 @@ class SavedBlocks:
         self._folder = folder
         self.prefetcher = ValuePrefetcher(environment)
         self.page_checksums = PageChecksums(environment)
-        self._pack_writer, self._pack_cache = PackWriter(), PackCache()
+        self.pack_writer, self._pack_cache = PackWriter(), PackCache()
         self._block_views: dict[bytes, memoryview] = {}
         self._mapped_values: dict[bytes, MappedValue] = {}
         """The large values that were located without reading all their pages, by key."""
@@ -139,7 +139,7 @@ class SavedBlocks:
                     if len(block.data) <= SMALL_BLOCK_BYTES_MAX:
                         small_blocks.append(block)
                         continue
-                    self._pack_writer.append(cursor, small_blocks, is_closed=True)
+                    self.pack_writer.append(cursor, small_blocks, is_closed=True)
                     small_blocks = []
                 key = KEY.pack(block.first_position, block.log_index)
                 # Single requests leave thousands of small blocks per save, so those skip the calls below.
@@ -151,7 +151,7 @@ class SavedBlocks:
                 if len(value) > HASHED_BYTES_MAX or is_compact(value):
                     self.page_checksums.append(transaction, key, value)
             if small_blocks:
-                self._pack_writer.append(cursor, small_blocks, is_closed=False)
+                self.pack_writer.append(cursor, small_blocks, is_closed=False)
 
     def _encode_value(
         self, block: PackedBlock, new_blocks: Sequence[PackedBlock], cached: CachedBlocks, writer: lmdb.Transaction
@@ -221,7 +221,7 @@ class SavedBlocks:
             return True
         value = self._map_value(cursor).data
         with self._locate_damage(value_key):  # A pack with a damaged magic must not be skipped as a single block.
-            return (value[: len(MAGIC)] != MAGIC and check_pack(value).last_key >= key) or bool(cursor.next())
+            return (bytes(value[: len(MAGIC)]) != MAGIC and check_pack(value).last_key >= key) or bool(cursor.next())
 
     def find_block_key(self, cursor: lmdb.Cursor, position: int) -> tuple[int, int] | None:
         """Return the key of the last block that starts at or before `position`, or None if there is none."""
@@ -275,7 +275,7 @@ class SavedBlocks:
 
     def _collect_values(
         self, cursor: lmdb.Cursor, bytes_max: int, needs_hashes: bool
-    ) -> tuple[list[bytes], list[bytes | memoryview], bool]:
+    ) -> tuple[list[bytes | memoryview], list[bytes | memoryview], bool]:
         """Return the keys and the expanded bytes of the next span's values, and whether all of them are packs."""
         keys, first_value = [cursor.key()], self.read_value(cursor)
         if is_compact(first_value) or len(first_value) > JOINED_BYTES_MAX:
@@ -520,7 +520,7 @@ class SavedBlocks:
         return JournalDamaged(f"{self._folder}: {error}; replace this replica or restore its folder")
 
 
-def _cut_at_wrong_key(span: BlockSpan, first_indexes: Indexes, keys: list[bytes]) -> BlockSpan:
+def _cut_at_wrong_key(span: BlockSpan, first_indexes: Indexes, keys: list[bytes | memoryview]) -> BlockSpan:
     """Return the blocks before the first value whose key is not that of its first block."""
     indexes = first_indexes[first_indexes < len(span)]
     positions, log_indexes = np.frombuffer(b"".join(keys[: len(indexes)]), ">i8").reshape(-1, 2).T

@@ -22,6 +22,7 @@ from engine.storage.cold.records import Boundary
 from engine.storage.environment import open_environment, write_transaction
 from engine.storage.journal import compact_block, saved_blocks
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockDamaged, decode_header, encode_block
+from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.compact_block import SAVED_BYTES_MIN, decode_compact_block, is_compact
 from engine.storage.journal.journal import DATABASE, Journal
 from engine.storage.journal.page_checksums import PAGE_BYTES, PAGE_CHECKSUMS_DATABASE, PAGE_HEADER_BYTES
@@ -183,6 +184,10 @@ def freeze_blocks(blocks: Iterable[Block]) -> list[Any]:
     return [freeze(block) for block in blocks]
 
 
+def join_spans(spans: Iterable[BlockSpan]) -> bytes:
+    return b"".join([bytes(span.data) for span in spans])
+
+
 def read_step_details(journal: Journal, positions: Words) -> list[Any] | None:
     return freeze(journal.read_steps(np.sort(positions), 0))
 
@@ -251,11 +256,10 @@ def test_deduplicated_journal_blocks_read_back_identical_to_the_appended_blocks(
             page_contents = [bytes(piece) for piece in page.blocks], page[1:]
         return [
             freeze_blocks(journal.blocks_from(position)),
-            freeze_blocks(journal.verified_blocks_from(position)),
-            freeze_blocks(journal.applied_blocks_from(position)),
-            freeze_blocks(journal.blocks_within(position, (position + end) // 2)),
+            join_spans(journal.spans_from(position, applied=True)),
+            join_spans(journal.spans_from(position, (position + end) // 2)),
             freeze_blocks(journal.blocks_after(position, log_index - 1)),
-            freeze_blocks(journal.applied_blocks_after(position, log_index - 1)),
+            join_spans(journal.spans_after(position, log_index - 1, applied=True)),
             scrub_journal(journal, saved.folder, ScrubCursor(position, log_index - 1), 1 << 30),
             page_contents,
         ]
@@ -455,7 +459,7 @@ def list_reads(saved: SavedJournal, history: History, position: int) -> list[Cal
         lambda: freeze(saved.journal.block_at(position)),
         lambda: freeze(saved.journal.block_for_log_index(block.log_index)),
         lambda: freeze_blocks(saved.journal.blocks_from(position)),
-        lambda: freeze_blocks(saved.journal.verified_blocks_from(position)),
+        lambda: join_spans(saved.journal.spans_from(position)),
         lambda: saved.journal.verify_blocks_at(positions),
         lambda: scrub_journal(saved.journal, saved.folder, start, 1 << 30),
     ]
