@@ -4,6 +4,9 @@ A final step joins the next request that has several steps for its group, and a 
 step travels without them, because its leader can then use the short path. Steps that find no such request leave
 together after `DELAY_S`, or as soon as a read or another transfer waits for them. A RELEASE is never delayed,
 because its payer is likely to try another payment.
+
+Callers that send one batch after another may need longer than `DELAY_S` for each. The delay is therefore repeated, up
+to `DELAYS_MAX` delays in all, if the previous steps for that group would have found a request in that time.
 """
 
 import asyncio
@@ -37,6 +40,7 @@ _Key: TypeAlias = tuple[int, type[Item], bool]
 @dataclass(slots=True)
 class _DelayedItems:
     timer: asyncio.TimerHandle
+    expects_request: bool
     items: list[Item] = field(default_factory=list)
     rows: int = 0
 
@@ -52,6 +56,10 @@ class BackgroundCommits:
         """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
         self._send, self._emptied = send, asyncio.Event()
         self._delayed: dict[_Key, _DelayedItems] = {}
+        self._delayed_since_s: dict[_Key, float] = {}
+        """The start of the latest delay, until the next request that such items can join."""
+        self._timely_keys = set[_Key]()
+        """The keys for which that request came within `DELAYS_MAX` delays."""
         self._group_by_item: dict[Item, int] = {}
         self._awaited_ends: dict[Item, asyncio.Future[bool]] = {}
 
@@ -63,7 +71,9 @@ class BackgroundCommits:
         loop, key = asyncio.get_running_loop(), (group, type(item), item.origin.is_bulk)
         item.final_rows, item.deadline_s = rows, loop.time() + TIMEOUT_S
         if (delayed := self._delayed.get(key)) is None:
-            delayed = self._delayed[key] = _DelayedItems(loop.call_later(DELAY_S, self._end_delay, key, 1, 0))
+            timer, self._delayed_since_s[key] = loop.call_later(DELAY_S, self._end_delay, key, 1, 0), loop.time()
+            delayed = self._delayed[key] = _DelayedItems(timer, key in self._timely_keys and not item.origin.is_bulk)
+            self._timely_keys.discard(key)
         delayed.items.append(item)
         delayed.rows += rows
         self.rows += rows
@@ -74,7 +84,14 @@ class BackgroundCommits:
 
     def take(self, group: int, kinds: Iterable[type[Item]], *, is_bulk: bool) -> list[Item]:
         """Remove and return the items that can join a request with these kinds of items."""
-        return [item for kind in kinds if (key := (group, kind, is_bulk)) in self._delayed for item in self._pop(key)]
+        items = list[Item]()
+        for kind in kinds:
+            since_s = self._delayed_since_s.pop(key := (group, kind, is_bulk), None)
+            if since_s is not None and asyncio.get_running_loop().time() - since_s < DELAYS_MAX * DELAY_S:
+                self._timely_keys.add(key)
+            if key in self._delayed:
+                items += self._pop(key)
+        return items
 
     def hurry(self) -> None:
         """End all delays, because a read or a transfer is waiting for one of the steps."""
@@ -115,7 +132,7 @@ class BackgroundCommits:
         delayed = self._delayed[key]
         count = len(delayed.items)
         is_stream = len({item.origin for item in delayed.items[earlier_count:]}) >= STREAM_CALLS_MIN
-        if is_stream and delays < DELAYS_MAX and delayed.rows < STREAM_ROWS_MAX:
+        if delays < DELAYS_MAX and (delayed.expects_request or (is_stream and delayed.rows < STREAM_ROWS_MAX)):
             delayed.timer = asyncio.get_running_loop().call_later(DELAY_S, self._end_delay, key, delays + 1, count)
         else:
             self._send(key[0], self._pop(key))

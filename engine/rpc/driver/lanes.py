@@ -155,7 +155,7 @@ class Lane:
             new_load += item.load if item.placement_epoch else 0
         if not items:
             return
-        if len(items) > 1 or type(items[0]) is not StepItem:
+        if awaited_load and (len(items) > 1 or type(items[0]) is not StepItem):
             items[:0] = self._lanes.background.take(
                 self.group, dict.fromkeys(map(type, items)), is_bulk=queue is self._bulk
             )

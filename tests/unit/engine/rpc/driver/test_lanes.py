@@ -184,6 +184,19 @@ async def test_background_commit_messages_piggyback_on_the_next_batched_request_
     assert list_steps(cluster, 0) == [[Step.RESERVE], [Step.RESERVE], 2 * [Step.COMMIT] + 2 * [Step.RESERVE]]
 
 
+@pytest.mark.parametrize(("pause_delays", "separate_requests"), [(2.5, 1), (background.DELAYS_MAX + 1, 3)])
+@in_virtual_time
+async def test_background_commit_messages_wait_for_the_next_batch_only_if_batches_follow_closely(
+    cluster, pause_delays, separate_requests
+):
+    for number in range(4):
+        await asyncio.sleep(pause_delays * background.DELAY_S)
+        await asyncio.gather(*(post(cluster, transfer(f"{name}{number}", 0, 1)) for name in "ab"))
+    assert list_steps(cluster, 0).count(2 * [Step.COMMIT]) == separate_requests
+    await asyncio.sleep(1.01 * background.DELAY_S * (background.DELAYS_MAX if separate_requests == 1 else 1))
+    assert list_steps(cluster, 0)[-1] == 2 * [Step.COMMIT]
+
+
 @pytest.mark.parametrize(("posts_per_delay", "delays"), [(1, 1), (4, background.DELAYS_MAX)])
 @in_virtual_time
 async def test_background_commit_messages_are_postponed_repeatedly_only_under_continuous_traffic(
