@@ -1,32 +1,23 @@
 """The router's copy of the directory of split accounts, and the routing of a batch's transfers to their buckets.
 
 Every map is a prefix of group 0's directory. A router with an older map sends some transfers along their route from
-before the split, which shares a group with the new route, so attempts with one id still meet. A lookup costs a few
-array operations per batch, and nothing if no account was ever split.
+before the split, which shares a group with the new route, so attempts with one id still meet. A lookup costs one
+compiled pass per batch, and nothing if no account was ever split.
 """
 
 from collections.abc import Iterable
 from copy import copy
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import chain_starts
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Words
+from engine.core.formats.records import Words
 from engine.core.id_tables import hash_ids
-from engine.core.reshard_history import INTERNAL_ID_PREFIX
+from engine.core.split.anchors import FILTER_BITS, FILTER_SHIFT, route_to_anchors
 from engine.core.split.buckets import AccountPlacement
 from engine.core.split.pools import AccountSide
-
-_FILTER_BITS: Final = 16
-_FILTER_SHIFT: Final = np.uint64(64 - _FILTER_BITS)
-_NEVER_SPLIT: Final = np.uint64((1 << 64) - 1)
-"""The split epoch (journal position of the split) for an account that was never split.
-
-It sorts after every real one.
-"""
 
 
 class SplitEntry(NamedTuple):
@@ -109,30 +100,10 @@ class SplitMap:
         """
         if not self.splits:
             return BatchRouting(homes, None)
-        debit, credit = (
-            self._look_up_epochs(transfers[:, DEBIT : DEBIT + 2]),
-            self._look_up_epochs(transfers[:, CREDIT : CREDIT + 2]),
-        )
-        by_map = np.minimum(debit, credit) != _NEVER_SPLIT
-        if not by_map.any():
-            return BatchRouting(homes, None)
-        group = np.where(debit > credit, homes[:, 0], homes[:, 1])
-        if (transfers[:, LAST_WORD] & LINKED_BIT).any():
-            starts = chain_starts(transfers)
-            leg_counts = np.diff(starts, append=len(transfers))
-            anchor_epochs = np.maximum.reduceat(np.maximum(debit, credit), starts).repeat(leg_counts)
-            is_anchor = np.stack((debit, credit), axis=1) == anchor_epochs[:, None]
-            group = np.maximum.reduceat(group * is_anchor.any(axis=1), starts).repeat(leg_counts)
-            # A chain that names a system-owned account is refused in a group that need not have its other accounts.
-            keeps_homes = (is_anchor & (homes != group[:, None])) | (
-                transfers[:, [DEBIT, CREDIT]] == INTERNAL_ID_PREFIX
-            )
-            may_move = routes_chains & ~np.logical_or.reduceat(keeps_homes.any(axis=1), starts)
-            is_routed = np.logical_or.reduceat(by_map, starts) & (may_move | (leg_counts == 1))
-            if not is_routed.any():
-                return BatchRouting(homes, None)
-            by_map = is_routed.repeat(leg_counts)
-        return BatchRouting(np.where(by_map[:, None], group[:, None], homes).astype(np.uint16), by_map)
+        sides, by_map = np.array(homes, np.uint16, order="C"), np.zeros(len(homes), np.bool_)
+        index = self._seed, self._filter, self._sorted_keys, self._ids, self._epochs_by_key
+        is_routed = route_to_anchors(transfers, routes_chains, *index, sides, by_map)
+        return BatchRouting(sides, by_map) if is_routed else BatchRouting(homes, None)
 
     def _build_index(self) -> None:
         id_bytes = b"".join(split.account for split in self.splits)
@@ -143,16 +114,5 @@ class SplitMap:
         order = np.argsort(keys)
         self._sorted_keys, self._ids = keys[order], ids[order]
         self._epochs_by_key = np.array([split.epoch for split in self.splits], np.uint64)[order]
-        self._filter = np.zeros(1 << _FILTER_BITS, np.bool_)
-        self._filter[keys >> _FILTER_SHIFT] = True
-
-    def _look_up_epochs(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-        """Return the journal position of each account's split, or `_NEVER_SPLIT`. `ids` has shape (n, 2)."""
-        epochs = np.full(len(ids), _NEVER_SPLIT)
-        keys = hash_ids(ids, self._seed)
-        rows = np.flatnonzero(self._filter[keys >> _FILTER_SHIFT])
-        if len(rows):
-            indexes = np.searchsorted(self._sorted_keys, keys[rows]).clip(0, len(self._ids) - 1)
-            is_match = (self._ids[indexes] == ids[rows]).all(axis=1)
-            epochs[rows[is_match]] = self._epochs_by_key[indexes[is_match]]
-        return epochs
+        self._filter = np.zeros(1 << FILTER_BITS, np.bool_)
+        self._filter[keys >> FILTER_SHIFT] = True

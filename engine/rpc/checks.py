@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_routing import are_unflagged_posts
+from engine.core.batch_routing import has_account_commands
 from engine.core.formats.records import LAST_WORD, Flag, Kind, Words
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import Fault, invalid
@@ -16,7 +16,6 @@ _COMMAND_KINDS = np.uint64((0x100 - Kind.CREATE_ACCOUNT) << 16)
 It covers the bits of the kind field that are set only for commands (CREATE_ACCOUNT, 64, and above) and never for
 transfers.
 """
-_COMMANDS: Final = int(_COMMAND_KINDS)
 _WITHOUT_KIND = ~np.uint64(0xFF << 16)
 _LINKED: Final = np.uint64(Flag.LINKED << 24)
 
@@ -59,11 +58,8 @@ def refuse_commands(rows: Words) -> None:
 
     Account commands must use their own RPCs, which require their own roles.
     """
-    if len(rows) == 1 and not rows.item(0, LAST_WORD) & _COMMANDS:
-        return  # Fast path for a single transfer, about ten times faster than the array code.
-    kind_words = rows[:, LAST_WORD]
-    if not are_unflagged_posts(rows) and np.bitwise_or.reduce(kind_words) & _COMMAND_KINDS:
-        rows[kind_words & _COMMAND_KINDS != 0, LAST_WORD] &= _WITHOUT_KIND
+    if has_account_commands(rows):
+        rows[rows[:, LAST_WORD] & _COMMAND_KINDS != 0, LAST_WORD] &= _WITHOUT_KIND
 
 
 def _build_item_fault(codes: npt.NDArray[np.uint16], item: int) -> Fault:

@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_routing import are_unflagged_posts
+from engine.core.batch_routing import mark_open_amounts
 from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, Flag, Kind, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -26,8 +26,6 @@ _ALL_ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 _POST: Final = int(Kind.POST)
 _FLAGS_OFFSET: Final = 123
 _AMOUNT_TOP_OFFSET: Final = 63
-_SMALL_BATCH_ROWS_MAX: Final = 8
-"""Up to this many rows are checked one by one, which is faster than NumPy."""
 _STATED_FLAGS: Final = int(Flag.LINKED | Flag.FORCE | Flag.KEEP_REST | Flag.LATE | Flag.LIMIT_EXEMPT)
 """The flags that have no influence on the amount."""
 _STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int(Kind.REVERSE), int(Kind.ADJUST))
@@ -45,18 +43,8 @@ def has_open_amount(row: bytes) -> bool:
 
 def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:
     """Apply `has_open_amount` to each of `rows`, shape (n, 16). Return None if no amount is open."""
-    if len(rows) <= _SMALL_BATCH_ROWS_MAX:
-        marks = [has_open_amount(row.tobytes()) for row in rows]
-        return np.array(marks) if any(marks) else None
-    if are_unflagged_posts(rows):
-        return None
-    row_bytes = rows.view(np.uint8)
-    is_open: npt.NDArray[np.bool_] = (
-        _IS_OPEN_KIND[row_bytes[:, KIND_BYTE]]
-        | (row_bytes[:, _FLAGS_OFFSET] & _OPEN_FLAGS != 0)
-        | ((row_bytes[:, KIND_BYTE] != _POST) & (row_bytes[:, _AMOUNT_TOP_OFFSET] == 0xFF))
-    )
-    return is_open if is_open.any() else None
+    is_open = np.empty(len(rows), np.bool_)
+    return is_open if mark_open_amounts(rows, _IS_OPEN_KIND, _OPEN_FLAGS, is_open) else None
 
 
 def start_moved_amounts(

@@ -180,7 +180,7 @@ class Replica(ReplicaCore):
         own_texts = select_referenced_texts(rows, texts) if texts and not caller.texts else texts
         if own_texts:
             self.gate.require_texts(own_texts)
-        if self.recalls.needs_attention(rows):
+        if self.recalls.needs_attention(rows, are_local=True):
             submission = await self._in_doubt.post_on_buckets(rows, caller, deadline_s, own_texts)
             self.note_duplicates(count_duplicate_transfers(rows, submission.results))
             return submission

@@ -3,13 +3,13 @@
 A *local* transfer or chain has every side in one group. All others are cross-group transactions.
 """
 
-from itertools import pairwise
+from itertools import pairwise, starmap
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_routing import partition_unlinked
+from engine.core.batch_routing import find_cross_group_chains, partition_unlinked
 from engine.core.cross_group.plan import chain_starts
 from engine.core.formats.records import AMOUNT, AMOUNT_ALL, CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words, extract_kinds
 
@@ -50,20 +50,14 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     """
     if len(transfers) == 1:
         return _classify_single(sides)
-    starts = chain_starts(transfers)
-    if len(starts) == len(transfers):
-        local, cross_group, _ = partition_unlinked(sides)
-        return ClassifiedBatch(local, cross_group, [])
-    lowest, highest = np.minimum(sides[:, 0], sides[:, 1]), np.maximum(sides[:, 0], sides[:, 1])
-    leg_counts = np.diff(starts, append=len(transfers))
-    is_local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
-    is_cross_group = np.repeat(~is_local, leg_counts)
-    is_single = np.repeat(leg_counts == 1, leg_counts)
-    is_general = ~is_local & (leg_counts > 1)
-    general_chains = list(map(range, starts[is_general].tolist(), (starts + leg_counts)[is_general].tolist()))
-    return ClassifiedBatch(
-        _rows_by_group(lowest, ~is_cross_group), np.flatnonzero(is_cross_group & is_single), general_chains
-    )
+    bounds, other_rows = find_cross_group_chains(transfers, sides)
+    chains = list(starmap(range, bounds.tolist()))
+    if not len(other_rows):
+        return ClassifiedBatch({}, _NO_ROWS, chains)
+    local, cross_group, _ = partition_unlinked(sides[other_rows] if chains else sides)
+    if chains:
+        local, cross_group = {group: other_rows[rows] for group, rows in local.items()}, other_rows[cross_group]
+    return ClassifiedBatch(local, cross_group, chains)
 
 
 def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
@@ -103,15 +97,11 @@ def split_by_group_pair(rows: RowIndexes, sides: npt.NDArray[np.uint16]) -> list
 
 def find_balancing_rows(transfers: Words) -> RowIndexes:
     """Return the indexes of the balancing transfers, whose amount depends on an account's balance."""
-    if len(transfers) == 1 and not transfers.item(0, 15) & _BALANCING_BITS:
-        return _NO_ROWS
     return np.flatnonzero(transfers[:, LAST_WORD] & np.uint64(_BALANCING_BITS))
 
 
 def find_full_reversals(transfers: Words) -> RowIndexes:
     """Return the indexes of the transfers, shape (n, 16), that reverse all that is left of their original transfer."""
-    if len(transfers) == 1 and transfers.item(0, _AMOUNT_HIGH_WORD) != _AMOUNT_ALL_HIGH:
-        return _NO_ROWS
     rows = np.flatnonzero(transfers[:, _AMOUNT_HIGH_WORD] == np.uint64(_AMOUNT_ALL_HIGH))
     reversals: RowIndexes = rows[extract_kinds(transfers[rows, LAST_WORD]) == np.uint64(Kind.REVERSE)]
     return reversals
@@ -134,8 +124,6 @@ def confine_internal_accounts(transfers: Words, sides: npt.NDArray[np.uint16]) -
     Such an id has no home group by hash. In a cross-group step, a group could not distinguish the caller's transfer
     from one of the engine's own.
     """
-    if len(transfers) == 1 and _INTERNAL_ID not in (transfers.item(0, 2), transfers.item(0, 4)):
-        return sides
     is_internal = (transfers[:, DEBIT] == _INTERNAL) | (transfers[:, CREDIT] == _INTERNAL)
     if not is_internal.any():
         return sides
@@ -150,8 +138,3 @@ def _classify_single(sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
     """Classify a batch of one transfer, which is the most common batch in live traffic."""
     (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
     return ClassifiedBatch({debit: row}, _NO_ROWS, []) if debit == credit else ClassifiedBatch({}, row, [])
-
-
-def _rows_by_group(groups: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> dict[int, RowIndexes]:
-    rows = np.flatnonzero(chosen)
-    return {int(groups[group_rows[0]]): group_rows for group_rows in split_by_key(rows, groups[rows])}

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
-from engine.core.batch_routing import locate_plain_posts, partition_unlinked
+from engine.core.batch_routing import HAS_INTERNAL_ACCOUNT, HAS_OPEN_AMOUNT, locate_transfers, partition_unlinked
 from engine.core.cross_group.plan import (
     TransactionPlan,
     build_transaction,
@@ -103,10 +103,11 @@ class BatchDispatcher:
         self._state, self._recent = state, state.recent
         self.origin = build_origin(sent_as, deadline_s, texts)
         self.origin.is_bulk = len(transfers) > SMALL_CALL_ROWS_MAX
-        homes = locate_plain_posts(transfers, network.group_of_slot, network.hash_seed, network.placement_hash)
-        self._is_plain, self._variable_rows = homes is not None, _NO_ROWS
-        if homes is None:
-            homes = confine_internal_accounts(transfers, network.home_groups(transfers))
+        homes, traits = locate_transfers(transfers, network.group_of_slot, network.hash_seed, network.placement_hash)
+        self._is_plain, self._variable_rows = not traits, _NO_ROWS
+        if traits & HAS_INTERNAL_ACCOUNT:
+            homes = confine_internal_accounts(transfers, homes)
+        if traits & HAS_OPEN_AMOUNT and not network.splits.all_groups_recall:
             self._variable_rows = np.concatenate((find_balancing_rows(transfers), find_full_reversals(transfers)))
         routes_chains = network.chain_routing is ChainRouting.ON
         self.sides, by_map = network.splits.map.route_batch(transfers, homes, routes_chains=routes_chains)

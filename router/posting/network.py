@@ -9,10 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.config import LimitsConfig
+from engine.core.batch_routing import locate_transfers
 from engine.core.cross_group.move_legs import LimitedAccount
-from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import Words
-from engine.core.placement import compute_account_slots
 from engine.core.settings import LEGACY_HASH_VERSION, ChainRouting
 from engine.core.split.pools import AccountSide
 from engine.rpc.driver.lanes import Lanes
@@ -103,6 +102,8 @@ class SplitAccountServices(NamedTuple):
     """Raises `CallFailed` if one of the accounts is split, and one of their home groups cannot recall buckets yet."""
     read_flags: Callable[[Sequence[bytes], float], Awaitable[list[int]]]
     """Returns the flags of any accounts, including those for velocity limits. A missing account has none."""
+    all_groups_recall: bool = False
+    """Whether `require_recalls` is known to accept any accounts."""
 
 
 class GroupNetwork(NamedTuple):
@@ -126,12 +127,7 @@ class GroupNetwork(NamedTuple):
 
     def home_groups(self, transfers: Words) -> npt.NDArray[np.uint16]:
         """Return the home groups of each transfer's debit account and credit account, shape (n, 2)."""
-        if len(transfers) == 1:  # This shortcut takes a third of the time.
-            slots = (
-                compute_account_slots(transfers, word, self.hash_seed, self.placement_hash).item() for word in (2, 4)
-            )
-            return np.array([[self.group_of_slot[slot] for slot in slots]], np.uint16)
-        return locate_accounts(transfers, self.group_of_slot, self.hash_seed, self.placement_hash)
+        return locate_transfers(transfers, self.group_of_slot, self.hash_seed, self.placement_hash)[0]
 
 
 class BatchContext(NamedTuple):

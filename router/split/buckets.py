@@ -100,6 +100,7 @@ class BucketManager:
             self.read_limited_account,
             self.require_recalls,
             self.read_flags,
+            self._recalling_groups.issuperset(self._directory.clients),
         )
 
     # ---- The directory of split accounts ----

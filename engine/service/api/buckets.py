@@ -28,13 +28,14 @@ from engine.core.formats.records import (
     extract_kinds,
 )
 from engine.core.formats.records import Kind as RecordKind
-from engine.core.formats.words import LOW_16_MASK, SHIFT_32
+from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
 from engine.core.kernel.accounts import BUCKET
 from engine.core.kernel.open_transactions import PLAN
 from engine.core.kernel.reservations import REMAINING, ROWS
 from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.split.bucket_digests import compute_digests, find_sections, hash_buckets
+from engine.core.split.bucket_scan import names_remote_account
 from engine.core.split.buckets import (
     BUCKET_COPIED_FLAGS,
     BUCKET_STATE,
@@ -47,6 +48,7 @@ from engine.core.split.buckets import (
 )
 from engine.core.split.pools import UNDECIDED_UNKNOWN, AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.core.validation import faults_of
+from engine.core.value_counts import count_distinct_values
 from engine.peer.v1.peer_service_pb2 import MergeBucketsResponse, ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
@@ -61,13 +63,13 @@ from engine.rpc.faults import (
     with_item_index,
 )
 from engine.rpc.message_codec import ID_BYTES
-from engine.rpc.responses import BatchResponse
+from engine.rpc.responses import BatchResponse, Results
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.recall.peers import REPEAT_AFTER_S
 from engine.service.recall.recalls import UPGRADE_FAULT
 from engine.service.recall.turns import TURN_S_MAX
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller, Submission
+from engine.service.writing.submission import Caller, Submission, words_of_results
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.step_rows import read_row_steps
 from postingengine.amounts import uint128
@@ -433,6 +435,8 @@ def missing_buckets(ledger_state: LedgerState, rows: Words, *, is_shared: bool) 
     Unless the batch is shared by several callers, it also extends to all later transfers, to keep their order. Any
     thread may call this, because a bucket that is missed during its creation only causes a retry.
     """
+    if not names_remote_account(ledger_state.tables, rows):
+        return []
     is_missing = np.zeros(len(rows), np.bool_)
     for account_column in (2, 4):
         is_missing |= ledger_state.locate_accounts(rows[:, account_column : account_column + 2]) < -1
@@ -455,6 +459,8 @@ async def defer_cross_group_retries(
     time).
     """
     results = answered.results
+    if not _may_have_retries(results):
+        return answered
     is_deferred = results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
     if is_deferred.any():  # A chain with originals may be stored with move legs, which its retry does not have.
         is_deferred &= ~spread_over_chains(words, ~is_deferred) & (
@@ -475,6 +481,12 @@ async def defer_cross_group_retries(
         is_deferred[is_replayed] = read_row_steps(rows) == Step.DECIDE
     items = np.flatnonzero(spread_over_chains(words, is_deferred)).tolist()
     return redirect_items(answered, items, replica.identity.group)
+
+
+def _may_have_retries(results: Results) -> bool:
+    """Return whether a result has a flag or reports an id conflict."""
+    labels = count_distinct_values(words_of_results(results)[:, -1], LOW_32_MASK)
+    return any(label >> 16 or is_conflict(label) for label, _ in labels)
 
 
 def redirect_items(response: BatchResponse, items: list[int], group: int) -> BatchResponse:

@@ -15,6 +15,7 @@ from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, FOLLOWED, ID,
 from engine.core.kernel.accounts import BUCKET
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import ChainRouting, list_slot_owners
+from engine.core.split.bucket_scan import has_dependent_between_buckets
 from engine.rpc.checks import spread_over_chains
 from engine.service.api.callers import get_chain_routing
 from engine.service.api.lookups import run_lookup
@@ -31,9 +32,11 @@ async def find_items_to_search(replica: Replica, rows: Words, caller: Caller, de
 
     `rows` holds local transfers, shape (n, 16). Raises `CallFailed` or `MustWait`.
     """
-    if get_chain_routing(replica) is ChainRouting.OFF or not (is_dependent := _mask_dependents(rows)).any():
+    ledger_state = replica.machine.ledger_state
+    if get_chain_routing(replica) is ChainRouting.OFF or not has_dependent_between_buckets(ledger_state.tables, rows):
         return []
-    is_searched = is_dependent & _mask_buckets(replica.machine.ledger_state, rows).all(axis=1)
+    is_dependent = _mask_dependents(rows)
+    is_searched = is_dependent & _mask_buckets(ledger_state, rows).all(axis=1)
     if not len(dependents := rows[is_searched]):
         return []
     job = partial(_mask_unknown, replica.machine.loader, dependents, rows[~is_dependent, ID : ID + 2])

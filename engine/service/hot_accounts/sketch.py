@@ -253,7 +253,7 @@ class HeavyHitterSketch:
         used_counters, offset = self._counters[: int(self._totals[_COUNT])], int(self._totals[_OFFSET])
         entries = used_counters[:, _DEBITS] + used_counters[:, _CREDITS]
         order = np.lexsort((used_counters[:, 1], used_counters[:, 0], ~entries))[:accounts_max]
-        return tuple(_build_activity(used_counters[row], offset) for row in order)
+        return tuple(_build_activity(counter, offset) for counter in used_counters[order].tolist())
 
     def clear(self) -> None:
         """Reset all counts."""
@@ -261,11 +261,10 @@ class HeavyHitterSketch:
         self._totals[:] = 0
 
 
-def _build_activity(counter: npt.NDArray[np.uint64], offset: int) -> AccountActivity:
-    weight, debits, credits, cross_group_entries = (
-        int(counter[word]) for word in (_WEIGHT, _DEBITS, _CREDITS, _CROSS_GROUP_ENTRIES)
-    )
+def _build_activity(counter: list[int], offset: int) -> AccountActivity:
+    weight, debits, credits = counter[_WEIGHT], counter[_DEBITS], counter[_CREDITS]
     # The weight that purges subtracted while the account was tracked is still in its debits and credits. The rest of
     # the offset bounds the entries that were lost when it was dropped earlier.
     missed_max = weight + offset - (debits + credits)
-    return AccountActivity(counter[:2].tobytes(), debits, credits, cross_group_entries, missed_max)
+    account = (counter[0] | counter[1] << 64).to_bytes(16, "little")
+    return AccountActivity(account, debits, credits, counter[_CROSS_GROUP_ENTRIES], missed_max)

@@ -10,6 +10,7 @@ import numpy as np
 
 from engine.core.bounds import RECALL_ACCOUNTS_MAX
 from engine.core.formats.records import FLAGS_SHIFT, LAST_WORD, AccountFlag, Flag, Kind, Words
+from engine.core.split.bucket_scan import may_balance_or_force_bucket
 from engine.core.split.buckets import mask_debts
 from engine.core.split.marks import decode_marks
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
@@ -86,12 +87,14 @@ class Recalls:
         """Return whether this group may log account marks and pause its buckets."""
         return self._replica.gate.allows(LEVEL_7)
 
-    def needs_attention(self, rows: Words) -> bool:
+    def needs_attention(self, rows: Words, *, are_local: bool = False) -> bool:
         """Return whether a call's rows, shape (n, 16), may need more than the ordinary write path. This is cheap."""
         if not self.buckets.has_buckets or self.rounds is None:
             return False
         if self.turns.seals or self.turns.debts or self.is_taking_over:
             return True
+        if are_local and not may_balance_or_force_bucket(self._replica.machine.ledger_state.tables, rows):
+            return False
         first_word = rows.item(0, LAST_WORD)
         all_bits = first_word if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
         return bool(all_bits & _UNUSUAL_BITS) or first_word & _KIND_BITS == _UPDATE_BITS

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from engine.core.batch_routing import AccountPairLocator, are_unflagged_posts, locate_plain_posts, partition_unlinked
+from engine.core.batch_routing import AccountPairLocator, are_unflagged_posts, locate_transfers, partition_unlinked
 from engine.core.bounds import GROUPS_MAX, SLOTS
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
@@ -23,8 +23,8 @@ def draw_posts() -> Words:
 def test_fast_group_lookup_for_simple_transfers_matches_the_general_lookup(version: int) -> None:
     rows = draw_posts()
     rows.flags.writeable = False
-    homes = locate_plain_posts(rows, GROUP_OF_SLOT, SEED, version)
-    assert homes is not None and homes.tolist() == locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
+    homes, traits = locate_transfers(rows, GROUP_OF_SLOT, SEED, version)
+    assert not traits and homes.tolist() == locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
 
 
 @pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, LEGACY_HASH_VERSION + 1])
@@ -49,7 +49,7 @@ def test_group_lookup_for_one_account_pair_matches_the_batch_lookup(version: int
 def test_fast_group_lookup_declines_a_batch_that_has_any_non_simple_transfer(word: int, value: int) -> None:
     rows = draw_posts()
     rows[-1, word] = int(value)
-    assert locate_plain_posts(rows, GROUP_OF_SLOT, SEED, LEGACY_HASH_VERSION) is None
+    assert locate_transfers(rows, GROUP_OF_SLOT, SEED, LEGACY_HASH_VERSION)[1]
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 300])
