@@ -9,7 +9,7 @@ from engine.storage.ids.index import BatchLookup, LaterSteps
 from engine.storage.journal.block import (
     BlockBuffer,
     encode_block,
-    encode_single_row_block,
+    encode_small_block,
 )
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import JournalHead
@@ -79,16 +79,23 @@ class JournalWriter:
             self._report(rows)
         self._advance(PackedBlock(position, log_index, data, settled_ranges), term, len(rows), digest)
 
-    def append_single_row(
-        self, log_index: int, term: int, time_ns: int, preamble: bytes, row: bytes, extra: bytes = b""
+    def append_small(
+        self,
+        log_index: int,
+        term: int,
+        time_ns: int,
+        preamble: bytes,
+        rows: bytes,
+        extra: bytes = b"",
+        settled_ranges: Words | None = None,
     ) -> None:
-        """Do the work of `append` for one transfer whose id the caller indexes."""
+        """Do the work of `append` for packed transfers that moved their requested amounts, except for indexing them."""
         _, _, position, previous_hash = self.head
-        data, digest = encode_single_row_block(preamble, row, log_index, term, time_ns, position, previous_hash, extra)
-        self._advance(PackedBlock(position, log_index, data), term, 1, digest)
-        self._unreported_rows += row
+        data, digest = encode_small_block(preamble, rows, log_index, term, time_ns, position, previous_hash, extra)
+        self._advance(PackedBlock(position, log_index, data, settled_ranges), term, len(rows) // RECORD_BYTES, digest)
+        self._unreported_rows += rows
         if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX or not self._has_reported:
-            self.report_rows()
+            self._report_collected()
 
     def append_replayed(self, span: BlockSpan) -> None:
         """Append verified blocks of another replica, and index their ids. No rows may be unreported."""
@@ -103,8 +110,11 @@ class JournalWriter:
     def report_rows(self) -> None:
         """Pass the collected rows to the observers."""
         if self._unreported_rows:
-            rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()
-            self._report(rows)
+            self._report_collected()
+
+    def _report_collected(self) -> None:
+        rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()
+        self._report(rows)
 
     def _collect_rows(self, packed_rows: bytes) -> None:
         self._unreported_rows += packed_rows

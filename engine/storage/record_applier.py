@@ -17,7 +17,7 @@ from engine.core.apply.steps import (
     apply_staged_steps,
     find_retried_positions,
 )
-from engine.core.batch_io import StepBatchResult
+from engine.core.batch_io import BatchResult, StepBatchResult
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepsDecodeError
@@ -37,7 +37,7 @@ from engine.core.formats.log_record import (
 from engine.core.formats.records import Words
 from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.outcomes import ResultFlag
-from engine.core.runs.apply import apply_run_record
+from engine.core.runs.apply import AppliedRuns, apply_run_record
 from engine.core.runs.request import is_run_payload
 from engine.core.runs.results import RunResults
 from engine.core.settings import decode_settings
@@ -48,7 +48,8 @@ from engine.storage.batch_loader import BatchLoader
 from engine.storage.cold.records import ReleaseCopies, decode_cold_change
 from engine.storage.cross_group.run_loader import list_commit_rows, load_runs
 from engine.storage.cross_group.stored_responses import StoredStateResponder
-from engine.storage.ids.index import is_entire_batch, select_later_steps
+from engine.storage.ids.index import BatchLookup, is_entire_batch, select_later_steps
+from engine.storage.journal.block import BlockBuffer
 from engine.storage.journal_writer import JournalWriter, PendingBlock
 from engine.storage.record_loader import (
     LoadedEvents,
@@ -153,23 +154,50 @@ class RecordApplier:
         if record.version >= MARK_RULES:
             staged = attach_marks(self._ledger_state, staged, read_encoded_marks(record.preamble))
         result = apply_staged_batch(self._ledger_state, staged, record.timestamp_ns, record.version)
+        return self.finish_events(log_index, term, record, result, buffer, lookup, was_preloaded=was_preloaded)
+
+    def finish_events(
+        self,
+        log_index: int,
+        term: int,
+        record: LogRecord,
+        result: BatchResult,
+        buffer: BlockBuffer | None = None,
+        lookup: BatchLookup | None = None,
+        *,
+        was_preloaded: bool = False,
+    ) -> Results:
+        """Do the rest of `apply` after the kernel has run on transfers and account commands."""
         extra = record.extra and apply_tagged_settings(self._ledger_state, self._store.account_metadata, record, result)
         self.pending_block = PendingBlock(
             log_index, term, record.preamble, extra, result, buffer, None, lookup, was_preloaded
         )
-        if not is_entire_batch(result.rows, lookup) and len(
-            retries := (result.results["flags"] & _REPLAYED).nonzero()[0]
-        ):
+        may_have_retries = lookup is None or not is_entire_batch(result.rows, lookup)
+        if may_have_retries and len(retries := (result.results["flags"] & _REPLAYED).nonzero()[0]):
             self._report_retries(result.results["position"][retries], log_index)
         return result.results
 
     def _apply_steps(
         self, log_index: int, term: int, loaded: LoadedSteps, responds: bool, *, was_preloaded: bool = False
     ) -> StepResponses:
-        record, buffer, lookup, kinds, staged = loaded
+        record, staged = loaded.record, loaded.kernel_input
         if record.version >= MARK_RULES:
             staged = attach_marks(self._ledger_state, staged, read_encoded_marks(record.preamble))
         result = apply_staged_steps(self._ledger_state, staged, record.timestamp_ns, record.version)
+        return self.finish_steps(log_index, term, loaded, result, responds, was_preloaded=was_preloaded)
+
+    def finish_steps(
+        self,
+        log_index: int,
+        term: int,
+        loaded: LoadedSteps,
+        result: StepBatchResult,
+        responds: bool,
+        *,
+        was_preloaded: bool = False,
+    ) -> StepResponses:
+        """Do the rest of `apply` after the kernel has run on ordinary steps."""
+        record, buffer, lookup, kinds, staged = loaded
         steps, later_steps, have_all_changed = staged.steps.steps, None, 0 not in result.changed.tobytes()
         if loaded.has_later_steps and (lookup is None or not is_entire_batch(result.rows, lookup)):
             later_steps = select_later_steps(
@@ -179,13 +207,13 @@ class RecordApplier:
             log_index, term, record.preamble, result.extra, result, buffer, later_steps, lookup, was_preloaded
         )
         if responds and (not have_all_changed or _EXPIRE in kinds):
-            return self.complete_responses(block, result, steps, record.rows, kinds)
+            return self._complete_responses(block, result, steps, record.rows, kinds)
         self.pending_block = block
         if not have_all_changed and len(positions := find_retried_positions(staged)):
             self._report_retries(positions, log_index)
         return result.responses
 
-    def complete_responses(
+    def _complete_responses(
         self,
         block: PendingBlock,
         result: StepBatchResult,
@@ -204,10 +232,23 @@ class RecordApplier:
             self._loader, self._store.journal, record, self._ledger_state.group
         )
         applied = apply_run_record(self._ledger_state, request, buffer.rows, stored_rows, record.timestamp_ns)
+        return self.finish_runs(log_index, term, record.preamble, applied, buffer, lookup)
+
+    def finish_runs(
+        self,
+        log_index: int,
+        term: int,
+        preamble: bytes,
+        applied: AppliedRuns,
+        buffer: BlockBuffer | None = None,
+        lookup: BatchLookup | None = None,
+    ) -> RunResults:
+        """Do the rest of `apply` after the kernel has run on runs and settlements."""
         rows, end = applied.batch.rows, self._ledger_state.next_position
-        preamble = renumber_caller_rows(record.preamble, end - applied.results.first_position, applied.is_skipped)
+        preamble = renumber_caller_rows(preamble, end - applied.results.first_position, applied.is_skipped)
         ranges = applied.settled_ranges if len(applied.settled_ranges) else None
-        commits = None if ranges is None or is_entire_batch(rows, lookup) else list_commit_rows(rows, end)
+        has_keys = lookup is not None and is_entire_batch(rows, lookup)
+        commits = None if ranges is None or has_keys else list_commit_rows(rows, end)
         self.pending_block = PendingBlock(
             log_index, term, preamble, applied.extra, applied.batch, buffer, commits, lookup, False, ranges
         )

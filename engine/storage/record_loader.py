@@ -12,7 +12,7 @@ from engine.core.apply.batch import (
     stage_batch,
 )
 from engine.core.apply.steps import StagedSteps, stage_steps
-from engine.core.cross_group.step_record import StepRecord, decode_steps
+from engine.core.cross_group.step_record import COMPACT_VERSIONS, StepRecord, decode_steps
 from engine.core.cross_group.step_summary import StepSummary, summarize_steps
 from engine.core.formats.log_record import (
     LogRecord,
@@ -41,7 +41,7 @@ class LoadedSteps(NamedTuple):
     """A log record of two-phase commit steps and the stored transfers that it refers to, ready for the kernel."""
 
     record: LogRecord
-    buffer: BlockBuffer
+    buffer: BlockBuffer | None
     lookup: BatchLookup | None
     """The id index lookup to reuse when the log record's transfer ids are indexed, or None to index them from
     scratch.
@@ -107,8 +107,10 @@ def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogR
     Returns None unless the record uses the compact format and every step starts a transaction in this group. Steps that
     end a prepared transaction are not worth preloading, because no caller waits for them. Raises `StepsDecodeError`.
     """
+    if record.extra and record.extra[0] not in COMPACT_VERSIONS:
+        return None
     buffer, steps, summary = _read_steps(record)
-    if not steps.compact or not summary.kinds <= FIRST_STEPS:
+    if not summary.kinds <= FIRST_STEPS:
         return None
     lookup = ids.find(buffer.rows)
     kernel_input = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup, steps), summary)

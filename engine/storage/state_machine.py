@@ -9,8 +9,8 @@ To cut the latency of a small record, `prepare` may load it before it is committ
 halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call. For a record
 with a single new transfer, `begin_apply_single` and `finish_apply_single` do the same at a fraction of the cost.
 
-This module orders those calls. `RecordApplier` runs the kernel, `JournalWriter` appends the blocks, and `Saver` writes
-them to disk.
+This module orders those calls. `SmallRecordApplier` or `RecordApplier` runs the kernel, `JournalWriter` appends the
+blocks, and `Saver` writes them to disk.
 """
 
 from collections.abc import Callable, Iterable
@@ -23,15 +23,10 @@ import numpy.typing as npt
 from engine.core.apply.batch import (
     NO_RESULTS,
 )
-from engine.core.apply.single_step import PAYLOAD_BYTES, TAIL_BYTES
-from engine.core.apply.steps import build_step_result
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import (
     StepResponses,
-)
-from engine.core.formats.log_record import (
-    decode_log_record,
 )
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
@@ -41,11 +36,11 @@ from engine.storage.block_replay import replay_span
 from engine.storage.copied_blocks import add_copied_payloads, verify_copied_blocks
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
 from engine.storage.journal.journal import JournalHead, StoreOrigin
-from engine.storage.journal.step_rows import FIRST_STEPS
 from engine.storage.journal_writer import UNREPORTED_BYTES_MAX, JournalWriter, PendingBlock
 from engine.storage.record_applier import RecordApplier, Results, RetryObserver
 from engine.storage.saver import Saver
-from engine.storage.single_transfer import SingleStepLoader, SingleTransferLoader
+from engine.storage.single_transfer import SingleTransferLoader
+from engine.storage.small_records import SmallRecordApplier
 from engine.storage.store import Store, StoreSpace
 from engine.storage.stored_state import StoredState
 
@@ -90,12 +85,10 @@ class StateMachine:
         self.loader = BatchLoader(self.ledger_state, self._ids, self._store.journal)
         self.ledger_state.restore_locks(self.loader.transaction_states.prepared_state_at)
         self._single = SingleTransferLoader(self.ledger_state, self.loader)
-        self._single_step = SingleStepLoader(self.ledger_state, self.loader)
-        self._pending_step: tuple[int, int, bytes] | None = None
-        """The log index, term and journal row of a single step that has no journal block yet."""
         self._single_head: JournalHead | None = None
         """The end of the journal when `prepare` loaded a single record, which is stale after the journal advances."""
         self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
+        self._small = SmallRecordApplier(state, self._writer, self._records)
         self.responder = self._records.responder
         self.open_queries = OpenTransactionQueries(
             self.ledger_state, self.loader.transaction_states, self._store.journal
@@ -156,7 +149,7 @@ class StateMachine:
         Call `finish_apply_single` next. Returns None, having applied nothing, if the record needs `begin_apply`.
         """
         single = self._single
-        if log_index <= self._writer.head.log_index or self._failed or record is self._single_step.record:
+        if log_index <= self._writer.head.log_index or self._failed or record is self._small.record:
             return None
         if (single.record is not record or self._single_head is not self._writer.head) and (
             self._records.has_preloaded(record) or not single.load(record)
@@ -179,51 +172,23 @@ class StateMachine:
         if isinstance(row, bytes):
             position = self._writer.head.next_position
             self._ids.add_single(single.batch.work.batch, position, single.keys, is_dependent=single.is_dependent)
-            self._writer.append_single_row(
-                log_index, term, single.batch.time_ns, bytes(single.record[:-RECORD_BYTES]), row
-            )
+            self._writer.append_small(log_index, term, single.batch.time_ns, bytes(single.record[:-RECORD_BYTES]), row)
         else:
             self._writer.append(PendingBlock(log_index, term, bytes(single.record[:-RECORD_BYTES]), b"", row))
         self._failed = False
         self._continue_upkeep()
 
-    def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
-        """Do the work of `begin_apply` for a record with the first step of one new transfer, and return its response.
-
-        Call `finish_apply` next. Returns None, having applied nothing, for any other record.
-        """
-        if log_index <= self._writer.head.log_index or self._failed:
+    def begin_apply_small(
+        self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True
+    ) -> Results | None:
+        """Do the work of `begin_apply` for a record that `SmallRecordApplier` accepts, or else return None."""
+        small = self._small
+        if log_index <= self._writer.head.log_index or self._failed or not small.load(record):
             return None
         self._failed = True
-        responses = self._apply_single_step(log_index, term, record)
-        self._failed = self._pending_step is not None
-        return responses
-
-    def _apply_single_step(self, log_index: int, term: int, data: bytes | memoryview) -> StepResponses | None:
-        """Apply the first step of a single cross-group transfer, or return None if the record must go as a batch."""
-        single = self._single_step
-        if (single.record is not data or self._single_head is not self._writer.head) and (
-            self._records.has_preloaded(data) or not single.load(data)
-        ):
-            return None
-        self._single_head = None
-        if not single.batch.apply(single.timestamp_ns):
-            return None
-        if (row := single.batch.finish(single.packed_response)) is not None:
-            self._pending_step = log_index, term, row
-            return single.responses
-        self._single_step = SingleStepLoader(self.ledger_state, self.loader)  # The results below keep the old arrays.
-        record = decode_log_record(data)
-        staged = single.batch.to_staged_steps(record.extra)
-        result = build_step_result(self.ledger_state, staged, single.batch.stored_count, staged.steps.rows[:0])
-        pending_block = PendingBlock(log_index, term, record.preamble, result.extra, result)
-        return self._records.complete_responses(pending_block, result, staged.steps.steps, record.rows, FIRST_STEPS)
-
-    def _append_single_step(self, log_index: int, term: int, row: bytes) -> None:
-        single = self._single_step
-        self._ids.add_single(single.batch.work.batch, self._writer.head.next_position, single.keys, is_dependent=False)
-        preamble, payload = bytes(single.record[:-TAIL_BYTES]), bytes(single.record[-PAYLOAD_BYTES:])
-        self._writer.append_single_row(log_index, term, single.batch.time_ns, preamble, row, payload)
+        results = small.apply(log_index, term, responds)
+        self._failed = small.has_pending_block or self._records.pending_block is not None
+        return results
 
     def report_rows(self) -> None:
         """Pass the rows of recent small records to the `on_rows` callbacks. Call this before reading their state."""
@@ -265,12 +230,11 @@ class StateMachine:
         The ledger state does not change. `begin_apply` uses the preloaded data only if it receives the same `record`
         object and nothing was applied in between. Raises `EngineStopped`.
         """
-        self._single_step.record = b""
-        if not self._failed and (self._single.load(record) or self._single_step.load(record)):
-            self._single_head = self._writer.head
-            return
         self._require_not_failed()
-        self._records.preload(record)
+        if self._single.load(record):
+            self._single_head = self._writer.head
+        elif not self._small.load(record):
+            self._records.preload(record)
 
     def begin_apply(self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True) -> Results:
         """Apply a committed log record to the ledger state and return its responses, as the first half of `apply`.
@@ -281,9 +245,8 @@ class StateMachine:
         if log_index <= self._writer.head.log_index:
             return NO_RESULTS
         self._require_not_failed()
-        is_single = len(record) <= SINGLE_REQUEST_BYTES_MAX
-        if is_single and (responses := self.begin_apply_step(log_index, term, record)) is not None:
-            return responses
+        if (small_results := self.begin_apply_small(log_index, term, record, responds=responds)) is not None:
+            return small_results
         self._failed = True
         if (
             len(record) >= UNREPORTED_BYTES_MAX
@@ -302,9 +265,8 @@ class StateMachine:
         if pending_block is not None:
             self._writer.append(pending_block)
             self._failed = False
-        elif self._pending_step is not None:
-            pending_step, self._pending_step = self._pending_step, None
-            self._append_single_step(*pending_step)
+        elif self._small.has_pending_block:
+            self._small.append_block()
             self._failed = False
         self._continue_upkeep()
 

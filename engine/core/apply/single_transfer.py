@@ -43,7 +43,7 @@ _ALIGNMENT: Final = 8
 _apply_batch: Final = skip_type_checks(apply_batch)
 
 
-def share_one_buffer(templates: Sequence[npt.NDArray[Any]]) -> tuple[bytearray, list[npt.NDArray[Any]]]:
+def _share_one_buffer(templates: Sequence[npt.NDArray[Any]]) -> tuple[bytearray, list[npt.NDArray[Any]]]:
     """Copy arrays into one new buffer, in order and aligned, and return the buffer and the copies."""
     sizes = [-(-template.nbytes // _ALIGNMENT) * _ALIGNMENT for template in templates]
     memory, arrays = bytearray(sum(sizes)), list[npt.NDArray[Any]]()
@@ -79,7 +79,7 @@ class SingleTransferBatch:
         """Allocate the arrays. `preloaded_rows` gives the shapes and initial values of the preloaded arrays."""
         template = allocate_work_arrays(np.zeros((1, RECORD_WORDS), np.uint64), preloaded_rows, 1)
         template.counts[RULES_VERSION] = FORMAT_VERSION
-        self._memory, arrays = share_one_buffer(template)
+        self._memory, arrays = _share_one_buffer(template)
         self.work = WorkArrays._make(arrays)
         self._initial_bytes = bytes(self._memory[RECORD_BYTES:])
         self._row: memoryview = self.work.batch[0].data

@@ -170,11 +170,12 @@ def _is_canonical(payload: bytes) -> bool:
     version, zero, run_count, *_ = PAYLOAD_HEADER.unpack_from(payload)
     # `read_runs` would hide a nonzero value in the field that version 2 reserves, so the runs are read as they are.
     runs = read_words(payload, RUN_WORDS, run_count, PAYLOAD_HEADER.size)
-    return not zero and _are_canonical_runs(runs, version == TIME_INCREMENT_VERSION)
+    return not zero and are_canonical_runs(runs, version == TIME_INCREMENT_VERSION)
 
 
 @cached_jit(types.boolean(_READ_ONLY_WORDS, types.boolean))
-def _are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
+def are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
+    """Return whether `encode_steps` would produce these runs, in a format version with or without increments."""
     has_increments = False
     for index in range(len(runs)):
         length, increment_ns = runs[index, 0] & LOW_32_MASK, runs[index, 1] >> _INCREMENT_SHIFT

@@ -224,8 +224,7 @@ class LogRecord(NamedTuple):
         """
         if self.version < CALL_ORDER_RULES:
             return NO_ORDERED_RANGES
-        table = self.preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(self.preamble)[5] * CALLER.size]
-        ranges = [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags]
+        ranges = list_ordered_ranges(self.preamble)
         return np.array(ranges, np.uint64) if ranges else NO_ORDERED_RANGES
 
 
@@ -380,6 +379,12 @@ def read_record_kind(preamble: bytes | memoryview) -> RecordKind:
 def read_format_version(preamble: bytes | memoryview) -> int:
     """Return the format version of a log record, read from its encoded header."""
     return int(HEADER.unpack_from(preamble)[1])
+
+
+def list_ordered_ranges(preamble: bytes) -> list[tuple[int, int, int]]:
+    """Return the first row, the row count and the flags of each caller that has flags."""
+    table = preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(preamble)[5] * CALLER.size]
+    return [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags]
 
 
 def read_encoded_marks(preamble: bytes) -> bytes:

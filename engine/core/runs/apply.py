@@ -23,7 +23,7 @@ from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import STEP
 from engine.core.formats.log_record import RUN_RULES
 from engine.core.formats.records import Words
-from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, INCONSISTENT
+from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, INCONSISTENT, RECORD_TIME, WorkArrays
 from engine.core.kernel.step_payload import RUN_WORDS
 from engine.core.ledger_state import LedgerState
 from engine.core.runs.kernel import apply_runs, apply_settlements
@@ -49,6 +49,20 @@ class AppliedRuns(NamedTuple):
     """For each transfer of the runs and then of the settlements, whether it left no row. None if all left one."""
     settled_ranges: Words
     """The (first position, count) of the RESERVE rows that the last journal rows commit, shape (k, 2)."""
+
+
+class RunArrays(NamedTuple):
+    """The kernel's additional arrays for up to `n` transfers of runs and settlements."""
+
+    step_entry: Words
+    is_skipped: npt.NDArray[np.bool_]
+    stored_runs: Words
+
+
+def allocate_run_arrays(row_count: int) -> RunArrays:
+    """Allocate arrays that any number of records may use one after the other."""
+    step_entry = np.zeros((1, STEP.itemsize // 8), np.uint64)
+    return RunArrays(step_entry, np.empty(row_count, np.bool_), np.empty((row_count, RUN_WORDS), np.uint64))
 
 
 def list_settled_ranges(settlements: Words) -> Words:
@@ -77,33 +91,54 @@ def apply_run_record(
     holds the stored rows of the runs' ids. Raises `EngineStopped(APPLY_FAILED)` if a journal row contradicts its open
     transaction.
     """
-    row_count = len(request.rows)
-    work = allocate_work_arrays(batch, preloaded_rows, 0)
+    work, arrays = allocate_work_arrays(batch, preloaded_rows, 0), allocate_run_arrays(len(batch))
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
     start_batch(ledger_state, work, time_ns, len(expiry_rows), RUN_RULES)
-    is_skipped, stored_runs = np.empty(len(batch), np.bool_), np.empty((len(batch), RUN_WORDS), np.uint64)
+    sizes = execute_runs(ledger_state, request, work, arrays)
+    require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    return build_run_result(ledger_state, request, work, arrays, sizes, expiry_rows)
+
+
+def execute_runs(
+    ledger_state: LedgerState, request: RunRequest, work: WorkArrays, arrays: RunArrays
+) -> tuple[int, int, int]:
+    """Run the kernel, and return the numbers of accepted transfers, of all journal rows, and of stored runs."""
+    (step_entry, is_skipped, stored_runs), row_count = arrays, len(request.rows)
     accepted_count = run_count = 0
     if row_count:
         ledger_state.ensure_capacity(0, 0, row_count)
-        step_entry = np.zeros((1, STEP.itemsize // 8), np.uint64)
         accepted_count, run_count = _apply_runs(
             ledger_state.tables, work, request.runs, step_entry, is_skipped, stored_runs
         )
-    stored_count, settled_ranges = accepted_count, list_settled_ranges(request.settlements)
-    if len(batch) > row_count:
+    stored_count = accepted_count
+    if len(request.settlements):
         stored_count, run_count = _apply_settlements(
             ledger_state.tables, work, request.settlements, row_count, stored_count, run_count, is_skipped, stored_runs
         )
-        require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
-        if stored_count - accepted_count < len(batch) - row_count:
-            settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
+    return accepted_count, stored_count, run_count
+
+
+def build_run_result(
+    ledger_state: LedgerState,
+    request: RunRequest,
+    work: WorkArrays,
+    arrays: RunArrays,
+    sizes: tuple[int, int, int],
+    expiry_rows: Words,
+) -> AppliedRuns:
+    """Advance the journal position after `execute_runs` has returned `sizes`, and collect the record's effects."""
+    (accepted_count, stored_count, run_count), batch, row_count = sizes, work.batch, len(request.rows)
+    is_skipped, time_ns = arrays.is_skipped[: len(batch)], work.counts.item(RECORD_TIME)
+    settled_ranges = list_settled_ranges(request.settlements)
+    if stored_count - accepted_count < len(batch) - row_count:
+        settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
     rows = np.concatenate((expiry_rows, batch[:stored_count])) if len(expiry_rows) else batch[:stored_count]
     advance_position(ledger_state, rows, time_ns, RUN_RULES)
     skipped = NONE_SKIPPED if accepted_count == row_count else is_skipped[:row_count].nonzero()[0]
     return AppliedRuns(
         BatchResult(rows, *NO_REQUESTED_AMOUNTS, NO_RESULTS, time_ns),
-        encode_runs(stored_runs[:run_count], stored_count) if stored_count else b"",
+        encode_runs(arrays.stored_runs[:run_count], stored_count) if stored_count else b"",
         RunResults(work.counts.item(FIRST_POSITION), work.counts.item(FIRST_TIMESTAMP), skipped),
         None if stored_count == len(batch) else is_skipped,
         settled_ranges,

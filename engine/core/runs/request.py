@@ -56,6 +56,7 @@ NO_SETTLEMENTS: Final[Words] = np.empty((0, SETTLEMENT_WORDS), np.uint64)
 _VERSION_BYTES: Final = RUNS_VERSION.to_bytes(2, "little")
 _STEP_OFFSET: Final = 4
 """The offset of the `Step` in the bytes of a run."""
+_DECIDE: Final = int(Step.DECIDE)
 _GROUPS: Final = np.uint64(GROUPS_MAX)
 _TIME_LIMIT: Final = np.uint64(1 << 63)
 _KIND_AND_SPECIAL_FLAGS: Final = np.uint64(
@@ -78,7 +79,7 @@ class RunRequest(NamedTuple):
     @property
     def settled_count(self) -> int:
         """The number of transfers that the settlements cover."""
-        return sum(word & 0xFFFF_FFFF for word in self.settlements[:, SETTLEMENT_COUNT].tolist())
+        return sum(memoryview(self.settlements.tobytes()).cast("I")[2 * SETTLEMENT_COUNT :: 2 * SETTLEMENT_WORDS])
 
     @property
     def encoded_bytes(self) -> int:
@@ -88,7 +89,7 @@ class RunRequest(NamedTuple):
     @property
     def step_kinds(self) -> frozenset[int]:
         """The `Step` values of the runs, and COMMIT if there are settlements."""
-        kinds = [first_word >> 32 & 0xFF for first_word in self.runs[:, 0].tolist()]
+        kinds = self.runs.tobytes()[_STEP_OFFSET :: 8 * RUN_WORDS]
         return frozenset((*kinds, Step.COMMIT) if len(self.settlements) else kinds)
 
     @property
@@ -105,15 +106,13 @@ class RunRequest(NamedTuple):
         runs[:, 0] = runs[:, 0] & ~LOW_32_MASK | counts.astype(np.uint64)
         return RunRequest(self.rows[is_kept], runs, self.settlements)
 
-    def read_remote_times(self) -> npt.NDArray[np.uint64]:
+    def list_remote_times(self) -> list[int]:
         """Return the other groups' timestamps in this request, which the time of its log record must not precede."""
         # A request has so few runs that array operations would take longer than these loops.
-        prepared_ns = [run[RUN_TIME] for run in self.runs.tolist() if run[0] >> 32 & 0xFF == Step.DECIDE]
-        decided_ns = [
-            settlement[SETTLEMENT_DECIDED_NS] + (settlement[SETTLEMENT_COUNT] & 0xFFFF_FFFF) - 1
-            for settlement in self.settlements.tolist()
-        ]
-        return np.array(prepared_ns + decided_ns, np.uint64)
+        times_ns = [run[RUN_TIME] for run in self.runs.tolist() if run[0] >> 32 & 0xFF == _DECIDE]
+        for settlement in self.settlements.tolist():
+            times_ns.append(settlement[SETTLEMENT_DECIDED_NS] + (settlement[SETTLEMENT_COUNT] & 0xFFFF_FFFF) - 1)
+        return times_ns
 
 
 def is_run_payload(payload: bytes | memoryview) -> bool:
@@ -134,6 +133,17 @@ def encode_runs(runs: Words, row_count: int, settlements: Words = NO_SETTLEMENTS
     return b"".join((header, runs.tobytes(), settlements.tobytes()))
 
 
+def encode_requests(requests: Sequence[RunRequest]) -> bytes:
+    """Encode the payload of several requests to one group, whose rows follow one another."""
+    runs, settlements, row_count = bytearray(), bytearray(), 0
+    for request in requests:
+        runs += request.runs.tobytes()
+        settlements += request.settlements.tobytes()
+        row_count += len(request.rows)
+    counts = len(runs) // (8 * RUN_WORDS), row_count, len(settlements) // (8 * SETTLEMENT_WORDS)
+    return PAYLOAD_HEADER.pack(RUNS_VERSION, 0, *counts) + runs + settlements
+
+
 def decode_runs(rows: Words, payload: bytes | memoryview) -> RunRequest:
     """Decode a payload into array views. Only its length is checked. Raises `StepsDecodeError`."""
     if len(payload) < PAYLOAD_HEADER.size:
@@ -150,19 +160,11 @@ def decode_runs(rows: Words, payload: bytes | memoryview) -> RunRequest:
         )
     return RunRequest(
         rows,
-        read_words(payload, RUN_WORDS, run_count, PAYLOAD_HEADER.size),
-        read_words(payload, SETTLEMENT_WORDS, settlement_count, settlements_offset),
+        read_words(payload, RUN_WORDS, run_count, PAYLOAD_HEADER.size) if run_count else NO_RUNS,
+        read_words(payload, SETTLEMENT_WORDS, settlement_count, settlements_offset)
+        if settlement_count
+        else NO_SETTLEMENTS,
     )
-
-
-def join_requests(requests: Sequence[RunRequest]) -> RunRequest:
-    """Concatenate the runs and settlements of several requests to one group."""
-    return RunRequest._make(_join(arrays) for arrays in zip(*requests, strict=True))
-
-
-def _join(arrays: Sequence[Words]) -> Words:
-    filled_arrays = [array for array in arrays if len(array)] or arrays[:1]
-    return filled_arrays[0] if len(filled_arrays) == 1 else np.concatenate(filled_arrays)
 
 
 def describe_as_steps(request: RunRequest) -> StepRecord:
@@ -193,11 +195,11 @@ def require_valid_runs(request: RunRequest, group: int) -> int:
 
     The fields of the transfers are left to `engine.core.validation`. Raises `StepsDecodeError`.
     """
-    if not _are_valid_runs(request.rows, request.runs, np.uint64(group)):
+    if not are_valid_runs(request.rows, request.runs, group):
         raise StepsDecodeError(
             f"a cross-group batch may contain only plain posts that debit or credit an account of group {group}"
         )
-    settled_count = _count_settled(request.settlements, np.uint64(group))
+    settled_count = count_settled(request.settlements, group) if len(request.settlements) else 0
     if not 0 <= settled_count <= SETTLED_ROWS_MAX:
         raise StepsDecodeError(
             f"the settlements in a cross-group batch must name another group, valid times and 1 to {SETTLED_ROWS_MAX} "
@@ -234,7 +236,8 @@ def read_settlement(settlements: Words, index: I64) -> tuple[I64, U64]:
 
 
 @entry((READ_ONLY_WORDS_TYPE, READ_ONLY_WORDS_TYPE, U64_NUMBER))
-def _are_valid_runs(rows: Words, runs: Words, group: U64) -> bool:
+def are_valid_runs(rows: Words, runs: Words, group: U64) -> bool:
+    """Return whether runs cover exactly `rows`, which are plain posts that `group` can reserve or decide."""
     row_count = np.int64(0)
     for run_index in range(np.int64(len(runs))):
         count, step, debit_group, credit_group = read_run(runs, run_index)
@@ -252,7 +255,7 @@ def _are_valid_runs(rows: Words, runs: Words, group: U64) -> bool:
 
 
 @entry((READ_ONLY_WORDS_TYPE, U64_NUMBER))
-def _count_settled(settlements: Words, group: U64) -> I64:
+def count_settled(settlements: Words, group: U64) -> I64:
     """Return the number of transfers that the settlements cover, or -1 if one of them is invalid."""
     settled_count = np.int64(0)
     for index in range(np.int64(len(settlements))):

@@ -16,7 +16,7 @@ from engine.core.cross_group.step_replies import StepReply, read_replies
 from engine.core.cross_group.step_responses import StepResponses, decode_step_responses, split_step_responses
 from engine.core.formats.records import RECORD_BYTES, REFERENCE, Words
 from engine.core.formats.texts import extract_reference
-from engine.core.runs.request import RunRequest, encode_runs
+from engine.core.runs.request import RunRequest, encode_requests
 from engine.core.runs.results import RunResults, decode_results, split_results
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.rpc.driver.origin import Origin
@@ -211,9 +211,8 @@ class RunsItem(AwaitedItem[RunResults]):
     @classmethod
     def encode(cls, items: Sequence[Self]) -> tuple[Buffers, dict[str, Any]]:
         """Join the runs and the settlements, without copying the rows."""
-        rows, runs, settlements = zip(*(item.request for item in items), strict=True)
-        payload = encode_runs(np.concatenate(runs), sum(map(len, rows)), np.concatenate(settlements))
-        return [_view_bytes(array) for array in rows if len(array)], {"payload": payload}
+        payload = encode_requests([item.request for item in items])
+        return [_view_bytes(item.request.rows) for item in items if item.row_count], {"payload": payload}
 
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[RunResults]:

@@ -1,4 +1,4 @@
-"""Serves a single transfer, or one step of a single cross-group transfer, through callbacks (`engine.rpc.short_calls`).
+"""Serves a single transfer, or one step of a cross-group transaction, through callbacks (`engine.rpc.short_calls`).
 
 The request is checked and admitted by the same functions as any batch. If it gets a plain outcome, the response is sent
 from inside the callback that delivers the outcome. In every other case, such as an invalid transfer, a retry or a
@@ -15,9 +15,11 @@ from google.protobuf.message import DecodeError
 
 from engine import short_path
 from engine.core.batch_io import RESULT_DTYPE
-from engine.core.cross_group.step_record import PAYLOAD_HEADER
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, STEPS_VERSION, StepRecord
 from engine.core.cross_group.step_responses import encode_step_responses
-from engine.core.feature_scan import scan_transfers
+from engine.core.feature_scan import StepScan, scan_steps, scan_transfers
+from engine.core.formats import versions
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
@@ -48,7 +50,7 @@ from engine.service.api.post_requests import (
     serve_post,
 )
 from engine.service.api.step_requests import check_step_routing
-from engine.service.api.step_validation import require_supported_steps
+from engine.service.api.step_validation import read_valid_steps, require_supported_steps
 from engine.service.api.transaction_steps import resolve_step_flags
 from engine.service.api.underfunded_steps import StepBatchResult
 from engine.service.replica import Replica
@@ -68,6 +70,9 @@ _FIRST_ATTEMPT: Final = b"\x18\x01"
 _FLAGS_OFFSET: Final = _ROW_START + 123
 _STEP_FLAGS_OFFSET: Final = PAYLOAD_HEADER.size + 1
 """The offset of the first step's flags in encoded responses."""
+_ONE_STEP: Final = PAYLOAD_HEADER.pack(STEPS_VERSION, 0, 1, 0, 0)[:8]
+"""The start of a payload with one ordinary step."""
+_QUERY: Final = 1 << Step.ASK
 _ADJUST: Final = int(Kind.ADJUST)
 _DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
 
@@ -101,7 +106,7 @@ class SinglePostHandler:
     def accept_step(self, data: bytes, context: Context) -> "SingleStepCall | None":
         """Accept a serialized `StepRequest` with the first attempt of one valid step. Implements `ShortHandler`."""
         replica, identity = self.replica, self.replica.identity
-        if len(data) > short_path.SINGLE_REQUEST_BYTES_MAX or not replica.can_step_single():
+        if len(data) > short_path.SMALL_RECORD_BYTES_MAX or not replica.can_step_single():
             return None
         try:
             request = StepRequest.FromString(bytes(data))
@@ -109,10 +114,24 @@ class SinglePostHandler:
             return None
         if request.attempt > 1 or request.group != identity.group or request.cluster_id != identity.config.cluster_id:
             return None
-        step = parse_single_step(request.rows, request.steps, identity.group, self.validator)
-        if step is None or replica.batcher.may_need_thaw(step.row) or not short_path.is_taken():
+        step = None if request.parts else self._read_step(request.rows, request.steps)
+        if step is None:
             return None
-        return SingleStepCall(replica, request, step, context)
+        scan = step.scan() if isinstance(step, SingleStep) else scan_steps(step)
+        is_declined = scan.kinds & _QUERY or scan.features & versions.BLOCKED_ABORT or not short_path.is_taken()
+        return None if is_declined else SingleStepCall(replica, request, step, scan, context)
+
+    def _read_step(self, rows: bytes, payload: bytes) -> StepRecord | SingleStep | None:
+        """Return a request's only step if it is valid and cannot need cold history."""
+        replica, group = self.replica, self.replica.identity.group
+        if (step := parse_single_step(rows, payload, group, self.validator)) is not None:
+            return None if replica.batcher.may_need_thaw(rows) else step
+        if not payload.startswith(_ONE_STEP) or replica.machine.store.cold.state.end.position:
+            return None
+        try:
+            return read_valid_steps(rows, payload, group)
+        except CallFailed:  # The general path reports the error.
+            return None
 
     def check_sender(self, context: Context) -> tuple[RequestMetadata, Caller]:
         """Check the routing of a call, and return its metadata and the caller of a first attempt.
@@ -243,12 +262,14 @@ class SinglePost(SingleSubmission, _AcceptedCall):
 
 
 class SingleStepCall(_AcceptedCall):
-    """An accepted RESERVE or DECIDE step of one cross-group transfer."""
+    """An accepted step of one cross-group transfer or chain."""
 
-    def __init__(self, replica: Replica, request: StepRequest, step: SingleStep, context: Context) -> None:
-        self._replica, self._payload, self._sender = replica, request.steps, parse_request_metadata(context)
+    def __init__(
+        self, replica: Replica, request: StepRequest, step: StepRecord | SingleStep, scan: StepScan, context: Context
+    ) -> None:
+        self._replica, self._request, self._sender = replica, request, parse_request_metadata(context)
         identity, epoch = self._sender.identity or peer_address(context), request.placement_epoch or None
-        self._step, self._caller = step, Caller(identity, clamp_attempt(request.attempt), epoch=epoch)
+        self._step, self._scan, self._caller = step, scan, Caller(identity, clamp_attempt(request.attempt), epoch=epoch)
 
     def abort(self, fault: Fault) -> None:
         """End the submission with `fault`, unless it has ended. A step that was proposed may still take effect."""
@@ -256,8 +277,8 @@ class SingleStepCall(_AcceptedCall):
 
     def _submit(self) -> None:
         replica, step, caller = self._replica, self._step, self._caller
-        submission = self._submission = SingleStepSubmission(step, caller, self.deadline_s, self._on_end)
-        check_step_routing(replica, step.row, self._payload, caller, self._sender)
+        submission = self._submission = SingleStepSubmission(step, self._scan, caller, self.deadline_s, self._on_end)
+        check_step_routing(replica, self._request.rows, self._request.steps, caller, self._sender)
         require_supported_steps(replica, step, submission.scan.features, caller)
         replica.submit_single_step(submission)
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from engine.core.cross_group.step_responses import StepResponses
 from engine.service.writing.submission import Results
 
 
@@ -56,8 +55,8 @@ class AppliedStateMachine(Protocol):
     def finish_apply_single(self, log_index: int, term: int) -> None:
         """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
 
-    def begin_apply_step(self, log_index: int, term: int, record: bytes | memoryview) -> StepResponses | None:
-        """Do the work of `begin_apply` for the first step of one new transfer, or else return None."""
+    def begin_apply_small(self, log_index: int, term: int, record: bytes | memoryview) -> "Results | None":
+        """Do the work of `begin_apply` for a small record that needs no stored row, or else return None."""
 
     def report_rows(self) -> None:
         """Bring the observers of journal rows up to date, because a job may read their state."""

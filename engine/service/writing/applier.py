@@ -28,7 +28,7 @@ from engine.service.writing.applied_state import AppliedStateMachine, CommittedR
 from engine.service.writing.follower_backlog import FollowerBacklog
 from engine.service.writing.inline_applier import InlineApplier
 from engine.service.writing.submission import RecordResults, Results, SingleResult
-from engine.short_path import SINGLE_REQUEST_BYTES_MAX
+from engine.short_path import SMALL_RECORD_BYTES_MAX
 
 LOG: Final = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -221,7 +221,7 @@ class Applier:
     def _apply_and_respond(self, log_index: int, term: int, record: bytes | memoryview) -> None:
         """Apply a record without delay: as a single request, as a batch on the event loop, or on the apply thread."""
         self._backlog.release()
-        if len(record) <= SINGLE_REQUEST_BYTES_MAX and self._inline.apply_single(log_index, term, record):
+        if len(record) <= SMALL_RECORD_BYTES_MAX and self._inline.apply_single(log_index, term, record):
             return
         if not self._inline.apply(committed := CommittedRecord(log_index, term, record)):
             self._enqueue(committed)

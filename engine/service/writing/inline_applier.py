@@ -2,7 +2,7 @@
 
 Switching threads would take longer than the work itself. A record's data is preloaded during replication. The previous
 record is packed at that time too, because a caller often posts again immediately and would otherwise wait for the
-packing. A single transfer or step is packed straight after its response, because that takes less time than the round
+packing. A record in reused arrays is packed straight after its response, because that takes less time than the round
 trip.
 """
 
@@ -68,7 +68,7 @@ class InlineApplier:
         self._pack_timer: asyncio.TimerHandle | None = None
         self._backoff_records = self._disk_reads = 0
         self.on_single_result: Callable[[int, int, SingleResult], None] = lambda *_: None
-        """Receives the log index, term and result of a single transfer or step. It must not propose a record."""
+        """Receives the log index, term and result of each record of `apply_single`. It must not propose a record."""
 
     def prepare(self, record: bytes) -> None:
         """Preload the stored data that a proposed log record needs while that record replicates.
@@ -91,14 +91,14 @@ class InlineApplier:
         self._note_slowness(time.perf_counter() - started_s)
 
     def apply_single(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
-        """Apply a record with a single new transfer or step, respond and pack it. Return whether it did."""
+        """Apply a small record that needs no stored row, respond and pack it. Return whether it did."""
         if self._unpacked is not None:
             self.pack()
         if self._backoff_records or not self._is_idle() or not self._turn_lock.acquire(blocking=False):
             return False
         machine, started_s = self._machine, time.perf_counter()
         try:
-            result = machine.begin_apply_single(log_index, record) or machine.begin_apply_step(log_index, term, record)
+            result = machine.begin_apply_single(log_index, record) or machine.begin_apply_small(log_index, term, record)
             if result is None:
                 return False
             duration_s = time.perf_counter() - started_s

@@ -15,7 +15,7 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER
 from engine.core.formats.log_record import CALLER, HEADER_BYTES, RUN_RULES, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_BYTES
-from engine.core.runs.request import NO_ROWS, SETTLED_ROWS_MAX, RunRequest, encode_runs, join_requests
+from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, encode_requests
 from engine.core.runs.results import RunResults, split_results
 from engine.failpoints import Failpoint
 from engine.rpc.faults import Fault
@@ -99,19 +99,24 @@ class RunQueue(RequestQueue[RunSubmission, RunSubmission]):
 
     def _encode(self, parts: list[RunSubmission]) -> bytes:
         _reach_failpoints(FAILPOINTS_BEFORE_LOGGING, parts)
-        table = CallerTable()
+        table, clock_ns = CallerTable(), self._context.clock_ns
+        requests, rows, remote_times = list[RunRequest](), list[memoryview](), [0]
         for part in parts:
+            requests.append(request := part.record)
+            remote_times += request.list_remote_times()
+            if len(request.rows):  # The rows are joined only once, in the log record.
+                rows.append(np.ascontiguousarray(request.rows).data.cast("B"))
             table.add(part.caller, part.caller_ranges, part.first_seen_ns)
         for part in parts:
             table.add(part.caller, [(part.caller.identity, part.settled_count)], part.first_seen_ns)
-        # The rows are joined only once, in the log record.
-        request = join_requests([part.record._replace(rows=NO_ROWS) for part in parts])
+        if (timestamp_ns := clock_ns(remote_ns := max(remote_times))) < remote_ns:  # That time is too far ahead.
+            timestamp_ns = stamp_after(clock_ns, np.array(remote_times, np.uint64))
         return encode_log_record(
             RecordKind.STEPS,
-            [part.record.rows.reshape(-1).view(np.uint8).data for part in parts],
-            timestamp_ns=stamp_after(self._context.clock_ns, request.read_remote_times()),
+            rows,
+            timestamp_ns=timestamp_ns,
             callers=table.entries,
-            extra=encode_runs(request.runs, sum(len(part.record.rows) for part in parts), request.settlements),
+            extra=encode_requests(requests),
             version=RUN_RULES,
             duplicates=self._context.duplicates.take(),
         )

@@ -29,7 +29,7 @@ from engine.core.cross_group.step_record import (
     select_steps,
 )
 from engine.core.cross_group.step_responses import StepResponses, join_step_responses, split_step_responses
-from engine.core.feature_scan import scan_steps
+from engine.core.feature_scan import StepScan, scan_steps
 from engine.core.formats import versions
 from engine.core.formats.log_record import (
     CALLER,
@@ -105,7 +105,11 @@ class StepSubmission(QueuedRequest):
         self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float, loop: asyncio.AbstractEventLoop
     ) -> None:
         """Wrap the two-phase commit steps of one call for queuing. `deadline_s` is in event loop time."""
-        self.steps, self.caller, self.deadline_s, self.done = steps, caller, deadline_s, loop.create_future()
+        self.done = loop.create_future()
+        self._describe(steps, steps.scan() if isinstance(steps, SingleStep) else scan_steps(steps), caller, deadline_s)
+
+    def _describe(self, steps: StepRecord | SingleStep, scan: StepScan, caller: Caller, deadline_s: float) -> None:
+        self.steps, self.scan, self.caller, self.deadline_s = steps, scan, caller, deadline_s
         self.first_seen_ns = self.next_step = self._answered_count = 0
         self.marks = b""
         """The encoded account marks to log the steps with. Only calls with equal marks share a log record."""
@@ -118,9 +122,9 @@ class StepSubmission(QueuedRequest):
         self.is_batched = True
         """Whether each step takes only `BATCHED_STEP_BYTES` in the log."""
         if isinstance(steps, SingleStep):
-            self.scan, self.count, self.row_count, self._queued_bytes = steps.scan(), 1, 1, STEP_BYTES
+            self.count, self.row_count, self._queued_bytes = 1, 1, STEP_BYTES
         else:
-            self.scan, self.count, self.row_count = scan_steps(steps), len(steps.steps), len(steps.rows)
+            self.count, self.row_count = len(steps.steps), len(steps.rows)
             self._queued_bytes = steps.steps.nbytes + ROW_BYTES * self.row_count + steps.amounts.nbytes
             has_few_runs = self.scan.break_count <= self.count // STEPS_PER_BREAK_MIN
             self.is_batched = steps.compact and not len(steps.amounts) and has_few_runs
@@ -213,15 +217,18 @@ class StepSubmission(QueuedRequest):
 class SingleStepSubmission(StepSubmission):
     """A submission of one step that ends with callbacks, because a future would wake its task too late."""
 
-    # The initial values are class attributes, because most of them never change.
-    count = row_count = 1
-    next_step = records = log_index = _answered_count = 0
-    marks, is_batched, _queued_bytes = b"", True, STEP_BYTES
     fault: Fault | None = None
 
-    def __init__(self, step: SingleStep, caller: Caller, deadline_s: float, on_end: Callable[[], None]) -> None:
-        self.steps, self.caller, self.deadline_s, self.scan, self.answers = step, caller, deadline_s, step.scan(), {}
-        self.starts_transaction = bool(self.scan.features & versions.PREPARE)
+    def __init__(
+        self,
+        step: StepRecord | SingleStep,
+        scan: StepScan,
+        caller: Caller,
+        deadline_s: float,
+        on_end: Callable[[], None],
+    ) -> None:
+        """`scan` describes the step."""
+        self._describe(step, scan, caller, deadline_s)
         self.on_end = [on_end]
         """The callbacks to run, in order, after the step has its response or a `fault`. They must not raise."""
 
@@ -269,9 +276,8 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
 
     def build_single_record(self, submission: SingleStepSubmission) -> Proposal:
         """Build the record of a step that skips the queue, which must be empty."""
-        return self._build_record(
-            [_StepRun(submission, *submission.take(STEP_BYTES), [(submission.caller.identity, 1)])]
-        )
+        caller_ranges = [(submission.caller.identity, submission.row_count)]
+        return self._build_record([_StepRun(submission, *submission.take(submission.queued_bytes), caller_ranges)])
 
     def _get_target(self) -> int:
         return self._batched_target if (self._urgent or self._ordinary)[0].is_batched else self._bytes_target
@@ -316,7 +322,7 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
             np.ascontiguousarray(record.rows).data.cast("B"),
             timestamp_ns=timestamp_ns,
             callers=table.entries,
-            extra=encode_steps(record._replace(compact=True)),
+            extra=encode_steps(StepRecord(record.rows, record.steps, record.sides, record.amounts, compact=True)),
             version=context.choose_version(scan.features | versions.MARKS * bool(first.marks)),
             duplicates=context.duplicates.take(),
             marks=first.marks,

@@ -440,8 +440,8 @@ Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | ClaimR
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
 two-phase commit step, or the results of runs or of id claims.
 """
-SingleResult: TypeAlias = bytes | StepResponses
-"""The packed result of a single transfer, or the response to a single step."""
+SingleResult: TypeAlias = "bytes | Results"
+"""The packed result of a single transfer, or the results of another small record."""
 
 
 NOT_LOGGED: Final = (0, 0)

@@ -155,11 +155,11 @@ class RecentIdFilter:
         return hits
 
     def insert_single(self, keys: npt.NDArray[np.uint64]) -> None:
-        """Add the key in a uint64 array of shape (1,) to the filter."""
+        """Do the work of `insert` without checking that `keys` is a C-contiguous uint64 array."""
         _insert_single(self._current, keys)
 
     def probe_single(self, keys: npt.NDArray[np.uint64], hits: npt.NDArray[np.uint8]) -> None:
-        """Write the result of `probe` for a uint64 array of shape (1,) into a uint8 array of that shape."""
+        """Write the result of `probe` for a C-contiguous uint64 array into a uint8 array of that shape."""
         _probe_single(self._current, self._previous, keys, hits, False)
 
 

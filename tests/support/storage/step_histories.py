@@ -362,7 +362,7 @@ class World:
                 parts.append(Settlement(prepared.position, prepared.timestamp_ns, step_ns, 1, transaction.coordinator))
         if parts:
             request = build_request(*parts)
-            self.log(group, encode_run_record(request, max(time_ns, int(request.read_remote_times().max(initial=0)))))
+            self.log(group, encode_run_record(request, max([time_ns, *request.list_remote_times()])))
 
     def _time_of(self, order: StepCommand, deadline_ns: int) -> int:
         return step_time_ns(order, self.states.get(order.transaction.transaction_id, {}), deadline_ns)

@@ -15,8 +15,8 @@ from engine.core.runs.request import (
     are_reserve_runs,
     decode_runs,
     describe_as_steps,
+    encode_requests,
     is_run_payload,
-    join_requests,
     require_valid_runs,
 )
 from tests.support.core.protocol_rows import row
@@ -89,8 +89,12 @@ def test_cross_group_batch_reports_its_protocol_phases_groups_and_encoded_size()
 
 
 def test_cross_group_batch_exposes_prepare_and_commit_times_but_not_deadlines_for_clock_sync() -> None:
-    assert REQUEST.read_remote_times().tolist() == [700, 801, 650]
-    assert build_request(RESERVE).read_remote_times().tolist() == []
+    assert REQUEST.list_remote_times() == [700, 801, 650]
+    assert build_request(RESERVE).list_remote_times() == []
+
+
+def join_requests(requests):
+    return decode_runs(np.concatenate([request.rows for request in requests]), encode_requests(requests))
 
 
 def test_merging_cross_group_batch_requests_preserves_their_order() -> None:

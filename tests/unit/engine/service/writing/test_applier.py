@@ -18,13 +18,14 @@ from engine.service.writing import follower_backlog, inline_applier
 from engine.service.writing.applier import Applier
 from engine.service.writing.follower_backlog import BACKLOG_BYTES_MAX, BULK_BYTES_MIN, BURST_BYTES, BURST_RECORDS_MAX
 from engine.service.writing.submission import RecordResults
+from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from tests.support.service.scripted_log import ScriptedLog
 
 HANDED = 5
 SINGLE = b"single"
 POST = b"single post"
 STEP = b"step"
-SMALL, LARGE = bytes(applier_module.SINGLE_REQUEST_BYTES_MAX + 1), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
+SMALL, LARGE = bytes(SINGLE_REQUEST_BYTES_MAX + 1), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
 
@@ -133,7 +134,7 @@ class Noting:
     def finish_apply_single(self, log_index: int, term: int) -> None:
         self.finish_apply()
 
-    def begin_apply_step(self, log_index: int, term: int, record: bytes) -> str | None:
+    def begin_apply_small(self, log_index: int, term: int, record: bytes) -> str | None:
         return self.begin_apply(log_index, term, record) if record == STEP else None
 
     def report_rows(self) -> None:

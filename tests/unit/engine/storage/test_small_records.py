@@ -1,0 +1,85 @@
+"""Tests that applying small records in reused arrays has the same effects as applying them on the general path."""
+
+from collections import Counter
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from engine import short_path
+from engine.core.cross_group.states import Step
+from engine.core.formats.log_record import (
+    RUN_RULES,
+    RecordKind,
+    decode_log_record,
+    encode_log_record,
+)
+from engine.core.formats.records import LAST_WORD, STEP_SHIFT
+from engine.core.formats.texts import encode_texts
+from engine.exit_codes import EngineStopped
+from engine.storage.state_machine import StateMachine
+from tests.support.core.step_histories import OURS
+from tests.support.seeds import seeds
+from tests.support.storage.histories import TINY
+from tests.support.storage.small_traffic import SmallTraffic
+from tests.support.storage.step_histories import opened_group, plain_answer
+
+RECORDS = 600
+LABELS = {"EVENTS", "TEXTS", "declined", "unusual STEPS", "unusual RUNS", "STEPS HOLD", "STEPS RELEASE"}
+LABELS |= {f"{kind} {step}" for kind in ("STEPS", "RUNS") for step in ("RESERVE", "DECIDE", "COMMIT")}
+
+
+def apply_and_describe(machine: StateMachine, log_index: int, record: bytes) -> tuple[object, str]:
+    """Apply a record, and return its results and a label for the way that it took."""
+    if log_index % 3:
+        machine.prepare(record)
+    if (results := machine.begin_apply_small(log_index, 1, record)) is None:
+        return machine.apply(log_index, 1, record), "declined"
+    decoded, is_usual = decode_log_record(record), machine._small.has_pending_block
+    machine.finish_apply()
+    kind = "RUNS" if decoded.version == RUN_RULES else decoded.kind.name
+    if not is_usual or decoded.kind != RecordKind.STEPS:
+        return results, kind if is_usual else f"unusual {kind}"
+    last_row = machine.store.journal.rows_at(np.array([machine.head.next_position - 1], np.uint64))
+    return results, f"{kind} {Step(last_row[0, LAST_WORD] >> STEP_SHIFT).name}"
+
+
+def list_index_entries(machine: StateMachine) -> list[tuple[int, int]]:
+    """Return the journal positions that the id index has for the id of each journal row."""
+    rows = machine.store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64))
+    row_indexes, entries = machine.loader.ids.find_ids(rows[:, :2].copy())
+    return sorted(zip(row_indexes.tolist(), entries[:, 1].tolist(), strict=True))
+
+
+@pytest.mark.quick_cases(1, long=3)
+@pytest.mark.parametrize("seed", seeds(3, 12))
+def test_small_and_general_path_give_the_same_results_journal_and_id_index(tmp_path: Path, seed: int) -> None:
+    traffic, labels, all_results = SmallTraffic(seed), Counter[str](), []
+    records = chain(traffic.list_first_records(), (traffic.next_record() for _ in range(RECORDS)))
+    with opened_group(tmp_path / "small", OURS, TINY) as small, opened_group(tmp_path / "all", OURS, TINY) as general:
+        for log_index, record in enumerate(records, 1):
+            with short_path.using(short_path.NEVER):
+                expected = plain_answer(general.apply(log_index, 1, record))
+            results, label = apply_and_describe(small, log_index, record)
+            assert small.head == general.head, label
+            all_results.append((results, expected))
+            traffic.note_results(results)
+            labels[label] += 1
+            if log_index % 20 == 0:
+                small.save()
+                general.save()
+        for results, expected in all_results:  # Later records must not have overwritten any result.
+            assert plain_answer(results) == expected
+        assert list_index_entries(small) == list_index_entries(general)
+        for table in ("accounts", "reservations", "transactions", "velocity_rows", "in_doubt", "locks"):
+            rows, expected_rows = (getattr(machine.ledger_state.tables, table) for machine in (small, general))
+            assert rows.tobytes().rstrip(b"\0") == expected_rows.tobytes().rstrip(b"\0"), table
+    assert labels.keys() >= LABELS
+
+
+def test_corrupt_small_record_stops_the_replica(tmp_path: Path) -> None:
+    texts = encode_texts([(b"k" * 16, b"\1Coffee")])
+    record = encode_log_record(RecordKind.TEXTS, b"", timestamp_ns=1, callers=[], extra=texts)
+    with opened_group(tmp_path, OURS, TINY) as machine, pytest.raises(EngineStopped, match="checksum"):
+        machine.apply(1, 1, record.replace(b"Coffee", b"Toffee"))
