@@ -21,7 +21,7 @@ ledgers:
 #   folder    its data folder, relative to this file
 #   metrics   optional: the address of its Prometheus metrics (a bare port listens on 127.0.0.1)
 #   link      optional: an address on which routers reach it over the cheaper binary transport
-#   callers   optional: an address on which Python clients post directly while it leads its group
+#   callers   optional: an address on which Python clients post and read directly while it leads its group
 groups:
   - group: 0
     replicas:

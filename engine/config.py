@@ -176,7 +176,7 @@ class ReplicaConfig(_Section, frozen=True, omit_defaults=True):
     Set it to save CPU time per request. Without it they use the `grpc` address.
     """
     callers: str | None = None
-    """Optional host:port on which Python clients send small posts directly to this replica while it leads its group.
+    """Optional host:port on which Python clients send small posts and reads directly to this replica while it leads.
 
     Set it to save the hop through a router.
     """
