@@ -21,6 +21,7 @@ from engine.storage.journal.row_reader import Mask
 from engine.storage.read_ahead import read_ahead
 from engine.storage.views.run import SUMMED_ENTRIES_MIN, RunSection, RunSections, U32Array
 from engine.storage.views.run_list import ViewRunInfo
+from engine.storage.views.short_amounts import read_short_amounts
 from engine.storage.views.statements import subtract_amounts
 
 ACCOUNTS_PER_STEP: Final = 1 << 12
@@ -55,6 +56,8 @@ class RunTotals:
             f"the read models are damaged at journal position {run.first_position}: stop this replica and delete its "
             "folder `views`, which it then rebuilds",
         )
+        if is_needed.any() and read_short_amounts(sections, self._amounts, pause):
+            return
         for offsets, stored in read_in_steps(journal, positions, is_wanted=is_needed):
             for word in range(2):  # NumPy copies single columns several times as fast as short rows.
                 self._amounts[:, word][offsets] = stored.rows[:, AMOUNT + word]
