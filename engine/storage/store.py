@@ -211,7 +211,7 @@ class Store:
             self.uses_packs = True
         self.journal.append(transaction, blocks, uses_packs=self.uses_packs)
         blocks_with_payload = [block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA]
-        self.texts.save(transaction, blocks_with_payload)
+        self.texts.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
@@ -224,10 +224,15 @@ class Store:
 
     def append_spans(self, spans: Sequence[BlockSpan]) -> None:
         """Write verified blocks that no state machine has applied to this store, in one synced transaction."""
-        if spans:
-            last = spans[-1].last_header
-            head = JournalHead(last.log_index, last.term, last.end_position, last.hash)
-            self.append_archived([block for span in spans for block in span.packed_blocks()], head)
+        for span in spans:
+            self._note_archived(span)
+        last = spans[-1].last_header if spans else None
+        head = self.head() if last is None else JournalHead(last.log_index, last.term, last.end_position, last.hash)
+        self.begin_save()
+        with write_transaction(self.environment, self.folder) as transaction:
+            self.append(transaction, [block for span in spans for block in span.packed_blocks()])
+            write_head(transaction, self.state, head)
+        self.end_save()
 
     def _note_archived(self, span: BlockSpan) -> None:
         """Update the texts and the catalog of cold history in memory, as applying these blocks would."""
@@ -244,16 +249,6 @@ class Store:
                 self.cold.apply(span.log_indexes.item(index), extra)
             elif self.texts.has_any and kind == RecordKind.EVENTS:
                 self.note_applied_rows(span.rows[span.row_starts[index] : span.row_starts[index + 1]])
-
-    def append_archived(self, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
-        """Write journal blocks that no state machine has applied to this store, and the journal's new end."""
-        for span in join_blocks(block.data for block in blocks):
-            self._note_archived(span)
-        self.begin_save()
-        with write_transaction(self.environment, self.folder) as transaction:
-            self.append(transaction, blocks)
-            write_head(transaction, self.state, head)
-        self.end_save()
 
     def begin_save(self) -> None:
         """Assign the texts, account metadata and changes of cold history in memory to the next `append`."""

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -48,6 +49,8 @@ class ReplicaPair:
         self.follower_stack = stack.enter_context(ExitStack())
         self.log: list[tuple[bytes, Any]] = []
         self.thawed_chunks, self.collisions = 0, Random(seed)
+        self.uses_packs = seed % 2 == 0
+        stack.enter_context(mock.patch("engine.storage.journal.pack_writer.PACK_BYTES", 600))
         self.restart_follower()
 
     def restart_follower(self) -> None:
@@ -56,6 +59,7 @@ class ReplicaPair:
         limits = self.random.choice((TINY, ROOMY))._replace(cold_storage=self.storage, recent_rows=0, ids=TINY.ids)
         opened = opened_group(self.folder / "follower", self.group, limits, self.source)
         self.follower = self.follower_stack.enter_context(opened)
+        self.follower.store.uses_packs = self.uses_packs
         self.follower.loader.ids._search = partial(self.search_with_collisions, self.follower.loader.ids._search)
         self.catch_up()
 

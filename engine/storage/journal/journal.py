@@ -1,8 +1,8 @@
 """Stores journal blocks in LMDB and reads them by position, log index or time.
 
 A block's key is its first position followed by its log index, each a big-endian u64. Both values only grow, so every
-write is an append and one ordering serves searches by either value. A block without rows, such as a clock tick or a
-batch of retries, still has a unique key.
+write is at the end and one ordering serves searches by either value. A block without rows, such as a clock tick or a
+batch of retries, still has a unique key. A pack of small blocks has the key of its first block.
 """
 
 import struct
@@ -27,9 +27,7 @@ from engine.storage.journal.block import (
     Block,
     BlockDamaged,
     BlockHeader,
-    check_block,
     decode_block,
-    decode_header,
 )
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, join_blocks, verify_span
 from engine.storage.journal.compact_block import Indexes
@@ -202,20 +200,6 @@ class Journal:
         """
         for _, data in self._scan((position, LOG_INDEX_MAX), includes_holder=True):
             yield self._saved.decode(data)
-
-    def verified_blocks_from(self, position: int) -> Generator[Block, None, None]:
-        """Yield the saved blocks from `position` on, verifying each block's hash and its link to the previous block.
-
-        If blocks start exactly at `position`, all of them are included, even those without rows.
-        """
-        previous_hash = b""
-        for key, data in self._scan((position, 0), includes_holder=True):
-            try:
-                previous_hash = check_block(data, previous_hash or decode_header(data).previous_hash).hash
-                block = decode_block(data)
-            except BlockDamaged as error:
-                raise self._saved.build_damaged_block_error(key, error) from error
-            yield block
 
     def blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
         """Yield the saved blocks after `log_index`. `position` is the end of the journal as of that log index."""

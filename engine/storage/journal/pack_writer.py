@@ -12,6 +12,7 @@ example, a save of 30 blocks that follows 40 loose blocks leaves a pack of about
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from itertools import accumulate, chain
 from typing import Final
 
 import lmdb
@@ -50,7 +51,8 @@ class PackWriter:
         if is_closed:
             is_due = len(loose_blocks) + len(blocks) >= CLOSED_RUN_BLOCKS_MIN
         else:
-            is_due = sum(len(block.data) for block in (*loose_blocks, *blocks)) >= self._content_bytes
+            sizes = accumulate(len(block.data) for block in chain(loose_blocks, blocks))
+            is_due = any(size >= self._content_bytes for size in sizes)
         if not is_due:
             cursor.putmulti(list(map(_to_item, blocks)), append=True)
             return

@@ -5,14 +5,13 @@ also writes the texts to this database, so the two always agree. Texts that are 
 Any thread may read.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 import lmdb
 import numpy as np
 
-from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import REFERENCE, Words
 from engine.core.formats.texts import (
@@ -27,8 +26,6 @@ from engine.core.formats.texts import (
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import RecordPayloadStore
-from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
-from engine.storage.journal.rows import PackedBlock
 
 DATABASE: Final = b"texts"
 
@@ -47,15 +44,11 @@ class StoredTexts(RecordPayloadStore[bytes]):
         self._unsaved.update(self._decode_payload(payload))
         self.has_any = True
 
-    def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
-        """Write the descriptions and text references in the given journal blocks, within the caller's LMDB
-        transaction.
-        """
-        items = [item for block in blocks for item in self._extract_texts(block.data)]
-        if items:
-            self.has_any = True
+    def save(self, transaction: lmdb.Transaction) -> None:
+        """Write the texts that were added before the last `begin_save`, within the caller's LMDB transaction."""
+        if self._saving:
             with transaction.cursor(db=self._database) as cursor:
-                cursor.putmulti(sorted(items))
+                cursor.putmulti(sorted(self._saving.items()))
 
     def read_stored_values(self, references: Collection[bytes]) -> dict[bytes, bytes]:
         """Return the encoded descriptions and text references that are stored under the 16-byte `references`.
@@ -102,24 +95,10 @@ class StoredTexts(RecordPayloadStore[bytes]):
         values = self._read_values(set(keys))
         return {index: values[key] for index, key in zip(indexes.tolist(), keys, strict=True) if key in values}
 
-    def has_block_texts(self, block: Block) -> bool:
-        """Return whether every description and text reference that a journal block introduced is stored here
-        unchanged.
-        """
-        if read_record_kind(block.preamble) != RecordKind.TEXTS:
-            return True
-        block_texts = dict(self._decode_payload(block.extra))
-        return self._read_values(block_texts) == block_texts
-
     def _read_values(self, text_keys: Collection[bytes]) -> dict[bytes, bytes]:
         values, saved_items = self._look_up(text_keys)
         values.update(saved_items)
         return values
-
-    def _extract_texts(self, block: bytes | memoryview) -> list[tuple[bytes, bytes]]:
-        if read_record_kind(memoryview(block)[HEADER_BYTES:]) != RecordKind.TEXTS:
-            return []
-        return self._decode_payload(bytes(memoryview(block)[peek_header(block).extra_offset :]))
 
     def _decode_payload(self, payload: bytes) -> list[tuple[bytes, bytes]]:
         try:

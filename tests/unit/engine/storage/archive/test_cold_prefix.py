@@ -94,13 +94,13 @@ def test_backup_that_references_cold_storage_skips_reading_it_and_matches_a_full
 def test_standby_resumes_from_any_block_of_a_backup_that_references_cold_storage(
     tmp_path: Path, machine: StateMachine, monkeypatch: pytest.MonkeyPatch, log_index: int
 ) -> None:
-    monkeypatch.setattr(reader, "READ_BATCH_BYTES", 5000)
+    monkeypatch.setattr(reader, "SPAN_BYTES", 5000)
     (group,) = back_up_hot(tmp_path / "hot", {0: machine}).groups
     blocks = [(header, data) for header, data in read_blocks(tmp_path / "hot", group) if header.log_index > log_index]
     journal, received = ArchivedJournalReader(tmp_path / "hot", 0, log_index), list[bytes]()
     for until_ns in (blocks[3][0].timestamp_ns, END_OF_TIME_NS):
-        while batch := journal.next_blocks(group, until_ns):
-            received += batch
+        while span := journal.next_span(group, until_ns):
+            received += (block.data for block in span.packed_blocks())
         assert received == [data for header, data in blocks if header.timestamp_ns <= until_ns]
 
 
