@@ -51,7 +51,7 @@ ledgers:
 #   grpc      the address of its API
 #   link      the address on which routers reach it over the binary transport
 #   metrics   the address of its Prometheus metrics
-#   callers   optional: the address on which Python clients post directly while it leads its group
+#   callers   optional: the address on which Python clients post and read directly while it leads its group
 #   folder    its data folder, relative to this file
 groups:
 {groups}
