@@ -1,4 +1,4 @@
-"""Tests that lists, statements and past balances are the same in a batch as when each is read alone."""
+"""Tests that lists, statements and past balances are the same in a batch as when each is a slow read."""
 
 import asyncio
 from copy import deepcopy
@@ -10,6 +10,7 @@ import pytest
 
 from engine.service.reading import list_batches, view_batches
 from engine.service.reading.statements import StatementReader
+from engine.storage.journal.journal import Journal
 from engine.storage.views import term_search
 from postingengine.amounts import signed, uint128
 from postingengine.v1.finding_pb2 import (
@@ -126,6 +127,25 @@ def test_batched_searches_equal_single_searches(layout):
     lived(
         layout, HISTORY + "reverse a b 1 id=v2 of=c1\nreverse a b 1 id=v3 of=t1 ref=q\npost a h 1 id=t6 ref=q", scenario
     )
+
+
+def test_page_of_transfers_reads_each_journal_row_once():
+    async def scenario(caller):
+        with mock.patch.object(Journal, "read", autospec=True, side_effect=Journal.read) as read:
+            transfers = await read_all(caller, ListTransfersRequest(account=id_of("a"), newest_first=True))
+        positions = [position for call in read.call_args_list for position in call.args[1].tolist()]
+        assert [positions.count(transfer.position) for transfer in transfers] == [1, 1, 1]
+
+    lived(Layout(1), "post a b 1 id=t\nreserve a b 5 id=r\ncommit a b 2 id=c of=r", scenario)
+
+
+def test_stale_newest_first_statement_omits_an_entry_that_its_closing_balance_is_missing(monkeypatch):
+    async def scenario(caller):
+        caller.interrupt(monkeypatch, StatementReader, "run_short", "post a b 7 id=later\nhistory later")
+        request = ListEntriesRequest(account=id_of("a"), newest_first=True, consistency={"stale": {}})
+        assert [signed(entry.running_balance) for entry in await read_all(caller, request)] == [-3, -1]
+
+    lived(Layout(1), "post a b 1 id=t1\npost a b 2 id=t2", scenario)
 
 
 def test_concurrent_chain_lookups_each_return_only_their_own_legs():

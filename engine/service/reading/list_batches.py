@@ -114,7 +114,8 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
                     found: TransferPages | None = await self._search(queries[0], accounts, attempt)
                 elif is_search:
                     find = partial(_find_by_rare_terms, *job)
-                    found = await self._statements.run_on_thread(find, accounts, attempt)
+                    with self._statements.admit_slow_read():
+                        found = await self._statements.run_on_thread(find, accounts, attempt)
                 else:
                     found = await self._find_by_accounts(*job, depth, kind)
                 if found is not None:
