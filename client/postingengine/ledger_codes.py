@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
-from time import monotonic
 from typing import Final
 
 from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledgers, measured, no_ledger
 from postingengine.amounts import Amount, LedgerName
 from postingengine.faults import Fault
+from postingengine.real_time import monotonic
 
 _REFRESH_OUTDATED_S: Final = CODES_AGE_S_MAX
 """An unfinished refresh of this age is replaced, because the event loop has been paused since it was sent."""

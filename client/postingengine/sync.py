@@ -6,7 +6,6 @@ All other calls run on a background event loop, which starts on first use.
 
 import asyncio
 import threading
-import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from concurrent import futures
@@ -19,6 +18,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, Unpack
 import grpc
 from google.protobuf.message import Message
 
+from postingengine import real_time
 from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
 from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
@@ -227,6 +227,7 @@ class Client:
                 loop = self._running_loop or greenlets.shared_loop()
                 if loop is None:
                     loop = asyncio.new_event_loop()
+                    real_time.use_real_clock(loop)
                     self._thread = threading.Thread(target=loop.run_forever, name=greenlets.THREAD_NAME, daemon=True)
                     self._thread.start()
                 self._running_loop = loop
@@ -294,7 +295,7 @@ class Client:
     def _before_fork(self, step: Callable[[], Coroutine[Any, Any, None]], until_s: float) -> None:
         if self._running_loop is not None and not self._running_loop.is_closed():
             step_future = asyncio.run_coroutine_threadsafe(step(), self._running_loop)
-            futures.wait([step_future], max(until_s - time.monotonic(), 0))
+            futures.wait([step_future], max(until_s - real_time.monotonic(), 0))
 
     def go_on(self) -> None:
         """Allow new connections in the parent process after a fork. The fork hook calls this."""
@@ -417,14 +418,14 @@ class Client:
 
     def _measure(self, amount: Amount, ledger: LedgerName, until_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number, loading the ledgers by `until_s` if necessary."""
-        if isinstance(ledger, str) and (now_s := time.monotonic()) > self._codes_expire_s:
+        if isinstance(ledger, str) and (now_s := real_time.monotonic()) > self._codes_expire_s:
             try:
                 self._load_ledgers(min(CODES_REFRESH_S_MAX, (until_s - now_s) / 2))
             except Fault:
-                self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+                self._codes_expire_s = real_time.monotonic() + CODES_AGE_S_MAX
         amount_and_ledger = measured(amount, ledger, self._ledgers)
         if amount_and_ledger is None:
-            self._load_ledgers(until_s - time.monotonic())
+            self._load_ledgers(until_s - real_time.monotonic())
             amount_and_ledger = measured(amount, ledger, self._ledgers)
         if amount_and_ledger is None:
             raise no_ledger(ledger, self._ledgers)
@@ -432,16 +433,16 @@ class Client:
 
     def _load_ledgers(self, timeout_s: float) -> None:
         self._ledgers = by_name(self.ledgers(timeout_s=timeout_s).values())
-        self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+        self._codes_expire_s = real_time.monotonic() + CODES_AGE_S_MAX
 
     def _until_s(self, timeout_s: float | None) -> float:
-        return time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
+        return real_time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
     def _post_and_wait(self, records: Sequence[bytes], until_s: float) -> list[Result]:
         """Post one transfer or chain of linked transfers, and block until the results arrive or the deadline passes."""
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
-        limit_s = max(until_s - time.monotonic(), 0.0)
+        limit_s = max(until_s - real_time.monotonic(), 0.0)
         # Concurrent posts are batched on the loop, because one extra direct call would cost the servers as much as the
         # whole batch.
         is_alone = not self._inbox and self._client.posts_nothing
@@ -451,7 +452,7 @@ class Client:
             attempt = self._direct.post(records, limit_s)
             if isinstance(attempt, list):
                 return attempt
-            submission = self._submit(records, max(until_s - time.monotonic(), 0.0), attempt)
+            submission = self._submit(records, max(until_s - real_time.monotonic(), 0.0), attempt)
         finally:
             self._direct.release()
         return self._wait(submission, limit_s)
@@ -574,7 +575,7 @@ class _BlockingReader(Reader):
         self._client, self.known_ledgers = client, client._ledgers
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
-        self._client._load_ledgers(deadline_s - time.monotonic())
+        self._client._load_ledgers(deadline_s - real_time.monotonic())
         self.known_ledgers = self._client._ledgers
         return {number: ledger for number, ledger in self.known_ledgers.items() if isinstance(number, int)}
 
@@ -589,7 +590,7 @@ class _BlockingReader(Reader):
             response = kind.FromString(result)
             if (result := find_item_error(response)) is None:
                 return response
-        left_s = max(deadline_s - time.monotonic(), 0.0)
+        left_s = max(deadline_s - real_time.monotonic(), 0.0)
         if result is not None:
             if not result.is_transient or left_s < SHORT_ATTEMPT_S:
                 raise fault_of(result, outcome_unknown=False, attempts=1)

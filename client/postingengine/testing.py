@@ -25,6 +25,7 @@ from typing import Final, TypedDict
 
 import grpc
 
+from postingengine import real_time
 from postingengine.aio import TIMEOUT_S, AsyncClient
 from postingengine.sync import Client
 from postingengine.v1.admin_service_pb2 import ListOpenRequest
@@ -171,7 +172,7 @@ class Engine:
 
     def now(self) -> datetime:
         """Return the engine's current time in UTC, which includes every call of `advance_time`."""
-        return datetime.now(UTC) + self._clock_offset
+        return datetime.fromtimestamp(real_time.time_ns() / 1e9, UTC) + self._clock_offset
 
     def advance_time(self, duration: timedelta) -> None:
         """Move the engine's clock forward, and wait until the reservations that expire in that time are released.
@@ -193,14 +194,14 @@ class Engine:
             memoryview(memory).cast("Q") as offset_ns,
         ):
             offset_ns[0] = offset // timedelta(microseconds=1) * 1000
-            self._clock_offset, now_ns = offset, time.time_ns() + offset_ns[0]
+            self._clock_offset, now_ns = offset, real_time.time_ns() + offset_ns[0]
         self._wait_for_expiries(now_ns)
 
     def _wait_for_expiries(self, now_ns: int) -> None:
-        deadline_s = time.monotonic() + EXPIRY_S_MAX
+        deadline_s = real_time.monotonic() + EXPIRY_S_MAX
         with self._open_channel() as channel:
             while _has_overdue_reservation(AdminServiceStub(channel), now_ns):
-                if time.monotonic() > deadline_s:
+                if real_time.monotonic() > deadline_s:
                     raise TimeoutError(
                         f"the clock was advanced, but an expired reservation is still open {EXPIRY_S_MAX:.0f} s "
                         "later: see the engine's logs"
@@ -234,9 +235,9 @@ class Engine:
                 stderr=output,
             )
         try:
-            deadline_s = time.monotonic() + START_S_MAX
+            deadline_s = real_time.monotonic() + START_S_MAX
             while f"http://{address}" not in log.read_text():
-                if gateway.poll() is not None or time.monotonic() > deadline_s:
+                if gateway.poll() is not None or real_time.monotonic() > deadline_s:
                     raise EngineNotStarted(f"the gateway did not start: {log.read_text()[-LOG_TAIL_CHARACTERS:]}")
                 time.sleep(LOOK_S)
         except BaseException:
@@ -270,16 +271,16 @@ class Engine:
 
     def _wait_until_ready(self, ready: Path, log: Path) -> None:
         """Wait until the ready file exists, copying the engine's output to standard error."""
-        deadline_s, copied_characters = time.monotonic() + START_S_MAX, 0
+        deadline_s, copied_characters = real_time.monotonic() + START_S_MAX, 0
         while not ready.exists():
             has_exited = self._process is None or self._process.poll() is not None
             output = log.read_text()
-            if has_exited or time.monotonic() > deadline_s:
+            if has_exited or real_time.monotonic() > deadline_s:
                 reason = output[-LOG_TAIL_CHARACTERS:] or f"it printed nothing for {START_S_MAX:.0f} s"
                 raise EngineNotStarted(f"the engine did not start: {reason}")
             if len(output) > copied_characters:
                 print(output[copied_characters:], end="", file=sys.stderr, flush=True)
-                deadline_s, copied_characters = time.monotonic() + START_S_MAX, len(output)
+                deadline_s, copied_characters = real_time.monotonic() + START_S_MAX, len(output)
             time.sleep(LOOK_S)
 
 
@@ -297,7 +298,7 @@ def executable() -> str:
 def _has_overdue_reservation(admin: AdminServiceStub, now_ns: int) -> bool:
     request = ListOpenRequest()
     while True:
-        page = admin.ListOpen(request, timeout=EXPIRY_S_MAX)
+        page = admin.ListOpen(request, timeout=real_time.to_grpc_timeout(EXPIRY_S_MAX))
         if any(0 < reservation.deadline <= now_ns for reservation in page.reservations):
             return True
         if not page.next_page_token:

@@ -23,7 +23,6 @@ differ from the first list, so his balance is read at the cutoff, and the paymen
 """
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -33,7 +32,7 @@ from unicodedata import normalize
 
 import grpc
 
-from postingengine import wire
+from postingengine import real_time, wire
 from postingengine.accounts import Ledger
 from postingengine.amounts import unsigned, whole_units
 from postingengine.faults import ErrorStatus, InvalidRequest, Unavailable, invalid
@@ -262,7 +261,7 @@ class TotalsReader:
 
     async def _read_by_value_date(self, from_ns: int, until_ns: int) -> _Period:
         # With a future date, every new payment would change the totals, and no two rounds would agree.
-        until_ns = min(until_ns, _round_up(max(time.time_ns(), *await self._read_group_times())))
+        until_ns = min(until_ns, _round_up(max(real_time.time_ns(), *await self._read_group_times())))
         period = _Period(until_ns, {}, {}, {})
         for round_number in range(1 + VALUE_ROUNDS_MAX):
             accounts = await self._list_accounts()

@@ -14,12 +14,12 @@ order. Nodes and older routers do not identify themselves, so they are used only
 
 import asyncio
 import random
-import time
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from math import inf
 from typing import Final
 
+from postingengine import real_time
 from postingengine.certificates import Shown
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.link import RouterProcess
@@ -85,7 +85,7 @@ class MoveSchedule:
 
     def hasten(self) -> None:
         """Make the next move due soon, because the router has returned a transient error."""
-        self._calls_left, self._earliest_s = 1, min(self._earliest_s, time.monotonic() + AVOID_FIRST_S)
+        self._calls_left, self._earliest_s = 1, min(self._earliest_s, real_time.monotonic() + AVOID_FIRST_S)
 
     def expect_return(self) -> None:
         """Let the next move wait for few calls, because a nearer router may recover meanwhile."""
@@ -94,9 +94,9 @@ class MoveSchedule:
     def count_call(self) -> bool:
         """Count a call, and return whether a move is due."""
         self._calls_left -= 1
-        if self._calls_left > 0 or time.monotonic() < self._earliest_s:
+        if self._calls_left > 0 or real_time.monotonic() < self._earliest_s:
             return False
-        self._calls_left, self._earliest_s = CALLS_BETWEEN_MOVES_MIN, time.monotonic() + MOVE_INTERVAL_S
+        self._calls_left, self._earliest_s = CALLS_BETWEEN_MOVES_MIN, real_time.monotonic() + MOVE_INTERVAL_S
         return True
 
 

@@ -12,7 +12,6 @@ Everything in this module runs on one event loop.
 """
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -20,6 +19,7 @@ from typing import Final
 
 import grpc
 
+from postingengine import real_time
 from postingengine.faults import ErrorStatus, NotAdmitted, Unavailable, decode_status
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, read_moved, require_answers, result_of
@@ -301,7 +301,7 @@ class Coalescer:
         group = leaders.routes.group_of(batch.packed)
         if group is None or (leader_stream := find_leader_stream(leaders, group)) is None:
             return False
-        if not recent_posts.try_direct(batch.packed, group, time.monotonic()):
+        if not recent_posts.try_direct(batch.packed, group, real_time.monotonic()):
             return False
         leader_stream.post_single(request, timeout_s, partial(self._end_direct, batch, endpoint, leaders, group))
         return True
@@ -316,7 +316,7 @@ class Coalescer:
     ) -> None:
         """Handle the end of a post to a group's leader. A retry goes through a router at once."""
         if isinstance(response, ErrorStatus) and response.is_transient:
-            leaders.drop(group, time.monotonic(), has_failed=True)
+            leaders.drop(group, real_time.monotonic(), has_failed=True)
             if response.code is grpc.StatusCode.RESOURCE_EXHAUSTED:  # The client must slow down.
                 return self._end_single(batch, endpoint, response)
             batch.last_status, batch.may_be_logged = response, response.may_be_logged

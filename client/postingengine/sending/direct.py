@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, NoReturn
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from postingengine import read_frames
+from postingengine import read_frames, real_time
 from postingengine.certificates import Shown
 from postingengine.faults import ErrorStatus, decode_status
 from postingengine.ids import ID_BYTES
@@ -174,7 +174,7 @@ class DirectSender:
 
     def try_acquire(self) -> bool:
         """Try to reserve this sender for the calling thread without blocking, and return whether that succeeded."""
-        if not self._targets or self._resume_s > time.monotonic():
+        if not self._targets or self._resume_s > real_time.monotonic():
             return False
         if not self._lock.acquire(blocking=False):
             return False
@@ -190,10 +190,10 @@ class DirectSender:
         """Wait for a post in progress, disconnect, and refuse further posts. Idempotent."""
         if self._thread == threading.get_ident():
             return  # A signal handler interrupted this thread's own post, which finishes afterwards.
-        until_s = time.monotonic() + timeout_s
+        until_s = real_time.monotonic() + timeout_s
         # Poll, because a lock created before monkey patching would block the greenlet that holds it.
         while not self._lock.acquire(blocking=False):
-            if time.monotonic() >= until_s:
+            if real_time.monotonic() >= until_s:
                 return
             time.sleep(forking.POLL_INTERVAL_S)
         self.disconnect()
@@ -244,7 +244,7 @@ class DirectSender:
         method, serialized = read_frames.METHOD_NUMBERS.get(path), request.SerializeToString()
         if method is None or len(serialized) > read_frames.REQUEST_BYTES_MAX or self._traces is not None:
             return None  # A traced read needs its own call, which carries the trace.
-        now_s, routes = time.monotonic(), self._leaders.routes
+        now_s, routes = real_time.monotonic(), self._leaders.routes
         try:
             if routes is not None and (self._recent_posts is not None or routes.has_one_group):
                 group = self._leaders.route_read(path, request, serialized, now_s)
@@ -263,7 +263,7 @@ class DirectSender:
         is_due = len(self._targets) == 1 or not self._loop_reads % LOOP_READS
         if is_due and not self._headers and self._pending is None:
             self._target_index = [target.address for target in self._targets].index(address)
-            self._followed_s = self._last_response_s = time.monotonic()
+            self._followed_s = self._last_response_s = real_time.monotonic()
             self._headers, self._is_read_only, self._process = stream.headers, True, None
             self._upgrader.begin(stream.headers)
 
@@ -274,21 +274,21 @@ class DirectSender:
             self.release()
 
     def _read_from_leader(self, group: int, method: int, request: bytes, until_s: float) -> bytes | None:
-        now_s = time.monotonic()
+        now_s = real_time.monotonic()
         if (link := self._ready_leader_link(group, now_s, is_for_read=True)) is None:
             return None
         try:
             result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), LEADER_RESPONSE_S_MAX)
         except (OSError, CallEnded, ValueError):
-            self._leaders.drop(group, time.monotonic(), has_failed=True)
+            self._leaders.drop(group, real_time.monotonic(), has_failed=True)
             return None
         if isinstance(result, bytes):
             return result
-        self._leaders.record_decline(request, time.monotonic())
+        self._leaders.record_decline(request, real_time.monotonic())
         return None
 
     def _read_from_router(self, method: int, request: bytes, until_s: float) -> ReadResult:
-        call, now_s, has_other_routers = self._call, time.monotonic(), len(self._targets) > 1
+        call, now_s, has_other_routers = self._call, real_time.monotonic(), len(self._targets) > 1
         if self._headers.get(read_frames.READS_KEY) != read_frames.SHARES_CONNECTIONS:
             return None
         is_move_due = self._is_read_only and has_other_routers and now_s - self._followed_s > MOVE_INTERVAL_S
@@ -300,7 +300,7 @@ class DirectSender:
             limit_s = UNRESPONSIVE_S_MAX if has_other_routers else ATTEMPT_S_MAX
             with suppress(OSError, CallEnded, ValueError):
                 result = call.read(method, request, min(until_s, now_s + limit_s), limit_s)
-                self._last_response_s = time.monotonic()
+                self._last_response_s = real_time.monotonic()
                 self._move_if_due()
                 return result
             self._disconnect_router()
@@ -313,7 +313,7 @@ class DirectSender:
 
         If the post needs a router and nothing was logged, return the seconds that were spent.
         """
-        started_s = time.monotonic()
+        started_s = real_time.monotonic()
         if (route := self._find_leader(routes, records, started_s)) is None:
             return 0.0
         group, link = route
@@ -321,7 +321,7 @@ class DirectSender:
         try:
             response = self._send_and_receive(link, records, until_s)
         except (OSError, CallEnded, DecodeError) as error:
-            self._leaders.drop(group, time.monotonic(), has_failed=True)
+            self._leaders.drop(group, real_time.monotonic(), has_failed=True)
             message = f"the leader did not answer: {str(error) or 'timed out'}"
             return IncompleteAttempt(address, ErrorStatus(grpc.StatusCode.UNAVAILABLE, message))
         except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
@@ -329,7 +329,7 @@ class DirectSender:
             raise
         if isinstance(response, tuple):
             return self._single_result(records[0][:ID_BYTES], response)
-        return self._read_leader_response(records, group, response) or time.monotonic() - started_s
+        return self._read_leader_response(records, group, response) or real_time.monotonic() - started_s
 
     def _read_leader_response(
         self, records: Sequence[bytes], group: int, response: StreamTransfersResponse
@@ -339,7 +339,7 @@ class DirectSender:
         if response.WhichOneof("answer") != "results":
             status = decode_status(response.fault)
             if status.is_transient:
-                self._leaders.drop(group, time.monotonic(), has_failed=True)
+                self._leaders.drop(group, real_time.monotonic(), has_failed=True)
             return IncompleteAttempt(address, status)
         if needs_router(response.results):
             return None
@@ -382,7 +382,7 @@ class DirectSender:
     def _post(
         self, records: Sequence[bytes], timeout_s: float, traceparent: str = ""
     ) -> list[Result] | IncompleteAttempt | None:
-        address, started_s = self._targets[self._target_index].address, time.monotonic()
+        address, started_s = self._targets[self._target_index].address, real_time.monotonic()
         until_s = started_s + min(timeout_s, ATTEMPT_S_MAX if len(self._targets) == 1 else UNRESPONSIVE_S_MAX)
         call = None
         try:
@@ -396,7 +396,7 @@ class DirectSender:
         except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
             self.disconnect()
             raise
-        self._last_response_s, self._failures = time.monotonic(), 0
+        self._last_response_s, self._failures = real_time.monotonic(), 0
         if call.is_leaving:
             self._disconnect_router()
         elif not self._move_if_due() and isinstance(call, StreamCall):
@@ -493,7 +493,7 @@ class DirectSender:
         """Switch from the gRPC stream to the router's binary transport as soon as that connection is ready."""
         faster_connection = self._upgrader.count_request(partial(dial_port, self._targets[self._target_index]))
         if faster_connection is not None:
-            call, self._call, self._last_response_s = self._call, faster_connection, time.monotonic()
+            call, self._call, self._last_response_s = self._call, faster_connection, real_time.monotonic()
             if call is not None:
                 call.close()
 
@@ -521,7 +521,7 @@ class DirectSender:
         )
         self._pending = call
         call.wait_for_settings(until_s)
-        self._last_response_s = now_s = time.monotonic()
+        self._last_response_s = now_s = real_time.monotonic()
         if not self._headers_were_late:
             with suppress(TimeoutError):  # Half of the remaining time is left for the coalescer.
                 call.wait_for_headers(now_s + min(HEADERS_WAIT_S_MAX, (until_s - now_s) / 2))
@@ -557,7 +557,7 @@ class DirectSender:
     def _abandon_stream(self) -> NoReturn:
         """Disconnect, leave posts to the background batcher (`Coalescer`) for a while, and raise `_NoStream`."""
         self.disconnect()
-        self._resume_s = time.monotonic() + STREAM_PAUSE_S_MAX
+        self._resume_s = real_time.monotonic() + STREAM_PAUSE_S_MAX
         raise _NoStream
 
     def _record_log_index(self, group: int, log_index: int) -> None:
@@ -573,7 +573,7 @@ class DirectSender:
         announcement: bytes = b"",
     ) -> StreamTransfersResponse | SingleResult:
         self._batch_number = batch_number = self._batch_number + 1
-        timeout_ms = max(int((until_s - time.monotonic()) * 1000), 1)
+        timeout_ms = max(int((until_s - real_time.monotonic()) * 1000), 1)
         is_single = len(records) == 1
         if is_single and type(records[0]) is bytes and not (traceparent or announcement):
             request = single_request(batch_number, records[0], timeout_ms)
@@ -593,7 +593,7 @@ class DirectSender:
 
     def _handle_failure(self, error: Exception, started_s: float, *, is_sent: bool) -> ErrorStatus:
         """Return the status of a failed attempt, and move on to the next server unless this one is merely slow."""
-        now_s = time.monotonic()
+        now_s = real_time.monotonic()
         if (
             is_sent
             and isinstance(error, TimeoutError)
@@ -633,7 +633,7 @@ def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -
 
 def _connect_with_deadline(target: DirectTarget, until_s: float) -> socket.socket:
     """Connect to a server. Raise OSError, or TimeoutError at the monotonic time `until_s`."""
-    timeout_s = max(until_s - time.monotonic(), 0.0)
+    timeout_s = max(until_s - real_time.monotonic(), 0.0)
     future = connect_in_thread(lambda: _open_socket(target, timeout_s))
     try:
         return future.result(timeout_s)
@@ -686,13 +686,13 @@ def _open_stream(
 ) -> StreamCall:
     """Open a stream and wait for its response headers. Raise `CallEnded` or OSError on failure."""
     timeout_s = CONNECT_MS_MAX / 1000
-    started_s, connection = time.monotonic(), _open_socket(target, timeout_s)
+    started_s, connection = real_time.monotonic(), _open_socket(target, timeout_s)
     try:
         call = StreamCall(connection, target.address, path, is_secure=target.credentials is not None)
         if distances is not None:  # Unlike the headers, the SETTINGS frame does not wait for a busy router's work.
-            call.wait_for_settings(time.monotonic() + timeout_s)
-            distances.record(target.address, time.monotonic() - started_s)
-        call.wait_for_headers(time.monotonic() + timeout_s)
+            call.wait_for_settings(real_time.monotonic() + timeout_s)
+            distances.record(target.address, real_time.monotonic() - started_s)
+        call.wait_for_headers(real_time.monotonic() + timeout_s)
     except BaseException:
         connection.close()
         raise

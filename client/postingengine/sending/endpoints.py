@@ -14,7 +14,7 @@ import grpc
 import grpc.aio
 from google.protobuf.message import Message
 
-from postingengine import read_frames
+from postingengine import read_frames, real_time
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
@@ -307,7 +307,7 @@ class Endpoint:
         self.calls += 1
         try:
             with self._monitored():
-                response: bytes = await method(request, timeout=timeout_s, metadata=metadata)
+                response: bytes = await method(request, timeout=real_time.to_grpc_timeout(timeout_s), metadata=metadata)
         except grpc.aio.AioRpcError as error:
             status = self._unsent_status(error, channel) or decode_rpc_error(error)
             raise self._handle_failure(self.reclassify_auth_failure(status, credentials_version), started_s) from None
@@ -407,7 +407,7 @@ class Endpoint:
         Returns None if the server is unreachable or not ready, or does not accept spread load. Nodes, older routers and
         the routers of a standby do not accept it.
         """
-        call = self._method(HEALTH_CHECK)(b"", timeout=CONNECT_MS_MAX / 1000)
+        call = self._method(HEALTH_CHECK)(b"", timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000))
         try:
             is_serving = await call == _SERVING
             header = dict(await call.initial_metadata() or ()).get(PROCESS_KEY, "")
@@ -458,7 +458,9 @@ class Endpoint:
         """Open another stream just to read the router's current routes from its headers."""
         if self._channel is None:
             return None
-        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream(path)(timeout=CONNECT_MS_MAX / 1000)
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream(path)(
+            timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000)
+        )
         try:
             return Routes.from_headers(await read_headers(call))
         except grpc.aio.AioRpcError:
@@ -589,7 +591,7 @@ class Endpoint:
     async def _is_responsive(self, timeout_s: float) -> bool:
         """Send a health check, and return whether the server responded at all."""
         try:
-            await self._method(HEALTH_CHECK)(b"", timeout=timeout_s)
+            await self._method(HEALTH_CHECK)(b"", timeout=real_time.to_grpc_timeout(timeout_s))
         except grpc.aio.AioRpcError as error:
             return error.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
         return True

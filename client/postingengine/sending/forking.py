@@ -11,12 +11,12 @@ import atexit
 import gc
 import os
 import threading
-import time
 from typing import Final, Protocol
 from weakref import WeakSet
 
 import grpc
 
+from postingengine import real_time
 from postingengine.faults import ErrorStatus, Unavailable
 from postingengine.sending import greenlets
 
@@ -79,7 +79,7 @@ class _ForkHooks:
 
     def disconnect_clients(self) -> None:
         """Disconnect all clients. This also runs at exit, because asyncio would warn about unclosed clients' calls."""
-        until_s = time.monotonic() + DISCONNECT_S_MAX
+        until_s = real_time.monotonic() + DISCONNECT_S_MAX
         self._paused_clients = list(self.clients)
         for client in self._paused_clients:
             client.let_go(until_s)
@@ -123,8 +123,8 @@ async def wait_for_calls_to_end() -> None:
 
     A cancelled call keeps its reference for a short time.
     """
-    until_s = time.monotonic() + DISCONNECT_S_MAX
-    while time.monotonic() < until_s and any(
+    until_s = real_time.monotonic() + DISCONNECT_S_MAX
+    while real_time.monotonic() < until_s and any(
         _CALL in getattr(task.get_coro(), "__qualname__", "") for task in asyncio.all_tasks()
     ):
         await asyncio.sleep(POLL_INTERVAL_S)

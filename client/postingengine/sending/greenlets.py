@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import grpc
 
+from postingengine import real_time
 from postingengine.certificates import TokenPlugin
 from postingengine.faults import ErrorStatus, Unavailable
 
@@ -99,6 +100,7 @@ class _SharedLoop:
         selector: Any = selectors.DefaultSelector()
         self._select, selector.select = selector.select, self._wait
         self.loop, self._pid, self._is_started = asyncio.SelectorEventLoop(selector), pid, False
+        real_time.use_real_clock(self.loop)
         self._outer_loop: asyncio.AbstractEventLoop | None = None
         """The event loop that asyncio reports as running to the other greenlets.
 

@@ -11,11 +11,11 @@ Measured in client CPU time per post, the `h2` library costs about 1.5 times as 
 import socket
 import ssl
 import struct
-import time
 from typing import Final
 
 import hpack
 
+from postingengine import real_time
 from postingengine.wire import varint
 
 MESSAGE_BYTES_MAX: Final = 15 << 10
@@ -294,7 +294,7 @@ def _encode_string(text: str) -> bytes:
 
 def left_s(until_s: float) -> float:
     """Return the seconds left until the monotonic time `until_s`. Raise TimeoutError if it has passed."""
-    seconds = until_s - time.monotonic()
+    seconds = until_s - real_time.monotonic()
     if seconds <= 0:
         raise TimeoutError
     return seconds

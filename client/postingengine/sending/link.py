@@ -9,13 +9,12 @@ import socket
 import ssl
 import struct
 import threading
-import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from postingengine import read_frames
+from postingengine import read_frames, real_time
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
 from postingengine.sending.read_batcher import ReadResult, decode_failure, rejects_reads
 from postingengine.wire import ACCEPTS_KEY
@@ -89,7 +88,7 @@ class BinaryConnection:
         """Received bytes that do not form a complete message yet."""
         self._timeout_s = 0.0
         """The socket's timeout as last set by this class."""
-        self.last_used_s = time.monotonic()
+        self.last_used_s = real_time.monotonic()
         """The monotonic time of the last request. Only connections to a leader update it."""
         connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
         while len(self._data) < len(greeting):
@@ -129,11 +128,11 @@ class BinaryConnection:
 
         Raises as the constructor does, or ValueError. The connection must then be closed.
         """
-        now_s, decoder = time.monotonic(), read_frames.ResultDecoder()
+        now_s, decoder = real_time.monotonic(), read_frames.ResultDecoder()
         frame = read_frames.encode_requests(method, 0, (until_s - now_s,), (request,))
         self.send(read_frames.wrap_request(frame), min(until_s, now_s + silence_s_max))
         while True:
-            message = self.receive(min(until_s, time.monotonic() + silence_s_max))
+            message = self.receive(min(until_s, real_time.monotonic() + silence_s_max))
             if message.startswith(read_frames.SHARED_TAG):
                 for number, result in decoder.decode(message[1:]):
                     return result if number < read_frames.FAILED else decode_failure(result)
@@ -209,7 +208,7 @@ class TransportUpgrader:
         offer, pending = self._offer, self._pending_connection
         if pending is None:
             self._posts += 1
-            if offer is not None and self._posts >= POSTS_BEFORE_UPGRADE and time.monotonic() >= self._resume_s:
+            if offer is not None and self._posts >= POSTS_BEFORE_UPGRADE and real_time.monotonic() >= self._resume_s:
                 self._pending_connection = connect_in_thread(
                     partial(connect_and_greet, offer.greeting, dial, "", offer.port, CONNECT_S_MAX)
                 )
@@ -222,7 +221,7 @@ class TransportUpgrader:
 
     def record_failure(self) -> None:
         """Delay the next upgrade, because a binary transport connection failed."""
-        self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
+        self._resume_s = real_time.monotonic() + ROUTER_RETRY_PAUSE_S
 
     def end(self) -> None:
         """Forget the announcement and discard any connection being opened, because the gRPC stream has ended."""
@@ -277,7 +276,7 @@ def connect_and_greet(greeting: bytes, dial: Dial, host: str, port: int, timeout
     """Connect and exchange greetings. Raise `CallEnded` or OSError on failure."""
     connection = dial(host, port, timeout_s)
     try:
-        return BinaryConnection(connection, greeting, time.monotonic() + timeout_s)
+        return BinaryConnection(connection, greeting, real_time.monotonic() + timeout_s)
     except BaseException:
         connection.close()
         raise

@@ -9,13 +9,12 @@ check working for the posts of one client.
 """
 
 import struct
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
-from postingengine import wire
+from postingengine import real_time, wire
 from postingengine.ids import ID_BYTES, KEY_MARKER
 from postingengine.read_frames import STREAM_READS
 from postingengine.results import PACKED_RESULT
@@ -242,7 +241,7 @@ class RecentPosts:
     def announce(self, packed: bytes | bytearray) -> bytes:
         """Record that these packed transfers go to a router, and return the field with which their request starts."""
         if len(packed) > REMEMBERED_BATCH_ROWS_MAX * RECORD_BYTES:
-            self._paused_until_s = time.monotonic() + PAUSE_AFTER_BATCH_S
+            self._paused_until_s = real_time.monotonic() + PAUSE_AFTER_BATCH_S
         else:
             for offset in range(0, len(packed), RECORD_BYTES):
                 transfer_id = bytes(packed[offset : offset + ID_BYTES])

@@ -8,13 +8,13 @@ same ids.
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable
 from typing import Final, TypeAlias, cast
 
 import grpc
 import grpc.aio
 
+from postingengine import real_time
 from postingengine.faults import ErrorStatus, decode_status
 from postingengine.read_frames import SHARED_TAG, wrap_request
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_CONNECT_S_MAX, LeaderLinks, Search
@@ -385,10 +385,10 @@ _SearchResult: TypeAlias = tuple[Routes | None, PostingStream | None]
 def find_leader_stream(leaders: LeaderLinks[PostingStream], group: int) -> PostingStream | None:
     """Return the stream to a group's leader, or None if the next request must go through the router."""
     if (stream := leaders.links.get(group)) is None:
-        return leaders.link_to(group, time.monotonic())
+        return leaders.link_to(group, real_time.monotonic())
     now_s = stream._loop.time()
     if not stream.is_ready or now_s - stream.last_used_s > IDLE_S_MAX:
-        leaders.drop(group, time.monotonic(), has_failed=not stream.is_ready)
+        leaders.drop(group, real_time.monotonic(), has_failed=not stream.is_ready)
         return None
     if stream.reads is not None:
         stream.last_used_s = now_s

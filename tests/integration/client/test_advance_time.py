@@ -1,19 +1,24 @@
 """Tests that a test can advance the engine's clock and call its gateway, and that no other clock can be moved."""
 
+import asyncio
 import time
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
+import freezegun
 import httpx
 import pytest
+import time_machine
 from click.testing import CliRunner
 
 from cli.main import posting_engine as command_line
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.clock_offset import OFFSET_FILE, follow_test_clock
-from postingengine import Account, Limits, id_of_name, new_id
+from postingengine import Account, AsyncClient, Client, Fault, Limits, id_of_name, new_id
 from postingengine.testing import Engine
+from tests.support.ports import free_address
 
 PAYMENTS = 12
 """So many pairs of accounts include pairs within one group and pairs across both groups."""
@@ -82,3 +87,26 @@ def test_stray_offset_file_does_not_move_the_clock_of_another_cluster(
     (tmp_path / OFFSET_FILE).write_bytes(b"\1" * 8)
     follow_test_clock("6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90", tmp_path)
     assert time.time_ns is real_clock
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("year", [2001, 2101])
+@pytest.mark.parametrize("freeze", [freezegun.freeze_time, partial(time_machine.travel, tick=False)])
+def test_clients_and_the_engines_time_ignore_a_frozen_clock(engine: Engine, freeze, year: int) -> None:
+    async def use_async_clients() -> None:
+        async with engine.async_client(timeout_s=60) as client, AsyncClient(free_address()) as unreachable:
+            assert (await client.balance(payee)).posted == 1
+            with pytest.raises(Fault):
+                await unreachable.balance(payee, timeout_s=0.1)
+
+    client, payer, payee = engine.client(timeout_s=60), new_id(), new_id()
+    with freeze(datetime(year, 1, 31, tzinfo=UTC)):
+        engine.advance_time(timedelta(hours=1))
+        client.create_accounts([Account(payer, "EUR"), Account(payee, "EUR")]).results()
+        before_s = engine.now().timestamp()
+        assert (
+            before_s - 1 <= client.post(payer, payee, 1, ledger="EUR").timestamp / 1e9 <= engine.now().timestamp() + 1
+        )
+        with Client(free_address()) as unreachable, pytest.raises(Fault):
+            unreachable.post(payer, payee, 1, ledger=1, timeout_s=0.1)
+        asyncio.run(use_async_clients())

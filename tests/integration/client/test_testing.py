@@ -35,6 +35,7 @@ class Starting:
 
 def wait_for(starting: Starting, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(testing, "time", starting)
+    monkeypatch.setattr(testing, "real_time", starting)
     engine: Any = Engine()
     engine._process = starting
     engine._wait_until_ready(starting.ready, starting.log)
