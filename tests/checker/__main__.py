@@ -64,8 +64,8 @@ def _parse_arguments(arguments: list[str] | None) -> argparse.Namespace:
     options = parser.parse_args(arguments)
     if options.seeds < 1:
         parser.error(f"--seeds must be at least 1; got {options.seeds}")
-    if (options.wanted or options.without) and options.mode != "lifecycle":
-        parser.error(f"--with and --without need the mode lifecycle; got {options.mode}")
+    if (options.wanted or options.without) and options.mode not in ("lifecycle", "direct-lifecycle"):
+        parser.error(f"--with and --without need the mode lifecycle or direct-lifecycle; got {options.mode}")
     try:
         options.scenario = parse_script(options.script.read_text()) if options.script else None
     except (OSError, ValueError) as error:

@@ -2,12 +2,15 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Final, NamedTuple
 from unittest import mock
 
 from tests.checker import runner
 from tests.checker.contention import planted_faults as contention_faults
 from tests.checker.contention import schedules as contention
+from tests.checker.direct import planted_faults as direct_faults
+from tests.checker.direct import schedules as direct
 from tests.checker.history import History
 from tests.checker.interleavings import planted_faults as interleaving_faults
 from tests.checker.interleavings import schedules as interleavings
@@ -48,6 +51,9 @@ def _run_lifecycle(scenario: Scenario, seed: int) -> list[History]:
 
 MODES: Final = {
     "contention": Mode(contention.generate_scenario, runner.sweep),
+    "direct-contention": Mode(partial(direct.generate_scenario, contention.generate_scenario), runner.sweep),
+    "direct-lifecycle": Mode(direct.generate_lifecycle, _run_lifecycle),
+    "direct-routes": Mode(partial(direct.generate_scenario, routes.generate_scenario), runner.sweep),
     "interleavings": Mode(interleavings.generate_scenario, runner.sweep),
     "lifecycle": Mode(lifecycle.generate_scenario, _run_lifecycle),
     "placements": Mode(placements.generate_scenario, compare_placements),
@@ -56,6 +62,7 @@ MODES: Final = {
 }
 PLANTED_FAULTS: Final = {
     **contention_faults.PLANTED_FAULTS,
+    **direct_faults.PLANTED_FAULTS,
     **interleaving_faults.PLANTED_FAULTS,
     **lifecycle_faults.PLANTED_FAULTS,
 }

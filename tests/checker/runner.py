@@ -9,6 +9,7 @@ from typing import Final
 from chaos.generator.operations import Wait
 from engine.exit_codes import EngineStopped
 from tests.checker.audit import Auditor
+from tests.checker.direct.client import DirectClient
 from tests.checker.history import History
 from tests.checker.order import check_order
 from tests.checker.patches import cheap_processes, deterministic
@@ -38,6 +39,8 @@ def check(scenario: Scenario, seed: int) -> History:
             simulated.cluster(seed, scenario.layout()) as cluster,
             deterministic(cluster, seed),
         ):
+            if scenario.is_direct:
+                DirectClient(cluster, may_post=not scenario.unique_ids)
             cluster.loop.run_until_complete(_Run(cluster, history).play())
             cluster.judge_again()
         check_order(history)

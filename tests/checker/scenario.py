@@ -2,6 +2,7 @@
 
 groups 3                            # the number of groups at the start
 unique-ids                          # turns on the cluster setting `unique_ids`
+direct                              # first attempts go to a leader if the Python client would send them there
 limit calls_max 2                   # sets a field of `limits` in cluster.yml
 jitter 20                           # some messages and log syncs take up to 20 ms longer
 overload 10                         # leaders reject 10% of new work, as if other callers had filled their queues
@@ -29,6 +30,7 @@ from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 
 SPARE_SLOTS: Final = 5
 UNIQUE_IDS: Final = "unique-ids"
+DIRECT: Final = "direct"
 
 
 @dataclass(frozen=True)
@@ -136,9 +138,11 @@ class Scenario:
     """The longest extra delay of a message or a log sync. It widens the periods in which requests can race."""
     overload_percent: int = 0
     """The share of new work that a leader's queues reject while several callers run."""
+    is_direct: bool = False
+    """Whether callers bypass the routers where they can."""
 
     def __str__(self) -> str:
-        lines = [f"groups {self.groups}", *[UNIQUE_IDS] * self.unique_ids]
+        lines = [f"groups {self.groups}", *[UNIQUE_IDS] * self.unique_ids, *[DIRECT] * self.is_direct]
         lines += [f"limit {name} {value}" for name, value in self.limits]
         lines += [f"jitter {self.jitter_ms}"] * bool(self.jitter_ms)
         lines += [f"overload {self.overload_percent}"] * bool(self.overload_percent)
@@ -202,6 +206,7 @@ def parse_script(text: str) -> Scenario:
     """Parse a script. Raises ValueError with the offending line."""
     groups, operations, unique_ids, limits = 2, list[Operation](), False, list[tuple[str, int]]()
     jitter_ms = overload_percent = 0
+    is_direct = False
     for raw_line in text.splitlines():
         line = raw_line.partition("#")[0].strip()
         if line.startswith("groups "):
@@ -215,6 +220,8 @@ def parse_script(text: str) -> Scenario:
             overload_percent = int(line.removeprefix("overload "))
         elif line == UNIQUE_IDS:
             unique_ids = True
+        elif line == DIRECT:
+            is_direct = True
         elif line.startswith("& "):
             interruption = operations[-1].interruption if operations else None
             if interruption is None:
@@ -223,7 +230,7 @@ def parse_script(text: str) -> Scenario:
             operations[-1] = replace(operations[-1], interruption=replace(interruption, rivals=rivals))
         elif line:
             operations.append(_parse_operation(line))
-    return Scenario(groups, tuple(operations), unique_ids, tuple(limits), jitter_ms, overload_percent)
+    return Scenario(groups, tuple(operations), unique_ids, tuple(limits), jitter_ms, overload_percent, is_direct)
 
 
 def _parse_operation(line: str) -> Operation:

@@ -29,7 +29,7 @@ from tests.simulation.groups.node import STORE, Node, RouterNode
 from tests.simulation.groups.process import own_tasks
 from tests.simulation.groups.scenario import _end, _folder, _product
 from tests.simulation.groups.shared_log import SharedLog
-from tests.simulation.groups.wire import Wire, failed
+from tests.simulation.groups.wire import CLIENTS, Wire, failed
 from tests.support.router.split_cluster import _start_background_work
 from tests.support.storage.cold_history import drop_released, write_object
 
@@ -74,7 +74,7 @@ class Deployment(Cluster):
         self.group_count = shape.layout.groups
         """The number of groups that own accounts."""
         self.deposed: Node | None = None
-        """A former leader that does not know of its successor, and that only the other router can reach."""
+        """A former leader that does not know of its successor, and that only clients and the other router can reach."""
         config = config_of(shape.layout)
         groups = tuple(replace(group, replicas=self._list_replicas(group.group)) for group in config.groups)
         config = replace(config, groups=groups, limits=replace(config.limits, store_map_bytes_max=1 << 30))
@@ -120,7 +120,7 @@ class Deployment(Cluster):
         return open_state_machine(folder, group, limits, source)
 
     async def _route(self, caller, address, *arguments):
-        if self.deposed and address == self.deposed.address and caller != OTHER_ROUTER:
+        if self.deposed and address == self.deposed.address and caller not in (OTHER_ROUTER, CLIENTS):
             await asyncio.sleep(0.001)
             raise failed(grpc.StatusCode.UNAVAILABLE, "connection refused")
         return await self._deliver(caller, address, *arguments)

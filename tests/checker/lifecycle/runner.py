@@ -12,6 +12,7 @@ from engine.exit_codes import EngineStopped
 from postingengine.events import EventKind
 from postingengine.v1 import admin_service_pb2 as admin
 from tests.checker.caller import Rejected, call, send
+from tests.checker.direct.client import DirectClient
 from tests.checker.lifecycle import backups
 from tests.checker.lifecycle.deployment import Deployment, deploy
 from tests.checker.lifecycle.events import check_events, check_mirror, read_events
@@ -38,6 +39,8 @@ RECOVERY_S = 20.0
 def find_violation(scenario: Scenario, seed: int) -> Violation | None:
     """Play a scenario, and return its first violation. `seed` determines the routers and the delays of all messages."""
     with start_with_routing(scenario.initial_routing), deploy(seed, choose_shape(scenario)) as cluster:
+        if scenario.is_direct:
+            DirectClient(cluster, may_post=not scenario.unique_ids)
         try:
             cluster.loop.run_until_complete(_Run(cluster).play(list(scenario.commands())))
             cluster.judge_again()

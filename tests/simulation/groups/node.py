@@ -13,11 +13,21 @@ from engine.exit_codes import EngineStopped
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog
-from engine.rpc.grpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
+from engine.rpc.grpc.server import (
+    CallLimiter,
+    HandlerDecorator,
+    Service,
+    deadline_s,
+    method_handlers,
+    wrap_unary_handler,
+)
+from engine.rpc.reads.queue import await_read
+from engine.rpc.security.caller_limits import CallerLimits
 from engine.rpc.streams import Streams
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import with_placement_check
+from engine.service.api.direct_reads import DirectReads
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
@@ -49,6 +59,8 @@ from tests.simulation.groups.process import Process
 from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.groups.wire import Endpoint, Handler, Wire, offer_first
 
+DIRECT_READ_PREFIX = "direct/"
+"""Precedes the name of an RPC for a read that a client sends directly to a leader."""
 STORE = StoreLimits(
     map_bytes_max=64 << 20,
     checkpoint_journal_bytes=8 << 10,
@@ -256,7 +268,14 @@ def _handlers(
         for name, handler in _served(service, calls, with_placement_check(replica, lambda _, read: read)).items():
             if handler.unary_unary is not None:
                 found[f"/{service.descriptor.full_name}/{name}"] = handler.unary_unary
+    direct_reads = DirectReads(replica, posting.read_queues, calls, CallerLimits(replica.identity.config.limits))
+    for rpc in posting.read_queues:
+        found[DIRECT_READ_PREFIX + rpc] = wrap_unary_handler(partial(_read_directly, direct_reads, rpc), calls)
     return found
+
+
+async def _read_directly(direct_reads: DirectReads, rpc: str, request: bytes, context: Any) -> bytes:
+    return await await_read(request, deadline_s(context, 0.0), (), None, partial(direct_reads.submit, rpc))
 
 
 def _served(service: Service, calls: CallLimiter, wrap: HandlerDecorator) -> dict[str, Any]:
