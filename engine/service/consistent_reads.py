@@ -45,8 +45,12 @@ class ConsistentReader:
         """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
         try:
             async with asyncio.timeout_at(deadline_s):
-                await self._wait_for_consistency(consistency)
-                if consistency.WhichOneof("level") not in ("stale", "at_least"):
+                if (level := consistency.WhichOneof("level")) == "at_least":
+                    entries = consistency.at_least.log_indexes[:]
+                    required_indexes = [entry.log_index for entry in entries if entry.group == self._group]
+                    await self._applier.wait_until_delivered(max(required_indexes, default=0))
+                elif level != "stale":
+                    await self.barrier()
                     return await self.run_after_expiry(job, is_short=is_short)
                 job_with_age = partial(self._with_age, self.last_current_s(consistency), job)
                 return await self._applier.run(job_with_age, is_short=is_short)
@@ -108,7 +112,7 @@ class ConsistentReader:
         """
         read_time_ns = self._now_ns()
 
-        def run() -> tuple[bool, T | None]:
+        def run() -> "tuple[bool, T | None]":  # Without quotes, every read would build this type.
             due_ns = self._machine.ledger_state.next_deadline_ns()
             is_due = due_ns is not None and due_ns <= read_time_ns
             return is_due, None if is_due else self._with_age(None, job)
@@ -125,20 +129,3 @@ class ConsistentReader:
         """
         self._read_since_s = since_s
         return job()
-
-    async def _wait_for_consistency(self, consistency: Consistency) -> None:
-        """Wait until every record that a read at this consistency level must see has been queued for the apply
-        thread.
-        """
-        level = consistency.WhichOneof("level")
-        if level == "stale":
-            return
-        if level == "at_least":
-            required_indexes = [
-                group_index.log_index
-                for group_index in consistency.at_least.log_indexes
-                if group_index.group == self._group
-            ]
-            await self._applier.wait_until_delivered(max(required_indexes, default=0))
-            return
-        await self.barrier()

@@ -240,7 +240,8 @@ class ReadQueue:
 
     def _take_batch(self) -> list[Read]:
         """Remove and return the reads for the calling task. Reads with other metadata get their own tasks."""
-        now_s, reads_by_metadata = self.loop.time(), dict[Metadata, list[Read]]()
+        now_s = self.loop.time()
+        reads_by_metadata: dict[Metadata, list[Read]] = {}
         room = min(self.limits.batch_reads_max, self.limits.running_max - self._running_count)
         for _ in range(min(room, len(self._waiting))):
             read = self._waiting.popleft()
@@ -257,7 +258,7 @@ class ReadQueue:
 
     async def _run(self, reads: list[Read] | None) -> None:
         """Serve the given batch, or else the reads that are waiting when this task starts."""
-        task = cast("asyncio.Task[None]", asyncio.current_task())
+        task = cast("asyncio.Task[None]", asyncio.current_task(self.loop))
         try:
             if reads := reads or self._take_batch():
                 await serve_batch(self._handler, reads)

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 import grpc
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from engine.core.settings import owns_all_slots
@@ -37,6 +38,20 @@ from postingengine.wire import SERVICE
 
 HEARTBEAT_INTERVAL_S: Final = 0.04
 """Interval between the empty frames by which a client distinguishes a slow read from an unresponsive leader."""
+
+
+def _build_page_ending_type() -> Any:
+    """Return a variant of ListTransfersResponse that skips the transfers, whose parsing costs a tenth of a page."""
+    original, pool = ListTransfersResponse.DESCRIPTOR, descriptor_pool.Default()
+    imports = [imported.name for imported in original.file.dependencies]
+    file = descriptor_pb2.FileDescriptorProto(name=__name__, package=__name__, syntax="proto3", dependency=imports)
+    original.CopyToProto(message := file.message_type.add())
+    del message.field[original.fields_by_name["transfers"].index]
+    added = pool.AddSerializedFile(file.SerializeToString())
+    return message_factory.GetMessageClass(added.message_types_by_name[original.name])
+
+
+_PageEnding: Final = _build_page_ending_type()
 
 
 def _complete_accounts(request: bytes, response: bytes, is_only_group: bool) -> ReadResult:
@@ -61,7 +76,10 @@ def _complete_in_only_group(request: bytes, response: bytes, is_only_group: bool
 
 
 def _complete_page(request: bytes, response: bytes, is_only_group: bool) -> ReadResult:
-    query, page = ListTransfersRequest.FromString(request), ListTransfersResponse.FromString(response)
+    query, page = (
+        ListTransfersRequest.FromString(request),
+        (_PageEnding if is_only_group else ListTransfersResponse).FromString(response),
+    )
     if not home_records.denies_split(page):
         return DECLINED
     response += home_records.replace_page_token(query, page)

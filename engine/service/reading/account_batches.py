@@ -2,7 +2,7 @@
 
 import asyncio
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Final
 
 from engine.core.formats.records import AccountFlag
@@ -47,13 +47,11 @@ class AccountBatchReader:
 
     async def _serve(self, reads: list[Read], requests: list[GetAccountsRequest], *, has_waited: bool) -> None:
         replica, snapshot_ns = self._replica, get_snapshot_ns(reads[0])
-        batch, ids, item_numbers, counts, bucket_items = (
-            list[tuple[Read, GetAccountsRequest]](),
-            list[bytes](),
-            list[int](),
-            list[int](),
-            list[int](),
-        )
+        batch: list[tuple[Read, GetAccountsRequest]] = []
+        ids: list[bytes] = []
+        item_numbers: list[int] = []
+        bucket_items: list[int] = []
+        bounds, with_texts = [0], False
         for read, request in zip(reads, requests, strict=True):
             own_ids = request.ids[:]
             if snapshot_ns or len(own_ids) > SHORT_IDS_MAX:
@@ -62,25 +60,25 @@ class AccountBatchReader:
             if request.with_buckets:
                 bucket_items += range(len(ids), len(ids) + len(own_ids))
             batch.append((read, request))
-            counts.append(len(own_ids))
             ids += own_ids
+            bounds.append(len(ids))
+            with_texts |= not request.only_balances
             item_numbers += range(len(own_ids))
         if len(ids) > BATCH_IDS_MAX:
             raise DivideBatch
         if not batch:
             return
         consistency = CURRENT_STATE if has_waited else requests[0].consistency
-        bounds, is_stale = [*accumulate(counts, initial=0)], consistency.HasField("stale")
-        with_texts = not all(request.only_balances for request in requests)
+        is_stale = consistency.HasField("stale")
 
-        def copy() -> tuple[dict[int, OpenReferences], AccountSnapshot]:
+        def copy() -> "tuple[dict[int, OpenReferences], AccountSnapshot]":
             rows = locate_accounts(replica, ids, bucket_items)
             undecided = {} if is_stale else find_undecided_by_read(replica, rows, bounds)
             return undecided, copy_accounts(replica, rows, is_stale=is_stale, with_texts=with_texts)
 
         undecided, snapshot = await run_shared_job(replica, [read for read, _ in batch], consistency, copy)
         results = encode_accounts(snapshot, 0, item_numbers)
-        busy_reads = dict[bytes, list[Read]]()
+        busy_reads: dict[bytes, list[Read]] = {}
         for index, (start, end) in enumerate(pairwise(bounds)):
             read, request = batch[index]
             if index in undecided and not has_waited:

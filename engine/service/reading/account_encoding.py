@@ -31,6 +31,7 @@ _AMOUNT_1, _AMOUNT_2, _AMOUNT_3, _AMOUNT_4, _AMOUNT_5, _AMOUNT_6 = (bytes((n << 
 _AMOUNT_FORMAT: Final = "3sQBQ"
 _pack_balances: Final = struct.Struct("<" + 6 * _AMOUNT_FORMAT).pack
 _pack_id_and_overdraft: Final = struct.Struct("<cBQQ" + _AMOUNT_FORMAT).pack
+_unpack_rows: Final = struct.Struct("<16Q").iter_unpack
 _pack_created_at: Final = struct.Struct("<BQ").pack
 
 
@@ -79,10 +80,10 @@ def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: li
 
     `item_numbers` holds each result's index in its own request, which a fault reports.
     """
-    row_indexes = snapshot.row_indexes[first_item : first_item + len(item_numbers)]
-    rows = iter(snapshot.rows.view(np.uint64).reshape(-1, 16)[row_indexes[row_indexes >= 0]].tolist())
+    row_indexes = snapshot.row_indexes[first_item : first_item + len(item_numbers)].tolist()
+    rows = _unpack_rows(snapshot.rows.take([row_index for row_index in row_indexes if row_index >= 0]).tobytes())
     read_at, results = AccountAnswer(read_at=snapshot.read_at).SerializeToString(), []
-    for item, row_index in zip(item_numbers, row_indexes.tolist(), strict=True):
+    for item, row_index in zip(item_numbers, row_indexes, strict=True):
         if row_index >= 0:
             state = _encode_state(snapshot, row_index, next(rows))
             result = b"".join((_FIELD_1, varint(len(state)), state, read_at))
@@ -94,7 +95,7 @@ def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: li
     return results
 
 
-def _encode_state(snapshot: AccountSnapshot, row_index: int, words: list[int]) -> bytes:
+def _encode_state(snapshot: AccountSnapshot, row_index: int, words: tuple[int, ...]) -> bytes:
     """Serialize the `AccountState` of a row, given as the 16 words of `ACCOUNT_DTYPE`."""
     (
         id_low, id_high, debits_low, debits_high, credits_low, credits_high,

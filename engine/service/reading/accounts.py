@@ -147,12 +147,14 @@ def copy_accounts(
 ) -> AccountSnapshot:
     """Copy located accounts with their velocity limits, and overwrite `row_indexes`. Runs on the apply thread."""
     machine = replica.machine
-    local_items = (row_indexes >= 0).nonzero()[0]
-    table_indexes = row_indexes[local_items]
-    rows = copy_without_prepared_funds(machine.ledger_state, table_indexes).reshape(-1).view(ACCOUNT_DTYPE)
+    local_items = slice(None) if min(row_indexes.tolist(), default=0) >= 0 else row_indexes >= 0
+    table_indexes = row_indexes[local_items].copy()
+    rows = np.ndarray(
+        len(table_indexes), ACCOUNT_DTYPE, copy_without_prepared_funds(machine.ledger_state, table_indexes)
+    )
     prepared_funds = machine.ledger_state.tables.in_doubt[table_indexes] if is_stale else None
     balance_maxima = _read_balance_maxima(machine.ledger_state, rows, table_indexes)
-    row_indexes[local_items] = np.arange(len(local_items))
+    row_indexes[local_items] = np.arange(len(rows))
     ledger_state, limits_by_row, periods = machine.ledger_state, {}, {}
     if ledger_state.velocity_row_count and len(
         limited_rows := np.flatnonzero(rows["flags"] & sum(velocity_limits.VELOCITY_FLAGS))
@@ -185,13 +187,13 @@ def _read_balance_maxima(
     ledger_state: LedgerState, rows: npt.NDArray[np.void], table_indexes: npt.NDArray[np.int64]
 ) -> dict[int, int]:
     """Return `AccountSnapshot.balance_maxima` for the `rows` that were copied from these indexes of the table."""
-    flagged_rows = (rows["flags"] & CONTROLLED_FLAG).nonzero()[0]
-    if not len(flagged_rows):
+    flagged_rows = [index for index, flags in enumerate(rows["flags"].tolist()) if flags & CONTROLLED_FLAG]
+    if not flagged_rows:
         return {}
     controls = map(decode_control_row, ledger_state.tables.controls[table_indexes[flagged_rows]].tolist())
     return {
         row_index: balance_max
-        for row_index, (_, balance_max) in zip(flagged_rows.tolist(), controls, strict=True)
+        for row_index, (_, balance_max) in zip(flagged_rows, controls, strict=True)
         if balance_max is not None
     }
 

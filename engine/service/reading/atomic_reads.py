@@ -112,6 +112,8 @@ def find_undecided_by_read(
     Reads that need not wait are omitted.
     """
     transactions, is_matched = replica.machine.open_queries.match_unresolved(accounts, _get_expiry_time_ns(replica))
+    if not len(transactions):
+        return {}
     reads = {bisect_right(bounds, item) - 1 for item in is_matched.nonzero()[0].tolist()}
     if len(reads) == 1:
         return {reads.pop(): transactions}
