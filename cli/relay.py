@@ -100,7 +100,8 @@ def relay() -> None:
 
     A relay delivers every event, even across crashes and outages. Events from one group stay in order, so a transfer
     arrives before its commit, release or reversal. Events from different groups may arrive out of order by as much as a
-    whole backlog, even for one account. Sort them by `timestamp`.
+    whole backlog, even for one account. To receive each account's entries in order, pass --entries to a webhook, Kafka
+    or NATS relay.
 
     In a checkout, `make relay` installs the dependencies. Elsewhere, use `pip install 'posting-engine[relay]'` for
     PostgreSQL and webhooks, and the extras [kafka], [nats] and [parquet] for the other targets.
@@ -429,7 +430,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     type=click.Choice(["account", "reference"]),
     default="account",
     show_default=True,
-    help="Partition key: the debit account or the reference. Each group's events stay in order within a partition.",
+    help="Partition key: the debit account or the reference. With --entries, it is the entry's account.",
 )
 @click.option(
     "--properties",
@@ -458,6 +459,8 @@ def kafka(
     can still be published twice if the relay may not read the topic or a message arrives late. Use the envelope's `id`
     and `source` to detect duplicates.
     """
+    if chosen["entries"] and order_by == "reference":
+        raise click.UsageError("--entries keys each message by its account: omit --order-by")
     _require_relay_module("kafka", "kafka")
     from apps.relay.kafka import KafkaSink
 

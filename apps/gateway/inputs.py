@@ -517,5 +517,7 @@ class EventQuery(Input):
     """Only events with one of these codes."""
     refusals: bool = False
     """Include refused requests."""
+    entries: bool = False
+    """Send each account's entries in order: every transfer and expiry once per side, with `entry`."""
     duration_s: Annotated[float, Meta(ge=0, le=STREAM_S_MAX)] | None = None
     """End the response after this many seconds, for callers that poll. By default the stream does not end."""

@@ -541,6 +541,23 @@ class Chain(Struct):
     """The legs in the order in which they were sent, or one transfer if it is unlinked."""
 
 
+class EventEntry(Struct):
+    """The effect of a transfer or an expiry on one of its two accounts."""
+
+    account: Uuid
+    """The account that the entry belongs to."""
+    counterparty: Uuid
+    """The transfer's other account."""
+    side: SideName
+    """The account's side."""
+    change: SignedAmount
+    """The change of the posted balance, which is zero if no money moved."""
+    group: int
+    """The group of the account, or of its bucket."""
+    sequence: int
+    """A number that increases, with gaps, along the entries that `group` sends for the account."""
+
+
 class Event(Struct):
     """One change in the ledger, such as a transfer or a new account."""
 
@@ -595,6 +612,8 @@ class Event(Struct):
     """The booking time."""
     effective_at: Time
     """The value date."""
+    entry: EventEntry | None
+    """The side that this message describes, if the request set `entries`."""
     event_id: str
     """The permanent identity of this event. Use it to detect a redelivery."""
     cursor: str

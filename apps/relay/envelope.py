@@ -20,7 +20,8 @@ def format_event_id(event: Event, cluster: str) -> str:
 
     The id includes the cluster id, because a restored cluster has a new id and different events at the same positions.
     """
-    return f"{cluster[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{event.position}"
+    number = event.position if event.entry is None else f"entry-{event.entry.sequence}"
+    return f"{cluster[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{number}"
 
 
 def encode_envelope(event: Event, cluster: str) -> bytes:
@@ -40,6 +41,8 @@ def encode_envelope(event: Event, cluster: str) -> bytes:
     }
     if event.kind is EventKind.SETTINGS:
         del fields["subject"]
+    if event.entry is not None:
+        fields |= {"type": f"postingengine.v1.entry.{event.kind.name.lower()}", "subject": id_text(event.entry.account)}
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -78,6 +81,7 @@ def build_event_data(event: Event) -> dict[str, object]:
                 "effective_at": format_timestamp(event.effective_at),
             }
             fields |= {name: str(balance) for name, balance in get_event_balances(event).items()}
+            fields |= get_entry_fields(event, str)
     return fields | {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
 
 
@@ -88,6 +92,14 @@ def get_metadata_fields(event: Event) -> dict[str, object]:
     """
     fields: dict[str, object] = {"metadata": dict(event.metadata)} if event.metadata or event.replaces_metadata else {}
     return fields if event.new_description is None else fields | {"new_description": event.new_description}
+
+
+def get_entry_fields(event: Event, format_number: Callable[[int], object] = int) -> dict[str, object]:
+    """Return the field `entry` if the event comes from a stream of entries."""
+    if (entry := event.entry) is None:
+        return {}
+    accounts = {"account": id_text(entry.account), "counterparty": id_text(entry.counterparty), "side": entry.side.name}
+    return {"entry": {**accounts, "change": format_number(entry.change), "sequence": format_number(entry.sequence)}}
 
 
 def get_event_balances(event: Event) -> dict[str, int]:

@@ -57,7 +57,7 @@ HEADERS: Final[list[tuple[str, str | bytes | None]]] = [("content-type", CONTENT
 
 
 class KafkaSink(BrokerSink[int]):
-    """Publishes events to one Kafka topic, keyed by their reference or by the debited account."""
+    """Publishes events to one Kafka topic, keyed by their reference, the debited account or an entry's account."""
 
     def __init__(self, servers: str, topic: str, properties: Path | None, *, by_reference: bool) -> None:
         """Store the settings without connecting. Raises `EngineStopped` if they are invalid.
@@ -241,6 +241,8 @@ class KafkaSink(BrokerSink[int]):
         """Return the event's message key. Events with the same key go to one partition, and so stay in order."""
         if event.kind is EventKind.SETTINGS:
             return None
+        if event.entry is not None:
+            return str(event.entry.account).encode()
         if self._by_reference and event.reference != NO_ID:
             return str(event.reference).encode()
         return str(event.account if event.kind in ACCOUNT_EVENT_KINDS else event.debit).encode()

@@ -160,6 +160,8 @@ class WebhookSink(Sink):
         """
         self._receiver, self._state, self._attempts = receiver, RelayStateFile(state), attempts
         self._ignore_saved_cursor = ignore_saved_cursor
+        self._last_ids = dict[int, str]()
+        """The last handled id of each group, because a retry of an event's second entry repeats its first entry."""
         self._rejection_counts = dict[str, int]()
         """How often the webhook has rejected each undelivered event, by event id.
 
@@ -175,6 +177,8 @@ class WebhookSink(Sink):
         """Send each event of the batch, and save the cursor after each one."""
         for event in batch:
             id, body, letter = format_event_id(event, self.cluster), encode_envelope(event, self.cluster), None
+            if id == self._last_ids.get(event.group):
+                continue
             try:
                 self._receiver.send(id, body)
             except EventRejected as rejection:
@@ -186,6 +190,7 @@ class WebhookSink(Sink):
                     f"event {id} is now a dead letter: `relay dead` lists it, and `relay retry` sends it again"
                 )
             self._state.save(event.cursor, letter)
+            self._last_ids[event.group] = id
             self._rejection_counts.pop(id, None)
             self.delivered_count += 1
             if batch.worked_on is not None:

@@ -12,7 +12,7 @@ from apps.common.values import parse_time
 from cli.options import ID, Command, ParsedParamType
 from postingengine import EventKind
 from postingengine.events import places_of
-from postingengine.following import Wanted
+from postingengine.following import TRANSFER_EVENT_KINDS, Wanted
 
 
 def _parse_start(text: str) -> str | int:
@@ -35,6 +35,7 @@ class EventFilterOptions(TypedDict):
     kinds: tuple[str, ...]
     refusals: bool
     balances: bool
+    entries: bool
 
 
 def with_event_filter(from_help: str) -> Callable[[Command], Command]:
@@ -60,6 +61,9 @@ def with_event_filter(from_help: str) -> Callable[[Command], Command]:
         ),
         click.option(
             "--kind", "kinds", type=kinds, multiple=True, help="Include only events of this kind. May be repeated."
+        ),
+        click.option(
+            "--entries", is_flag=True, help="Send each account's entries in order: every transfer once per side."
         ),
         click.option("--refusals", is_flag=True, help="Include refused requests."),
         click.option(
@@ -93,7 +97,10 @@ def build_event_filter(server: Server, chosen: EventFilterOptions, subscription:
         accounts=chosen["accounts"],
         refusals=chosen["refusals"],
         balances=chosen["balances"],
+        entries=chosen["entries"],
     )
+    if chosen["entries"] and (chosen["refusals"] or not TRANSFER_EVENT_KINDS.issuperset(event_filter["kinds"])):
+        raise click.UsageError("refusals and changes of accounts or settings have no entries: omit --entries")
     if subscription is not None:
         event_filter["subscription"] = subscription
     return event_filter

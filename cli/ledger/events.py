@@ -29,7 +29,7 @@ from apps.common.event_stream import (
 )
 from apps.common.output import add_large_number_strings, json_option, print_json, print_line, print_table
 from apps.common.values import format_amount, format_requested_amount, format_timestamp, id_text
-from apps.relay.envelope import get_changed_controls, get_changed_limits, get_event_balances
+from apps.relay.envelope import get_changed_controls, get_changed_limits, get_entry_fields, get_event_balances
 from cli.ledger.accounts import require_accounts_exist
 from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import with_cluster, with_server
@@ -87,7 +87,7 @@ def events(
     """Show past events or follow new ones.
 
     Without --follow, events are sorted by time and start with the first. With --follow, they appear as each group
-    delivers them. Each transfer appears once.
+    delivers them. Each transfer appears once, or once per side with --entries.
 
     A reversal shows the accounts of the original transfer, although its money moves in the opposite direction. With
     --json, each event is one line and includes the cursor from which to resume after it.
@@ -215,6 +215,8 @@ def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | Non
         amount = format_requested_amount(event.amount, server.scale(event.ledger))
         fields += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
         fields.append(f"id {id_text(event.id)}")
+        if (entry := event.entry) is not None:
+            fields.append(f"entry {entry.sequence}: {entry.side.name.lower()} of {id_text(entry.account)}")
         balances = [
             format_amount(balance, server.scale(event.ledger)) for balance in get_event_balances(event).values()
         ]
@@ -281,6 +283,7 @@ def _event_to_json(event: Event) -> dict[str, object]:
         "group": event.group,
         "position": event.position,
         "cursor": event.cursor,
+        **get_entry_fields(event),
         **get_event_balances(event),
         **get_changed_limits(event),
         **get_changed_controls(event),

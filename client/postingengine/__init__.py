@@ -33,7 +33,7 @@ from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
 from postingengine.balances import TransferBalances
 from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
-from postingengine.events import Event, EventBatch, EventKind
+from postingengine.events import Event, EventBatch, EventEntry, EventKind
 from postingengine.faults import (
     DeadlineExceeded,
     Fault,
@@ -98,6 +98,7 @@ __all__ = [
     "Entry",
     "Event",
     "EventBatch",
+    "EventEntry",
     "EventKind",
     "Fault",
     "Flag",

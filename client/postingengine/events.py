@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from enum import IntEnum
-from itertools import repeat
+from itertools import chain, repeat
 from sys import byteorder
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +18,7 @@ from postingengine.messages import decode_control_changes, limits_of
 from postingengine.metadata import NO_METADATA, Metadata, decode_metadata
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
 from postingengine.shared import Extended
+from postingengine.statements import Side
 from postingengine.texts import reference_told
 from postingengine.transfers import EVENT_RECORD, RECORD_BYTES
 from postingengine.v1.event_pb2 import SubscribeResponse
@@ -82,6 +83,21 @@ class Place(NamedTuple):
         of at a journal position.
         """
         return not self.position and bool(self.time)
+
+
+class EventEntry(NamedTuple):
+    """The effect of a transfer or an expiry on one of its two accounts."""
+
+    account: IdBytes
+    """The account that the entry belongs to."""
+    counterparty: IdBytes
+    """The transfer's other account."""
+    side: Side
+    """The account's side. A REVERSE credits the debit account of its original."""
+    change: int
+    """The change of the posted balance (credits minus debits) in minor units. It is 0 if no money moved."""
+    sequence: int
+    """A number that increases, with gaps, along the entries that `Event.group` sends for the account."""
 
 
 class _Event(NamedTuple):
@@ -167,8 +183,11 @@ class Event(Extended, _Event):
     """For an ADJUST that took effect, the new total minus the old total, in minor units."""
     controls: ControlChanges | None = None
     """For an account event, the blocks and other controls that it sets, or None if it sets none."""
+    entry: EventEntry | None = None
+    """In a stream of entries, the side that this delivery describes. Its `sequence` detects a redelivery."""
 
     _journal_time: int = 0
+    _has_next_entry: bool = False
 
     __repr__ = _Event.__repr__
 
@@ -183,7 +202,9 @@ class Event(Extended, _Event):
     @property
     def cursor(self) -> str:
         """The cursor that resumes after this event. Store it with the result of your work and pass it to `events`."""
-        return cursor_of({**self.before, self.group: Place(self.position + 1, self.journal_time)})
+        # A cursor cannot point between the two entries of one event, so the first entry's cursor repeats that entry.
+        place = Place(self.position, 0) if self._has_next_entry else Place(self.position + 1, self.journal_time)
+        return cursor_of({**self.before, self.group: place})
 
     @property
     def account(self) -> IdBytes:
@@ -268,6 +289,7 @@ class EventBatch:
                 callers=self._answer.callers,
                 positions=self._answer.positions[8 * start_index : 8 * end],
                 asked_by=self._answer.asked_by[2 * start_index : 2 * end],
+                sides=self._answer.sides[start_index:end],
                 as_of=self.as_of if end == len(self) else 0,
             )
             for name, extra_item in extras_by_part[start_index // size]:
@@ -277,13 +299,17 @@ class EventBatch:
             batch = EventBatch(
                 part_response, self.packed[RECORD_BYTES * start_index : RECORD_BYTES * end], places_before
             )
-            *_, last_event = batch
+            *_, last_event = batch._decode_events()
             batch.places = self.places if end == len(self) else places_of(last_event.cursor)
             yield batch
             places_before = batch.places
 
     def __iter__(self) -> Iterator[Event]:
-        """Decode and yield the events."""
+        """Decode and yield the events. In a stream of entries, each event is yielded once per entry."""
+        events, sides = self._decode_events(), self._answer.sides
+        return chain.from_iterable(map(_list_entries, events, sides)) if sides else events
+
+    def _decode_events(self) -> Iterator[Event]:
         names = ("", *self._answer.callers)
         requested_amounts = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
@@ -352,6 +378,20 @@ class EventBatch:
             yield event
 
 
+def _list_entries(event: Event, sides: int) -> Iterator[Event]:
+    """Yield a copy of an event for each bit that is set in its byte of `SubscribeResponse.sides`."""
+    accounts, moved = (event.debit, event.credit), event.amount if event.kind in _MOVING_KINDS else 0
+    for bit in (0, 1):
+        if sides >> bit & 1:
+            side, change = (Side.DEBIT, -moved) if bit == (event.kind is EventKind.REVERSE) else (Side.CREDIT, moved)
+            copy = tuple.__new__(Event, event)
+            vars(copy).update(vars(event))
+            copy.entry = EventEntry(accounts[bit], accounts[1 - bit], side, change, 2 * event.position + bit)
+            copy._has_next_entry = bool(sides >> bit + 1)
+            yield copy
+
+
+_MOVING_KINDS: Final = (EventKind.POST, EventKind.COMMIT, EventKind.REVERSE)
 _EXPIRING_KINDS: Final = (int(EventKind.RESERVE), int(EventKind.ADJUST))
 _KINDS: Final = {member.value: member for member in EventKind}
 _PACKED_TAG: Final = b"\x12"

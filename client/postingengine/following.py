@@ -68,6 +68,9 @@ TRANSFER_EVENT_KINDS: Final = frozenset(
 )
 _STREAM_TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
 _STREAM_ENDED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
+_NO_ENTRIES: Final = ErrorStatus(
+    grpc.StatusCode.UNIMPLEMENTED, "the server runs a release without entry streams: upgrade it"
+)
 _OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade the server"
 
 Begin: TypeAlias = str | Time | None
@@ -90,6 +93,11 @@ class Wanted(TypedDict, total=False):
     """Only events with one of these codes. An EXPIRE has the code of its reservation."""
     refusals: bool
     """Whether to include refused requests."""
+    entries: bool
+    """Whether to receive each account's entries in order: every transfer and expiry once per side, with `Event.entry`.
+
+    `accounts` then selects only the entries of those accounts. It cannot be combined with `refusals`.
+    """
     balances: bool
     """Whether to add both accounts' balances after each transfer.
 
@@ -359,7 +367,10 @@ async def _stream_responses(
                 data = await call.read()
             if not isinstance(data, bytes):  # This is gRPC's end-of-stream marker.
                 return
-            yield read_answer(data)
+            response, packed = read_answer(data)
+            if request.entries and not response.entries:
+                raise AttemptFailed(_NO_ENTRIES)
+            yield response, packed
     except grpc.aio.AioRpcError as error:
         status = endpoint.reclassify_auth_failure(decode_rpc_error(error), credentials_version)
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
@@ -386,7 +397,10 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
         kinds=[f"EVENT_KIND_{EventKind(kind).name}" for kind in _filter_items(wanted, "kinds")],
         codes=_integer_filter(wanted, "codes", CODE_MAX),
         with_refusals=wanted.get("refusals", False),
+        entries=wanted.get("entries", False),
     )
+    if request.entries and (request.with_refusals or not TRANSFER_EVENT_KINDS.issuperset(request.kinds)):
+        raise invalid("refusals and changes of accounts or settings have no entries: read them as events", "entries")
     if isinstance(begin, str):
         places = places_of(begin)
         unknown_groups = set(request.groups) - set(places)

@@ -63,7 +63,7 @@ from engine.storage.journal.block import (
     HASH_OFFSET,
     HEADER_BYTES,
     encode_block,
-    encode_single_row_block,
+    encode_small_block,
 )
 from engine.storage.journal.journal import JournalHead
 
@@ -249,7 +249,7 @@ class ImportedJournal:
             payload = self._encode_step(row, is_run=True)
             record = encode_single_step(request, payload, (CALLER_NAME, 1, 0), 0, RUN_RULES, NO_DUPLICATES)
         preamble = record[: -RECORD_BYTES - len(payload)]
-        return encode_single_row_block(preamble, request, 0, TERM, 0, 0, GENESIS_HASH, payload)[0]
+        return encode_small_block(preamble, request, 0, TERM, 0, 0, GENESIS_HASH, payload)[0]
 
     def _encode(self, kind: RecordKind, request: bytes, rows: Words, time_ns: int, payload: bytes) -> bytes:
         record = encode_log_record(

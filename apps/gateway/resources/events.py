@@ -48,6 +48,7 @@ from postingengine import (
     Fault,
     Limits,
     Outcome,
+    Side,
     list_changed_controls,
 )
 
@@ -162,6 +163,7 @@ async def stream_events(call: Call, query: inputs.EventQuery) -> EventStream:
         kinds=[EventKind[kind.upper()] for kind in query.kind],
         codes=query.code,
         refusals=query.refusals,
+        entries=query.entries,
         wait_s=RECONNECT_S_MAX,
     )
     last_event_id = call.request.header(b"last-event-id")
@@ -258,8 +260,22 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         caller=event.asked_by or None,
         booked_at=format_time(event.timestamp),
         effective_at=format_time(event.effective_at if is_transfer else event.timestamp),
-        event_id=f"{event.group}:{event.position}",
+        entry=_render_entry(event, ledger.scale),
+        event_id=f"{event.group}:entry:{event.entry.sequence}" if event.entry else f"{event.group}:{event.position}",
         cursor=event.cursor,
+    )
+
+
+def _render_entry(event: Event, scale: int) -> outputs.EventEntry | None:
+    if (entry := event.entry) is None:
+        return None
+    return outputs.EventEntry(
+        account=format_id(entry.account),
+        counterparty=format_id(entry.counterparty),
+        side="debit" if entry.side is Side.DEBIT else "credit",
+        change=format_amount(entry.change, scale),
+        group=event.group,
+        sequence=entry.sequence,
     )
 
 

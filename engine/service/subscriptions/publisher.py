@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.core.account_amounts import VELOCITY_LIMIT_NAMES
+from engine.core.formats.records import Kind
 from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
 from engine.core.velocity_limits import sets_controls
@@ -25,7 +26,8 @@ from engine.rpc.message_parts import encode_varint
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
-from engine.service.subscriptions.feed import JournalFeed
+from engine.service.subscriptions.feed import RESERVATION_LOOKUP_TIMEOUT_S, JournalFeed
+from engine.storage.entries import ENTRY_KINDS, EntryReader, find_expiry_sides
 from engine.storage.events import EVENT_KINDS, EventReader, JournalEventCursor, JournalEventFilter, JournalEvents
 from postingengine.amounts import int128
 from postingengine.v1.event_pb2 import (
@@ -204,15 +206,16 @@ class EventPublisher:
             # check first, because a subscriber that received anything reconnects immediately
             self._require_fresh()
             first_response = SubscribeResponse(
-                group=self._replica.identity.group, next=[self._to_group_position(cursor)]
+                group=self._replica.identity.group, next=[self._to_group_position(cursor)], entries=request.entries
             )
             if (reshard_view := self._replica.machine.ledger_state.reshard_view) is not None:
                 first_response.cutovers.extend(
                     GroupPosition(group=era.group, position=era.end) for era in reshard_view.eras[:-1]
                 )
             await context.write(first_response.SerializeToString())
+            reader_type = EntryReader if request.entries else EventReader
             await self._stream_events(
-                EventReader(self._replica.identity.group, subscription.event_filter), cursor, context
+                reader_type(self._replica.identity.group, subscription.event_filter), cursor, context
             )
 
     async def _stream_events(self, reader: EventReader, cursor: JournalEventCursor, context: Context) -> None:
@@ -230,7 +233,8 @@ class EventPublisher:
             is_at_end |= events.is_end
             if events.packed or reached_end or loop.time() - sent_s >= PROGRESS_MARK_INTERVAL_S:
                 self._require_fresh()
-                await context.write(self._serialize_response(events, as_of_ns))
+                sides = await self._read_sides(reader, events) if isinstance(reader, EntryReader) else None
+                await context.write(self._serialize_response(events, as_of_ns, sides))
                 sent_s = loop.time()
                 await asyncio.sleep(self._throttle.pause_s(len(events.packed)))
             if events.is_end:
@@ -238,6 +242,15 @@ class EventPublisher:
                     applied_count, max(0.0, sent_s + PROGRESS_MARK_INTERVAL_S - loop.time())
                 )
                 await asyncio.sleep(max(0.0, read_s + READ_INTERVAL_S_MIN - loop.time()))
+
+    async def _read_sides(self, reader: EntryReader, events: JournalEvents) -> bytes:
+        replica, sides = self._replica, reader.select_sides(events)
+        if Kind.EXPIRE in events.kinds:
+            settings, deadline_s = replica.settings(), asyncio.get_running_loop().time() + RESERVATION_LOOKUP_TIMEOUT_S
+            sides &= await replica.read(
+                CURRENT_STATE, deadline_s, lambda: find_expiry_sides(replica.machine, settings, events)
+            )
+        return sides.tobytes()
 
     async def _find_start(self, subscription: _ParsedSubscription) -> JournalEventCursor:
         """Return the cursor at which a subscription starts.
@@ -315,8 +328,8 @@ class EventPublisher:
             await self._feed.applied.wait_for_change(self._feed.applied.count, POSITION_CHECK_INTERVAL_S)
         return True
 
-    def _serialize_response(self, events: JournalEvents, as_of_ns: int) -> bytes:
-        """Serialize a SubscribeResponse.
+    def _serialize_response(self, events: JournalEvents, as_of_ns: int, sides: bytes | None) -> bytes:
+        """Serialize a SubscribeResponse. `sides` is None unless the subscriber requested entries.
 
         The large fields are encoded by hand, because protobuf would copy them twice, which costs more than the rest of
         publishing.
@@ -337,6 +350,8 @@ class EventPublisher:
             texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],
             limits=limits,
             controls=controls,
+            entries=sides is not None,
+            sides=sides,
         ).SerializeToString()
         if not events.packed:
             return other_fields
@@ -416,6 +431,9 @@ def _find_request_fault(request: SubscribeRequest, group: int) -> Fault | None:
     if starts and starts[0].position > POSITION_MAX:
         message = f"position {starts[0].position} is past the end of any group; begin at a position taken from an event"
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="begin")
+    if request.entries and (request.with_refusals or not ENTRY_KINDS.issuperset(request.kinds)):
+        message = "refusals and changes of accounts or settings have no entries: read them from a stream of events"
+        return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="entries")
     return _find_filter_fault(request)
 
 

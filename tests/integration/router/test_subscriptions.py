@@ -19,7 +19,8 @@ from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.group_client import create_group_client
-from postingengine import AsyncClient, Unavailable, events
+from engine.service.subscriptions import publisher
+from postingengine import AsyncClient, Fault, Unavailable, events
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
 from router.subscriptions import START_WAIT_S_MAX, SubscribeHandler, _GroupEventStream, _placeholder_time
@@ -292,3 +293,27 @@ async def test_event_stream_ignores_a_different_cluster_at_the_same_address(tmp_
             await asyncio.wait_for(source.begin(), START_WAIT_S_MAX)
         source.close()
         await client.close()
+
+
+async def test_events_of_an_earlier_release_are_never_taken_for_entries(
+    cluster: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def parse_without_entries(request: SubscribeRequest, group: int) -> Any:
+        if old_streams and old_streams.pop():
+            request.entries = False
+        return parse(request, group)
+
+    parse, old_streams = publisher._parse_request, [True] * GROUPS
+    monkeypatch.setattr(publisher, "_parse_request", parse_without_entries)
+    (payer,), (payee,) = cluster.accounts(0, 1), cluster.accounts(1, 1)
+    await cluster.node.make_accounts(payer, payee)
+    await cluster.post(cluster.pay(payer, payee))
+    async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S_MAX):
+        async with aclosing(client.events(0, entries=True)) as stream:
+            entries = [await anext(stream) for _ in range(2)]
+        assert {event.group: event.entry.account for event in entries} == {0: payer, 1: payee}
+
+        old_streams += [True] * GROUPS
+        monkeypatch.setattr(_GroupEventStream, "_ignores_entries", lambda *_: False)
+        with pytest.raises(Fault, match="without entry streams"):
+            await anext(client.events(0, entries=True))

@@ -486,6 +486,9 @@ def test_events_resume_after_the_last_event_id(books: Books) -> None:
     ):
         with books.http.stream("GET", "/v1/events", params=parameters, headers=headers) as response:
             assert [event["id"] for event in islice(read_events(response), 3)] == missed
+    with books.http.stream("GET", "/v1/events", params=from_start | {"entries": True}) as response:
+        entries = [event["entry"] for event in islice(read_events(response), 2)]
+    assert [(entry["side"], entry["change"]) for entry in entries] == [("credit", "1.00"), ("credit", "2.00")]
     for cursor in ("0:1", "", "9999:0:0", "0:1:17983,1:0:0", "0:0:0,1:999999999:5", f"0:{'9' * 19}:{'9' * 19}"):
         assert books.get("/v1/events", 400, after=cursor, duration_s=0)["field"] == "after"
     assert books.http.get("/v1/events", headers={"Last-Event-ID": "0:1"}).json()["field"] == "Last-Event-ID"

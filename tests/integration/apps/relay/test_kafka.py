@@ -84,6 +84,12 @@ def test_kafka_relay_delivers_events_once_and_in_order_per_message_key(
     relay(posting_engine, brokers, "invoices", "--order-by", "reference", *named, "--kind", "post")
     assert {key for _, key, _ in told(brokers, "invoices", 20)} == {str(invoice).encode()}
 
+    relay(posting_engine, brokers, "entries", "--entries", "--account", str(shop), "--account", str(payers[0]))
+    by_key.clear()
+    for _, key, event in told(brokers, "entries", 24):
+        by_key[key].append(int(event["data"]["entry"]["change"]))
+    assert by_key == {str(shop).encode(): sorted([1, 2, 3, 4] * 5), str(payers[0]).encode(): [-1, -2, -3, -4]}
+
 
 def test_partly_delivered_batch_resends_only_the_missing_events(
     posting_engine: Engine, client: Client, brokers: str, monkeypatch: pytest.MonkeyPatch

@@ -427,3 +427,15 @@ def test_http_413_error_advises_raising_the_receivers_size_limit(receiver: Recei
     sender = webhook.WebhookEndpoint(receiver.url, webhook.load_or_create_secret(receiver.secret)[0])
     with closing(sender), pytest.raises(EventRejected, match=r"413 \(raise the request size limit .* above 12 bytes"):
         sender.send("id", b'{"id": "id"}')
+
+
+def test_retry_of_a_second_entry_does_not_resend_the_first(hook: Hook, receiver: Receiver) -> None:
+    statuses = iter([204, 500, 204])
+    receiver.answer = lambda _: next(statuses)
+    hook.pay(5)
+    hook.once("--entries", "--account", str(hook.shop))
+    entries = [(event["subject"], event["data"]["entry"]["change"]) for event in receiver.taken]
+    assert entries == [(str(hook.account), "-5"), (str(hook.shop), "5")]
+    assert len({event["id"] for event in receiver.taken}) == 2
+    printed = run("events", "--entries", "--json", "--account", str(hook.shop), *hook.command[3:5]).output
+    assert json.loads(printed)["entry"]["change"] == 5
