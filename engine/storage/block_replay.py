@@ -5,14 +5,14 @@ it: after a change of the settings, after an amount in tagged settings, and at t
 """
 
 from collections.abc import Iterator
-from typing import Final
+
+import numpy as np
 
 from engine.core.account_amounts import has_amounts, write_tagged_amounts
 from engine.core.apply.batch import advance_position, apply_change, apply_settings
 from engine.core.apply.replay import enter_limit_day, replay_rows, replay_steps
 from engine.core.formats.log_record import (
     IN_DOUBT_RULES,
-    READABLE_VERSIONS,
     LogRecordDamaged,
     RecordKind,
     read_record_kind,
@@ -23,8 +23,6 @@ from engine.core.settings import decode_settings
 from engine.core.settings_change import DeleteCursor, SaveCursor, SetAccountMetadata, apply_cursor_change, decode_change
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.span_sections import build_malformed_error, decode_span_steps, find_payloads, read_span_origins
-
-_LAST_KIND: Final = int(max(RecordKind))
 
 
 def replay_span(ledger_state: LedgerState, span: BlockSpan) -> None:
@@ -52,9 +50,7 @@ def replay_span(ledger_state: LedgerState, span: BlockSpan) -> None:
 
 def _require_known_records(span: BlockSpan) -> None:
     """Raise `EngineStopped` if a block comes from a log record that only a later release knows."""
-    is_unknown = (span.kinds < 1) | (span.kinds > _LAST_KIND)
-    is_unknown |= (span.versions < READABLE_VERSIONS.start) | (span.versions >= READABLE_VERSIONS.stop)
-    for index in is_unknown.nonzero()[0].tolist():
+    for index in np.unique(span.versions << 16 | span.kinds, return_index=True)[1].tolist():
         try:
             read_record_kind(span.block(index).preamble)
         except LogRecordDamaged as error:

@@ -169,7 +169,7 @@ Rows that are twice as old have left the in-memory cache and must be read from L
 STEP_BYTES: Final = 96 << 10
 """Bytes of cached blocks that are indexed between two pauses, which is about 256 single payments."""
 SMALL_BLOCK_ROWS: Final = 64
-"""Indexing pauses only if the log records have fewer rows than this, because bulk traffic needs no low latency."""
+"""Log records count as small if they have fewer rows than this on average."""
 SHORT_CATCH_UP_BLOCKS: Final = 256
 SHORT_CATCH_UP_PARTS: Final = 16
 SHORT_CATCH_UP_BYTES: Final = 256 << 10
@@ -817,7 +817,9 @@ class Views:
         self._next_run, self._worked_since_s = None, time.monotonic()
         if (last_block := self._journal.block_for_log_index(progress.log_index)) is None:
             raise build_damaged_error(f"the journal has no block for log index {progress.log_index}")
-        info, sections = make_run(prefix, progress.timestamp_ns, self._pause_between_steps)
+        record_count = progress.log_index - self._manifest.log_index
+        are_small = prefix.end_position - prefix.first_position < SMALL_BLOCK_ROWS * record_count
+        info, sections = make_run(prefix, progress.timestamp_ns, self._pause_between_steps, stores_amounts=are_small)
         manifest = ViewsManifest(
             (*self._manifest.runs, info), progress.log_index, last_block.header.hash, pages=self._manifest.pages
         )

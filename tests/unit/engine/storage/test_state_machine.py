@@ -309,7 +309,7 @@ def test_corrupt_block_after_the_checkpoint_fails_startup(tmp_path: Path, offset
         cursor.put(cursor.key(), bytes(data))
 
     change_last_blocks(tmp_path, flip)
-    with pytest.raises(EngineStopped, match="journal block 6") as stopped, opened(tmp_path):
+    with pytest.raises(EngineStopped, match=r"\(log index 6\) is damaged") as stopped, opened(tmp_path):
         pass
     assert stopped.value.code == ExitCode.DATA_DAMAGED
 

@@ -18,10 +18,15 @@ from tests.support.storage.step_histories import opened_group, plain_answer, wor
 LATER = 1 << 63
 
 
+def read_new_blocks(journal: ArchivedJournalReader, group, until_ns: int) -> list[bytes]:
+    spans = iter(lambda: journal.next_span(group, until_ns), None)
+    return [bytes(block.data) for span in spans for block in span.packed_blocks()]
+
+
 def take_new(journal: ArchivedJournalReader, archive: Path, source: StateMachine, target: StateMachine) -> None:
     """Archive what is new of one machine, and have the other one take it."""
     (group,) = back_up(archive, {source.ledger_state.group: source}).groups
-    while blocks := journal.next_blocks(group, LATER):
+    while blocks := read_new_blocks(journal, group, LATER):
         target.replay_blocks(blocks)
         target.save()
     assert target.head == source.head
@@ -61,7 +66,7 @@ def test_out_of_sequence_block_is_rejected(tmp_path: Path) -> None:
     with opened(tmp_path / "one", ROOMY) as one, opened(tmp_path / "other", ROOMY) as other:
         apply_all(one, make_records(5, 10))
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
-        _, second, *_ = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+        _, second, *_ = read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, 0), group, LATER)
         with pytest.raises(EngineStopped) as stopped:
             other.replay_blocks([second])
         assert stopped.value.code is ExitCode.DATA_DAMAGED
@@ -73,7 +78,7 @@ def test_blocks_before_an_out_of_sequence_block_are_applied(tmp_path: Path) -> N
         records = make_records(5, 30)
         apply_all(one, [*records[:24], change_record(AnnounceLedger(77, "XTS", 2)), *records[24:]])
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
-        blocks = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+        blocks = read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, 0), group, LATER)
         with pytest.raises(EngineStopped, match="does not follow"):
             other.replay_blocks([*blocks[:20], blocks[21]])
         assert other.applied_index == 20
@@ -91,9 +96,9 @@ def test_archived_journal_is_read_from_any_block_up_to_a_given_time(tmp_path: Pa
         apply_all(one, make_records(5, 40))
         back_up(tmp_path / "archive", {0: one})
     (group,) = read_manifest(tmp_path / "archive").groups
-    every = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
-    assert ArchivedJournalReader(tmp_path / "archive", 0, 7).next_blocks(group, LATER) == every[7:]
-    assert ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, group.last_ns - 1) == every[:-1]
+    every = read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, 0), group, LATER)
+    assert read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, 7), group, LATER) == every[7:]
+    assert read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, 0), group, group.last_ns - 1) == every[:-1]
 
 
 @pytest.mark.long
@@ -102,6 +107,8 @@ def test_archive_reader_skips_fully_applied_files(tmp_path: Path) -> None:
         apply_all(machine, make_records(6, 60))
         (group,) = back_up(tmp_path / "archive", {0: machine}).groups
     assert len(group.parts) > 2
-    known = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+    known = read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, 0), group, LATER)
     (tmp_path / "archive" / "group-0" / group.parts[0].name).unlink()
-    assert ArchivedJournalReader(tmp_path / "archive", 0, group.log_index - 1).next_blocks(group, LATER) == known[-1:]
+    assert (
+        read_new_blocks(ArchivedJournalReader(tmp_path / "archive", 0, group.log_index - 1), group, LATER) == known[-1:]
+    )

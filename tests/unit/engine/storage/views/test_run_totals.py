@@ -40,9 +40,9 @@ def machine(tmp_path: Path, monkeypatch):
         yield machine
 
 
-def build_run(machine):
+def build_run(machine, **options):
     bounds = ViewRunInfo(0, machine.head.next_position, 0, 0, 0)
-    return rebuild_run(bounds, machine.store.journal, machine.store.texts, machine.ledger_state)[:2]
+    return rebuild_run(bounds, machine.store.journal, machine.store.texts, machine.ledger_state, **options)[:2]
 
 
 @pytest.mark.parametrize(("wanted", "rows_read"), [("111111", 18), ("101010", 3), ("01", 0), ("0001", 15)])
@@ -75,3 +75,16 @@ def test_journal_is_read_in_steps_with_limited_rows_and_blocks(machine, monkeypa
     monkeypatch.setattr(range_reader, "STEP_BLOCKS_MAX", 2)
     steps = range_reader.read_in_steps(machine.store.journal, range(machine.head.next_position)[-334:])
     assert [len(offsets) for offsets, _ in steps] == [200, 100 + 16, 15 + 2, 1]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_stored_amounts_replace_the_journal_unless_they_are_damaged(machine, monkeypatch, is_damaged):
+    monkeypatch.setattr("engine.storage.views.short_amounts.ROWS_PER_STEP", 5)
+    (run, sections), journal = build_run(machine, stores_amounts=True), machine.store.journal
+    sections[RunSection.SHORT_AMOUNTS][-1] += is_damaged
+    totals = np.zeros((len(ACCOUNTS), 4), np.uint64)
+    with patch.object(journal, "read", wraps=journal.read) as read:
+        RunTotals(run, sections, journal, np.ones(len(ACCOUNTS), np.bool_)).add_to(totals)
+    assert read.called == is_damaged
+    expected = [posted(lines_of(machine, account, StatementBasis.BOOKED)) for account in ACCOUNTS]
+    assert list(map(decode_side_totals, totals)) == expected
