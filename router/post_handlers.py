@@ -217,7 +217,7 @@ class PostHandlers:
             else _partial_response_sender(send_partial, is_open)
         )
         posting_deadline_s = deadline_s - compute_bulk_margin_s(len(batch.words), deadline_s - time.monotonic())
-        response, known_amounts = await self._post_valid(
+        response, posted = await self._post_valid(
             _PostRequest(batch, posting_deadline_s, caller_metadata(context)), item_faults, on_partial
         )
         reportable_faults = [
@@ -227,10 +227,12 @@ class PostHandlers:
         if reportable_faults:
             self._failures.log_transfers(batch.words, reportable_faults, context)
         moved = None
-        if is_open is not None or not batch.is_packed:
-            moved = await look_up_moved_amounts(
-                self._fan_out, batch.words, response, is_open, deadline_s, known_amounts
-            )
+        if is_open is not None and posted is not None:
+            amounts, is_known = posted.collect_moved()
+            moved = await look_up_moved_amounts(self._fan_out, batch.words, response, is_open & ~is_known, deadline_s)
+            np.copyto(moved, amounts, where=(is_open & is_known)[:, None])
+        elif is_open is not None or not batch.is_packed:
+            moved = await look_up_moved_amounts(self._fan_out, batch.words, response, is_open, deadline_s)
         data = serialize_post_response(response, moved, is_packed=batch.is_packed)
         if batch.with_balances and self.add_balances:
             data = await self.add_balances(request, data, deadline_s, context)
@@ -241,10 +243,10 @@ class PostHandlers:
 
     async def _post_valid(
         self, request: _PostRequest, invalid: list[Fault], send_partial: PartialResultsCallback | None
-    ) -> tuple[BatchResponse, dict[int, int]]:
+    ) -> tuple[BatchResponse, BatchResults | None]:
         """Post the items that passed validation, and return outcomes and faults in the order of the request.
 
-        The second result has the amounts moved that need no lookup, by item.
+        The second result has the amounts moved that need no lookup. It is None if an item is invalid.
         Raises `CallFailed` if a single caller's batch has the same fault for every item.
         """
         transfers, items = request.batch.words, None
@@ -255,7 +257,7 @@ class PostHandlers:
             transfers = transfers[items]
         posted = await self._post_rows(transfers, request, send_partial)
         if items is None and not posted.faults:  # The usual case.
-            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items())), posted.moved
+            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items())), posted
         items = np.arange(len(transfers)) if items is None else items
         batch, count = request.batch, len(request.batch.words)
         posting_faults = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
@@ -269,7 +271,7 @@ class PostHandlers:
         results = empty_results(count)
         results[items] = posted.results
         faults = sorted(invalid + posting_faults, key=lambda fault: fault.item or 0)
-        return BatchResponse(results, faults, sorted(posted.log_indexes.items())), {} if invalid else posted.moved
+        return BatchResponse(results, faults, sorted(posted.log_indexes.items())), None if invalid else posted
 
     async def _post_rows(
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None

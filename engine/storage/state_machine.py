@@ -36,7 +36,7 @@ from engine.storage.block_replay import replay_span
 from engine.storage.copied_blocks import add_copied_payloads, verify_copied_blocks
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
 from engine.storage.journal.journal import JournalHead, StoreOrigin
-from engine.storage.journal_writer import UNREPORTED_BYTES_MAX, JournalWriter, PendingBlock
+from engine.storage.journal_writer import JournalWriter, PendingBlock
 from engine.storage.record_applier import RecordApplier, Results, RetryObserver
 from engine.storage.saver import Saver
 from engine.storage.single_transfer import SingleTransferLoader
@@ -46,6 +46,8 @@ from engine.storage.stored_state import StoredState
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
 """If the unsaved journal blocks exceed this size, applying a log record waits until they are written to disk."""
+JOINED_RECORD_BYTES_MAX: Final = 128 << 10
+"""Up to this size, copying a record's rows after the unreported rows costs less than reporting those separately."""
 
 
 class StateMachine:
@@ -248,9 +250,7 @@ class StateMachine:
         if (small_results := self.begin_apply_small(log_index, term, record, responds=responds)) is not None:
             return small_results
         self._failed = True
-        if (
-            len(record) >= UNREPORTED_BYTES_MAX
-        ):  # Otherwise this record's rows would be copied after the collected ones.
+        if len(record) > JOINED_RECORD_BYTES_MAX:
             self.report_rows()
         results = self._records.apply(log_index, term, record, responds)
         self._failed = self._records.pending_block is not None

@@ -11,10 +11,12 @@ from engine.core.cross_group.driver import leg_outcomes
 from engine.core.cross_group.move_legs import has_same_transfers, list_caller_legs
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import TransactionState, took_effect
+from engine.core.cross_group.step_record import split_into_words
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
-from engine.core.outcomes import FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
+from engine.core.formats.words import LOW_64_BITS
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
 from engine.core.row_copies import scatter_results
 from engine.rpc.faults import Fault, Logged, Reason, after_unknown, with_item_index
 from engine.rpc.responses import BatchResponse, Results, empty_results
@@ -53,8 +55,9 @@ class BatchResults:
 
         A later fault must not claim that they were not logged.
         """
-        self.moved: dict[int, int] = {}
-        """The amounts that groups have reported with their outcomes, by index. Other open amounts need a lookup."""
+        self._decided_amounts: dict[int, int] = {}
+        self._amount_arrays: list[tuple[RowIndexes, Words]] = []
+        """The amounts that groups have reported with their outcomes, by index: from drivers, and from arrays."""
         self.log_indexes: dict[int, int] = {}
         """Maps each group to an index of its replicated log by which this batch's outcomes have been applied."""
 
@@ -165,7 +168,7 @@ class BatchResults:
             for leg, amount in enumerate(logged.amounts):
                 results[first_row + leg] = logged.position + leg, logged.timestamp_ns + leg, _POSTED, 0, coordinator
                 if own.rows[leg * RECORD_BYTES + KIND_BYTE] != _RELEASE:
-                    self.moved[first_row + leg] = amount
+                    self._decided_amounts[first_row + leg] = amount
             return
         if decided is not own and not has_same_transfers(decided, own):
             for row, outcome in enumerate(leg_outcomes(own, logged), first_row):
@@ -181,7 +184,16 @@ class BatchResults:
 
     def store_moved(self, rows: RowIndexes, moved: Words) -> None:
         """Store the amounts, shape (n, 2), that a group has reported for local transfers."""
-        self.moved.update(zip(rows.tolist(), [low | high << 64 for low, high in moved.tolist()], strict=True))
+        self._amount_arrays.append((rows, moved))
+
+    def collect_moved(self) -> tuple[Words, npt.NDArray[np.bool_]]:
+        """Return the reported amounts, shape (n, 2), and a mask of the effective transfers for which they are known."""
+        amounts, outcomes = np.full((len(self.results), 2), LOW_64_BITS, np.uint64), self.results["outcome"]
+        for rows, moved in self._amount_arrays:
+            amounts[rows] = moved
+        if self._decided_amounts:
+            amounts[list(self._decided_amounts)] = split_into_words(list(self._decided_amounts.values()))
+        return amounts, (amounts[:, 1] != LOW_64_BITS) & (outcomes != 0) & (outcomes <= EFFECTIVE_OUTCOME_MAX)
 
     def mask_ended(self, rows: RowIndexes) -> npt.NDArray[np.bool_]:
         """Return which of these transfers have an outcome, a final fault or a stale mark."""

@@ -71,7 +71,11 @@ def _build_key(own: PlannedTransaction, states: Mapping[int, TransactionState]) 
         own.credited_groups,
         not own.reservation_legs,
     ]
-    if len(sides) > 1 and len(own.participants) - len(states.keys() & own.participants) > 1:
+    if (
+        len(own.participants) > 1
+        and len(sides) > 1
+        and len(own.participants) - len(states.keys() & own.participants) > 1
+    ):
         key.append(frozenset(find_spending_groups(own)))
     for group, logged in states.items():
         if logged.transaction is not own or logged.state is _WITHDRAWN:

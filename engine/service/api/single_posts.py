@@ -63,6 +63,8 @@ LOG: Final = logging.getLogger(__name__)
 
 SENDERS_MAX: Final = 1024
 """Number of cached senders at which the cache is cleared."""
+STEP_REQUEST_BYTES_MAX: Final = 2 << 10
+"""A larger request is not parsed here. This is enough for a step of twelve legs."""
 _ROW_START: Final = len(SINGLE_RECORD_PREFIX)
 _ROW_END: Final = _ROW_START + RECORD_BYTES
 _FIRST_ATTEMPT: Final = b"\x18\x01"
@@ -106,7 +108,7 @@ class SinglePostHandler:
     def accept_step(self, data: bytes, context: Context) -> "SingleStepCall | None":
         """Accept a serialized `StepRequest` with the first attempt of one valid step. Implements `ShortHandler`."""
         replica, identity = self.replica, self.replica.identity
-        if len(data) > short_path.SMALL_RECORD_BYTES_MAX or not replica.can_step_single():
+        if len(data) > STEP_REQUEST_BYTES_MAX or not replica.can_step_single():
             return None
         try:
             request = StepRequest.FromString(bytes(data))

@@ -215,11 +215,8 @@ class Memtable:
         self.count = 0
         return entries
 
-    @property
-    def _shift(self) -> np.uint64:
-        return np.uint64(64 - (self._home_slots.bit_length() - 1))
-
     def _allocate_slots(self) -> Words:
+        self._shift = np.uint64(65 - self._home_slots.bit_length())
         return np.zeros((self._home_slots + _OVERFLOW_SLOTS, self._width), np.uint64)
 
     def _sorted_entries(self) -> Words:

@@ -68,7 +68,7 @@ def test_reservations_commits_releases_and_reversals_need_no_driver(drivers):
             build_row("refund", Kind.REVERSE, 20, "paid"),
         ]
         results = await cluster.dispatcher(endings).run()
-        assert list_outcomes(results) == [POSTED] * 4 and results.moved[1] == 100
+        assert list_outcomes(results) == [POSTED] * 4 and results.collect_moved()[0][1].tolist() == [100, 0]
         assert cluster.balances()[:2] == [FUNDS - 200, FUNDS + 200] and count_reserved(cluster) == 0
         assert not drivers and not cluster.network.groups.open_states()
 
