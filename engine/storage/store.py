@@ -40,7 +40,7 @@ from engine.storage.environment import (
     write_transaction,
 )
 from engine.storage.ids.run_store import IdRunStore
-from engine.storage.journal.block import EXTRA_SIZE_BYTES, NO_EXTRA
+from engine.storage.journal.block import EXTRA_SIZE_BYTES, HEADER_BYTES, NO_EXTRA
 from engine.storage.journal.block_span import BlockSpan, join_blocks
 from engine.storage.journal.journal import (
     Journal,
@@ -112,6 +112,9 @@ sixteenth of the map's size.
 """
 DISK_BYTES_SPARE: Final = 256 << 20
 _SPARE_DIVISOR: Final = 16
+_KIND_BYTE: Final = HEADER_BYTES + 10
+"""The byte of a journal block that holds the kind of its log record."""
+_STEPS: Final = int(RecordKind.STEPS)
 USES_PACKS_KEY: Final = b"uses packs"
 
 
@@ -210,7 +213,9 @@ class Store:
             transaction.put(USES_PACKS_KEY, b"", db=self.state)
             self.uses_packs = True
         self.journal.append(transaction, blocks, uses_packs=self.uses_packs)
-        blocks_with_payload = [block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA]
+        blocks_with_payload = [
+            block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA and block.data[_KIND_BYTE] != _STEPS
+        ]
         self.texts.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
         self.cold.save(transaction)

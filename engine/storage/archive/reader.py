@@ -163,8 +163,6 @@ def _build_damaged_error(location: object, previous_head: JournalHead, reason: s
 
 # Incremental reading of a growing archive, as a standby does.
 
-READ_BATCH_BYTES: Final = 4 << 20
-
 
 class ArchivedJournalReader:
     """Reads one group's journal incrementally from a growing archive. The caller must verify the blocks."""
@@ -177,14 +175,6 @@ class ArchivedJournalReader:
         self._cold_spans: Iterator[tuple[str, BlockSpan]] | None = None
         self._unread = scan_blocks(b"")
         """The blocks that were loaded but not yet returned."""
-
-    def next_blocks(self, archived_group: ArchivedGroup, until_ns: int) -> list[bytes]:
-        """Return the blocks of the next few spans one by one."""
-        blocks, size = list[bytes](), 0
-        while size < READ_BATCH_BYTES and (span := self.next_span(archived_group, until_ns)):
-            blocks += (bytes(block.data) for block in span.packed_blocks())
-            size += len(span.data)
-        return blocks
 
     def next_span(self, archived_group: ArchivedGroup, until_ns: int) -> BlockSpan | None:
         """Return the next blocks up to `until_ns`, or None if there are none yet. Raises `EngineStopped`."""

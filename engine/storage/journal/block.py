@@ -285,9 +285,6 @@ def encode_small_block(
     return b"".join((header_prefix, digest, body)), digest
 
 
-encode_single_row_block = encode_small_block
-
-
 def _fills_buffer(buffer: BlockBuffer, rows: Words) -> bool:
     """Return whether a journal block can be built in place in `buffer` without wasting much memory.
 

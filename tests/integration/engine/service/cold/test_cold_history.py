@@ -306,7 +306,7 @@ async def test_leader_rehydrates_archived_history_from_its_local_journal_copy(
         catalog = site.replicas[0].machine.store.cold
         chunk = catalog.find_chunk(3)
         stored = site.objects.objects[chunk.name][chunk.offset : chunk.offset + chunk.size]
-        assert chunks.UnpackedChunk(catalog.read_thawed(chunk)).blocks == chunks.UnpackedChunk(stored).blocks
+        assert chunks.UnpackedChunk(catalog.read_thawed(chunk)).span.data == chunks.UnpackedChunk(stored).span.data
 
 
 @pytest.mark.usefixtures("undropped_history")
