@@ -60,8 +60,8 @@ class _Subscriber(Context):
         self.batches.append(EventBatch(*read_answer(data), self.batches[-1].places if self.batches else {}))
 
 
-async def read_events(cluster: Deployment, cursors=()) -> list[EventBatch]:
-    """Return the events of an idle cluster from the beginning or from `cursors`, including refusals."""
+async def read_events(cluster: Deployment, cursors=(), *, entries: bool = False) -> list[EventBatch]:
+    """Return an idle cluster's events with refusals, or its entries, from the beginning or from `cursors`."""
     router, subscriber, event_count = cluster.routers[0], _Subscriber(cluster), -1
     handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits)
 
@@ -71,7 +71,10 @@ async def read_events(cluster: Deployment, cursors=()) -> list[EventBatch]:
     with mock.patch.object(SimulatedClient, "stream", open_stream):
         task = router.process.spawn(
             handler.stream_events(
-                SubscribeRequest(begin=cursors, from_time=None if cursors else 0, with_refusals=True), subscriber
+                SubscribeRequest(
+                    begin=cursors, from_time=None if cursors else 0, with_refusals=not entries, entries=entries
+                ),
+                subscriber,
             )
         )
         while event_count != (event_count := sum(map(len, subscriber.batches))):

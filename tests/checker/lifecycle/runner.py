@@ -25,6 +25,7 @@ from tests.checker.scenario import RouteChains, Scenario
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import DATE, ENDS, id_of, name_of, skip_periods
+from tests.support.clusters.entry_checks import check_entries
 from tests.support.router.old_routing import start_with_routing
 
 CONCURRENT_READS_MAX = 32
@@ -80,6 +81,7 @@ class _Run:
         await asyncio.sleep(1.0)
         batches = await read_events(self._cluster)
         check_events(batches, self._writes.model)
+        check_entries(await read_events(self._cluster, entries=True), batches)
         check_mirror(batches, self._writes.model)
         for consumer in self._consumers.values():
             await consumer.consume(self._choose_router())
