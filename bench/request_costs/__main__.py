@@ -140,7 +140,8 @@ def print_costs(meter: Meter, requests: dict[str, Callable[[], object]], count: 
         for measure, (idle_counts, idle_s) in idle_work.items():
             counts, seconds = measure(partial(repeat, request, count))
             for key, total in counts.items():
-                costs[key] = max(total - idle_counts[key] * (1 if key[0] == "client" else seconds / idle_s), 0) / count
+                is_fixed = key[0] == "client" and key[1] != "system calls"  # Those are the meter's own calls.
+                costs[key] = max(total - idle_counts[key] * (1 if is_fixed else seconds / idle_s), 0) / count
         cells = (" / ".join(f"{costs[role, unit]:.0f}" for role in ROLES) for unit in UNITS)
         print(f"| {kind} | {' | '.join(cells)} |", flush=True)
         for key in sorted((key for key in costs if key[1] not in UNITS), key=lambda key: -costs[key])[:functions]:
