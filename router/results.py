@@ -12,13 +12,12 @@ import numpy.typing as npt
 from google.protobuf.message import Message
 
 from engine.config import LimitsConfig
-from engine.core.cross_group.step_record import split_into_words
 from engine.core.formats.records import ID, Words, copy_word_pairs
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.faults import CallFailed
 from engine.rpc.internal_reads import InternalContext, Response
 from engine.rpc.message_codec import ID_BYTES
-from engine.rpc.moved_amounts import UNKNOWN_AMOUNT, ItemIndexes, copy_stored_amounts, start_moved_amounts
+from engine.rpc.moved_amounts import ItemIndexes, copy_stored_amounts, start_moved_amounts
 from engine.rpc.reads.queue import LOOKUPS
 from engine.rpc.responses import BatchResponse
 from engine.rpc.security.callers import denied_read
@@ -45,18 +44,13 @@ async def look_up_moved_amounts(
     response: BatchResponse,
     is_open: npt.NDArray[np.bool_] | None,
     deadline_s: float,
-    known_amounts: Mapping[int, int] | None = None,
 ) -> Words:
     """Return the amounts, shape (n, 2), that the transfers `rows` moved (see `engine.rpc.moved_amounts`).
 
-    An open amount that is not in `known_amounts` is read from the group that stored the outcome. If that fails, it is
-    left unknown, because the caller must still get its outcome.
+    An open amount is read from the group that stored the outcome. If that fails, it is left unknown, because the caller
+    must still get its outcome.
     """
     moved, open_items = start_moved_amounts(rows, response.results, is_open)
-    if known_amounts and len(open_items):
-        amounts = [known_amounts.get(item, UNKNOWN_AMOUNT) for item in open_items.tolist()]
-        moved[open_items] = split_into_words(amounts)
-        open_items = open_items[[amount == UNKNOWN_AMOUNT for amount in amounts]]
     if not len(open_items):
         return moved
     log_indexes, groups = dict(response.log_indexes), response.results["group"][open_items]
