@@ -13,6 +13,8 @@ type AccountHistoryQuery struct {
 	NewestFirst bool
 	// PageSize is the number of revisions per request. The default and the maximum are 1000.
 	PageSize int32
+	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
+	Cursor string
 }
 
 // AccountRevision is one entry of an account's history: its creation, or an update that took effect.
@@ -39,11 +41,12 @@ func (c *Client) AccountHistory(ctx context.Context, query AccountHistoryQuery) 
 	var e encoder
 	request := &pb.ListAccountChangesRequest{
 		Account: e.requiredID("account", query.Account), NewestFirst: query.NewestFirst, PageSize: query.PageSize,
+		Consistency: c.consistency.encode(),
 	}
-	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]AccountRevision, string, error) {
+	return newIterator(ctx, c, query.Cursor, e.err, func(ctx context.Context, token string) ([]AccountRevision, string, error) {
 		request.PageToken = token
 		var page *pb.ListAccountChangesResponse
-		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 			page, err = service.ListAccountChanges(ctx, request)
 			return err
 		})

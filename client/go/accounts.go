@@ -53,6 +53,10 @@ type Account struct {
 	DebitBlock, CreditBlock string
 	// BalanceMax is the maximum balance including incoming reservations, or nil. In a response it is a Money.
 	BalanceMax Amount
+	// DebitLimits and CreditLimits are the velocity limits on money that leaves and enters the account.
+	DebitLimits, CreditLimits Limits
+	// LimitsTimeZone is the zone whose days and months the limits count, such as "Europe/Berlin", or "business".
+	LimitsTimeZone string
 }
 
 // AccountState is an account with its balances at the time of a read.
@@ -96,7 +100,7 @@ func (c *Client) CreateAccounts(ctx context.Context, accounts []Account) ([]Resu
 }
 
 func sendAccounts(
-	ctx context.Context, service pb.PostingServiceClient, accounts []*pb.Account, attempt uint32, option grpc.CallOption,
+	ctx context.Context, service services, accounts []*pb.Account, attempt uint32, option grpc.CallOption,
 ) ([]*pb.AccountResult, error) {
 	response, err := service.CreateAccounts(ctx, &pb.CreateAccountsRequest{Accounts: accounts, Attempt: attempt}, option)
 	return response.GetResults(), err
@@ -124,6 +128,12 @@ type AccountChange struct {
 	// Redact removes the name, description, metadata and blocks from all reads and searches of accounts. The account must
 	// be closed already, or by this change. The journal, its backups and past events keep those texts.
 	Redact bool
+	// Name is the new display name.
+	Name *string
+	// DebitLimits and CreditLimits are the velocity limits on money that leaves and enters the account.
+	DebitLimits, CreditLimits Limits
+	// LimitsTimeZone is the zone whose days and months the limits count, such as "Europe/Berlin", or "business".
+	LimitsTimeZone string
 }
 
 // UpdateAccount changes an account that GetAccount returned. It is refused if the account has changed since. A retry
@@ -154,6 +164,10 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 		BalanceMax:      e.amount("balance_max", change.BalanceMax, ledger),
 		AddBalanceLimit: pb.AccountFlag(change.AddBalanceLimit),
 		Redact:          change.Redact,
+		Name:            e.optionalText("name", change.Name),
+		DebitLimits:     e.limits("debit_limits", change.DebitLimits, ledger),
+		CreditLimits:    e.limits("credit_limits", change.CreditLimits, ledger),
+		LimitsTimeZone:  e.text("limits_time_zone", change.LimitsTimeZone),
 	}
 	if change.Frozen != nil {
 		update.Frozen = *change.Frozen
@@ -169,7 +183,7 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 }
 
 func sendUpdates(
-	ctx context.Context, service pb.PostingServiceClient, updates []*pb.AccountUpdate, attempt uint32, option grpc.CallOption,
+	ctx context.Context, service services, updates []*pb.AccountUpdate, attempt uint32, option grpc.CallOption,
 ) ([]*pb.AccountResult, error) {
 	response, err := service.UpdateAccounts(ctx, &pb.UpdateAccountsRequest{Updates: updates, Attempt: attempt}, option)
 	return response.GetResults(), err
@@ -191,17 +205,24 @@ func (c *Client) GetAccount(ctx context.Context, id ID) (*AccountState, error) {
 func (c *Client) GetAccounts(ctx context.Context, ids []ID) ([]*AccountState, error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
+	lookups, err := c.lookUpAccounts(ctx, ids, false)
+	if err != nil {
+		return nil, err
+	}
+	return decodeAll(ctx, lookups, c.decodeAccount)
+}
+
+func (c *Client) lookUpAccounts(ctx context.Context, ids []ID, onlyBalances bool) ([]*pb.AccountAnswer, error) {
+	request := &pb.GetAccountsRequest{Ids: encodeIDs(ids), Consistency: c.consistency.encode(), OnlyBalances: onlyBalances}
+	request.ReturnPartialSuccess = onlyBalances && c.consistency == Partial
 	var response *pb.GetAccountsResponse
-	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
-		if response, err = service.GetAccounts(ctx, &pb.GetAccountsRequest{Ids: encodeIDs(ids)}); err != nil {
+	err := c.read(ctx, func(ctx context.Context, service services) (err error) {
+		if response, err = service.GetAccounts(ctx, request); err != nil {
 			return err
 		}
 		return checkLookups(response.Accounts, len(ids))
 	})
-	if err != nil {
-		return nil, err
-	}
-	return decodeAll(ctx, response.Accounts, c.decodeAccount)
+	return response.GetAccounts(), err
 }
 
 // checkLookups fails unless the server read or ruled out each of the count records.
@@ -242,6 +263,9 @@ func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Accoun
 		DebitBlock:     e.text("debit_block", account.DebitBlock),
 		CreditBlock:    e.text("credit_block", account.CreditBlock),
 		BalanceMax:     e.amount("balance_max", account.BalanceMax, ledger),
+		DebitLimits:    e.limits("debit_limits", account.DebitLimits, ledger),
+		CreditLimits:   e.limits("credit_limits", account.CreditLimits, ledger),
+		LimitsTimeZone: e.text("limits_time_zone", account.LimitsTimeZone),
 	}
 	return request, e.err
 }
@@ -283,5 +307,8 @@ func (ledger Ledger) decodeSettings(account *pb.Account) Account {
 		DebitBlock:     account.GetDebitBlock(),
 		CreditBlock:    account.GetCreditBlock(),
 		BalanceMax:     ledger.decodeLimit(account.GetBalanceMax()),
+		DebitLimits:    ledger.decodeLimits(account.GetDebitLimits()),
+		CreditLimits:   ledger.decodeLimits(account.GetCreditLimits()),
+		LimitsTimeZone: account.GetLimitsTimeZone(),
 	}
 }

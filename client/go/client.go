@@ -31,7 +31,7 @@ const (
 
 // Config holds the settings of a Client. Only Routers is required.
 type Config struct {
-	// Routers lists the routers as "host:port". The client uses the first router until it fails, and then the next.
+	// Routers lists the routers as "host:port". The client uses the first router that works.
 	Routers []string
 	// Timeout limits each call, including its retries, if its context has no deadline. The default is 10 seconds.
 	Timeout time.Duration
@@ -41,15 +41,25 @@ type Config struct {
 	Token func(context.Context) (string, error)
 	// DialOptions are added to the client's own options, for example to install interceptors.
 	DialOptions []grpc.DialOption
+	// AlwaysShare lets concurrent requests share calls even with DialOptions. Set it unless an option needs the caller's
+	// context, for example for credentials, because a shared call has a context of its own.
+	AlwaysShare bool
+	// FailFast ends a call at once if it needs a group that is known to be down. By default, the call waits for the group.
+	FailFast bool
 }
 
 // Client calls a cluster through its routers. It is safe for concurrent use, so create one per process.
 type Client struct {
+	*clientState
+	consistency Consistency
+}
+
+// clientState is the part of a Client that its views share.
+type clientState struct {
 	config      Config
-	connections []*grpc.ClientConn
-	// preferred is the index of the connection that the next attempt uses.
-	preferred atomic.Int32
-	isClosed  atomic.Bool
+	routers     routerList
+	sharedCalls sharedCalls
+	isClosed    atomic.Bool
 	// ledgers caches the cluster's ledgers.
 	ledgers atomic.Pointer[ledgerCache]
 }
@@ -66,14 +76,15 @@ func NewClient(config Config) (*Client, error) {
 	case config.Timeout == 0:
 		config.Timeout = defaultTimeout
 	}
-	client := &Client{config: config}
+	client := &Client{clientState: &clientState{config: config}}
+	client.sharedCalls.queues = map[queueKey]*requestQueue{}
 	for _, address := range config.Routers {
 		connection, err := dial(address, config)
 		if err != nil {
 			client.Close()
 			return nil, err
 		}
-		client.connections = append(client.connections, connection)
+		client.routers.connections = append(client.routers.connections, connection)
 	}
 	return client, nil
 }
@@ -110,7 +121,7 @@ func (c *Client) Close() (err error) {
 	if c.isClosed.Swap(true) {
 		return nil
 	}
-	for _, connection := range c.connections {
+	for _, connection := range c.routers.connections {
 		if closeErr := connection.Close(); err == nil {
 			err = closeErr
 		}
@@ -121,7 +132,7 @@ func (c *Client) Close() (err error) {
 // Service returns the generated stub for the router in use, for RPCs that Client has no method for. Calls on the stub
 // are not retried and do not carry Config.Token.
 func (c *Client) Service() pb.PostingServiceClient {
-	return pb.NewPostingServiceClient(c.connections[c.preferred.Load()])
+	return pb.NewPostingServiceClient(c.routers.connections[c.routers.choose()])
 }
 
 // LoadTLS builds a TLS configuration from PEM files. Leave certFile and keyFile empty if you authenticate with a token.

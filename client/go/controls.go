@@ -8,7 +8,7 @@ import (
 	pb "postingengine/v1"
 )
 
-// NoLimit removes the maximum balance in an AccountChange.
+// NoLimit removes the maximum balance or a velocity limit in an AccountChange.
 var NoLimit Amount = noLimit{}
 
 type noLimit struct{ allRemaining }
@@ -63,9 +63,18 @@ func setsControls(request any) bool {
 	return false
 }
 
-// controlsIgnored builds the fault for a request that an older engine applied without its controls.
-func controlsIgnored() *fault {
-	message := "the engine runs a version without blocks, maximum balances, added balance limits and redaction, and " +
-		"applied this request without them: upgrade the servers, then set them in an update with a new id"
-	return &fault{code: codes.Unimplemented, message: message, reason: "CONTROLS_IGNORED", item: -1}
+// findIgnoredFields returns a fault if an older engine applied a request without its controls or velocity limits.
+func findIgnoredFields(request any, result *pb.AccountResult) *fault {
+	var reason, fields string
+	switch {
+	case setsControls(request) && !result.KnowsControls:
+		reason, fields = "CONTROLS_IGNORED", "blocks, maximum balances, added balance limits and redaction"
+	case ignoresLimits(request, result):
+		reason, fields = "LIMITS_IGNORED", "velocity limits or their time zones"
+	default:
+		return nil
+	}
+	message := "the engine runs a version without " + fields + ", and applied this request without them: " +
+		"upgrade the servers, then set them in an update with a new id"
+	return &fault{code: codes.Unimplemented, message: message, reason: reason}
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	pb "postingengine/v1"
 )
@@ -39,6 +40,9 @@ type EventQuery struct {
 	Codes    []uint16
 	// WithRefusals includes refused requests.
 	WithRefusals bool
+	// Subscription is a name under which the engine stores the cursor. Cursor and From then apply only to the name's first
+	// use. One instance at a time receives events, and the others wait. An event is processed after its handler returns nil.
+	Subscription string
 }
 
 // Event is one change to the ledger, such as a posted transfer or a created account.
@@ -79,12 +83,16 @@ type Event struct {
 	before cursor
 	// journalTime is when Group recorded the event, which is after BookedAt if another group booked the transfer.
 	journalTime uint64
+	// sides has a bit for each of the event's entries in a stream of entries.
+	sides byte
 }
 
 // Cursor returns the cursor that resumes after this event. Store it together with the result of your work.
-func (e Event) Cursor() string {
+func (e Event) Cursor() string { return e.cursorAfter().String() }
+
+func (e Event) cursorAfter() cursor {
 	next := &pb.GroupPosition{Group: e.Group, Position: e.Position + 1, Time: e.journalTime}
-	return e.before.advancedTo(next).String()
+	return e.before.advancedTo(next)
 }
 
 // Events calls handle for each event, in the journal order of each group, until handle returns an error or the context
@@ -92,22 +100,37 @@ func (e Event) Cursor() string {
 //
 // After the stream has started, the client resumes it at any router without a gap, however long that takes.
 func (c *Client) Events(ctx context.Context, query EventQuery, handle func(Event) error) error {
+	return c.streamEvents(ctx, query, false, handle)
+}
+
+func (c *Client) streamEvents(ctx context.Context, query EventQuery, asEntries bool, handle func(Event) error) error {
 	stream, err := c.newEventStream(ctx, query)
 	if err != nil {
 		return err
 	}
+	stream.request.Entries = asEntries
+	if query.Subscription != "" {
+		return stream.runSubscription(ctx, query.Subscription, handle)
+	}
+	return stream.run(ctx, handle)
+}
+
+func (s *eventStream) run(ctx context.Context, handle func(Event) error) error {
+	c := s.client
 	startDeadline := time.Now().Add(c.config.Timeout)
-	for {
-		router := c.preferred.Load()
-		f := c.attemptAt(ctx, router, func(attemptCtx context.Context, service pb.PostingServiceClient) error {
-			return stream.receive(ctx, attemptCtx, service, handle)
+	for router := c.routers.choose(); ; {
+		f := c.attemptAt(ctx, router, false, func(attemptCtx context.Context, service services) error {
+			return s.receive(ctx, attemptCtx, service, handle)
 		})
 		if f == nil {
-			return stream.deliveryErr
+			return s.deliveryErr
 		}
-		stream.failures++
-		mayRetry := f.isTransient && (len(stream.cursor) > 0 || time.Now().Before(startDeadline))
-		if mayRetry && c.backOff(ctx, router, f, stream.failures) {
+		s.failures++
+		if f.isTransient && ctx.Err() == nil {
+			router = c.routers.recordFault(router, f, time.Now())
+		}
+		mayRetry := f.isTransient && (s.hasStarted || time.Now().Before(startDeadline))
+		if mayRetry && c.backOff(ctx, pauseAfter(f, s.failures, len(c.routers.connections))) {
 			continue
 		}
 		if ctx.Err() != nil {
@@ -127,6 +150,15 @@ type eventStream struct {
 	idleMax  time.Duration
 	// deliveryErr is the error that ends the stream, usually the handler's.
 	deliveryErr error
+	// hasStarted reports that a server has responded, so that the stream outlasts any outage.
+	hasStarted bool
+	// onProgress is nil, or receives each cursor up to which all events are processed. Its error ends the stream.
+	onProgress func(cursor) error
+}
+
+func (s eventStream) clone() *eventStream {
+	s.request = proto.Clone(s.request).(*pb.SubscribeRequest)
+	return &s
 }
 
 func (c *Client) newEventStream(ctx context.Context, query EventQuery) (*eventStream, error) {
@@ -144,6 +176,7 @@ func (c *Client) newEventStream(ctx context.Context, query EventQuery) (*eventSt
 		}
 		request.Ledgers = append(request.Ledgers, ledger.Number)
 	}
+	e.text("subscription", query.Subscription)
 	stream := &eventStream{client: c, request: request, idleMax: streamIdleFirst}
 	if query.Cursor != "" {
 		start, err := parseCursor(query.Cursor)
@@ -165,7 +198,7 @@ func (s *eventStream) resumeAt(start cursor) {
 //
 // attemptCtx carries the bearer token of this connection, so other calls must use ctx.
 func (s *eventStream) receive(
-	ctx, attemptCtx context.Context, service pb.PostingServiceClient, handle func(Event) error,
+	ctx, attemptCtx context.Context, service services, handle func(Event) error,
 ) error {
 	if len(s.cursor) > 0 {
 		s.resumeAt(s.cursor)
@@ -195,11 +228,19 @@ func (s *eventStream) receive(
 			if s.deliveryErr = ctx.Err(); s.deliveryErr == nil {
 				s.deliveryErr = handle(event)
 			}
+			if s.deliveryErr == nil && s.onProgress != nil {
+				s.deliveryErr = s.onProgress(event.cursorAfter())
+			}
 			if s.deliveryErr != nil {
 				return nil
 			}
 		}
-		s.cursor = s.cursor.advancedTo(response.Next...)
+		s.cursor, s.hasStarted = s.cursor.advancedTo(response.Next...), true
+		if s.onProgress != nil {
+			if s.deliveryErr = s.onProgress(s.cursor); s.deliveryErr != nil {
+				return nil
+			}
+		}
 		watchdog.Reset(s.idleMax)
 	}
 	if streamCtx.Err() != nil && ctx.Err() == nil {
@@ -216,6 +257,9 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 	events := make([]Event, len(response.Packed)/eventBytes)
 	if len(response.Packed)%eventBytes != 0 || len(response.Positions) != 8*len(events) {
 		return nil, malformed("has incomplete events")
+	}
+	if s.request.Entries && (!response.Entries || len(response.Sides) != len(events)) {
+		return nil, optionIgnored("requests for entries")
 	}
 	texts := map[int]*pb.EventTexts{}
 	for _, text := range response.Texts {
@@ -263,6 +307,9 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 			Position:    order.Uint64(response.Positions[8*index:]),
 			before:      s.cursor,
 			journalTime: order.Uint64(record[104:]),
+		}
+		if s.request.Entries {
+			events[index].sides = response.Sides[index]
 		}
 		if bookingTime, ok := bookingTimes[index]; ok {
 			events[index].BookedAt = decodeTime(bookingTime)

@@ -24,6 +24,20 @@ type fault struct {
 	// retryAfter is the pause that the server requested, or 0.
 	retryAfter time.Duration
 	cause      error
+	// isShared marks the fault of a shared call. The request either wasQueued and never sent, or isDeclined and needs its
+	// own call, or has failed like any other.
+	isShared, wasQueued, isDeclined bool
+}
+
+const (
+	groupUnreachable = "GROUP_UNREACHABLE"
+	queueFull        = "QUEUE_FULL"
+	// outageRetryDelay distinguishes a group that is known to be down from a group that has missed one deadline.
+	outageRetryDelay = 500 * time.Millisecond
+)
+
+func (f *fault) isOutage() bool {
+	return f.reason == groupUnreachable && f.retryAfter == outageRetryDelay
 }
 
 // sizeLimitPattern matches gRPC's error for an oversized message, which has the same status code as overload.
@@ -96,7 +110,7 @@ func (f *fault) toError(unknownIDs ...ID) *Error {
 		err.Kind, err.IDs = ErrOutcomeUnknown, unknownIDs
 	case f.code == codes.Unauthenticated || f.code == codes.PermissionDenied:
 		err.Kind = ErrNotAllowed
-	case f.isTransient || f.code == codes.Canceled:
+	case f.isTransient || f.code == codes.Canceled || f.reason == queueFull:
 		err.Kind = ErrUnavailable
 	case f.code == codes.NotFound:
 		err.Kind = ErrNotFound

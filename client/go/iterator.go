@@ -22,9 +22,10 @@ type Iterator[Row any] struct {
 
 // newIterator gives each page a deadline. err is an error in the query, which the iterator reports instead of rows.
 func newIterator[Row any](
-	ctx context.Context, client *Client, err error, fetchPage func(context.Context, string) ([]Row, string, error),
+	ctx context.Context, client *Client, cursor string, err error,
+	fetchPage func(context.Context, string) ([]Row, string, error),
 ) *Iterator[Row] {
-	return &Iterator[Row]{err: err, fetchPage: func(token string) ([]Row, string, error) {
+	return &Iterator[Row]{token: cursor, err: err, fetchPage: func(token string) ([]Row, string, error) {
 		ctx, cancel := client.withDeadline(ctx)
 		defer cancel()
 		return fetchPage(ctx, token)
@@ -42,6 +43,23 @@ func (it *Iterator[Row]) Next() bool {
 	}
 	it.value, it.rows = it.rows[0], it.rows[1:]
 	return true
+}
+
+// Page is one page of a statement or a search.
+type Page[Row any] struct {
+	Rows []Row
+	// NextCursor resumes after this page as the query's Cursor, in any process. It is empty on the last page.
+	NextCursor string
+}
+
+// NextPage returns the unread rows of the current page, or else the next page. Only the last page can be empty.
+func (it *Iterator[Row]) NextPage() (Page[Row], error) {
+	if !it.Next() {
+		return Page[Row]{}, it.err
+	}
+	page := Page[Row]{append([]Row{it.value}, it.rows...), it.token}
+	it.rows = nil
+	return page, nil
 }
 
 // Value returns the row that Next advanced to.

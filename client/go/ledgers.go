@@ -30,14 +30,14 @@ type ledgerCache struct {
 // Ledgers reads the cluster's ledgers.
 func (c *Client) Ledgers(ctx context.Context) ([]Ledger, error) {
 	var ledgers []Ledger
-	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+	err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 		ledgers, err = c.refreshLedgers(ctx, service)
 		return err
 	})
 	return append([]Ledger(nil), ledgers...), err
 }
 
-func (c *Client) refreshLedgers(ctx context.Context, service pb.PostingServiceClient) ([]Ledger, error) {
+func (c *Client) refreshLedgers(ctx context.Context, service services) ([]Ledger, error) {
 	var ledgers []Ledger
 	for request := new(pb.ListLedgersRequest); ; {
 		response, err := service.ListLedgers(ctx, request)
@@ -107,7 +107,7 @@ func (c *Client) ledgerByNumber(ctx context.Context, number uint32, isRefusal bo
 	if isKnown || number == 0 {
 		return ledger, nil
 	}
-	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) error {
+	err := c.read(ctx, func(ctx context.Context, service services) error {
 		ledgers, err := c.refreshLedgers(ctx, service)
 		if ledger, isKnown = findLedger(ledgers, hasNumber); err == nil && !isKnown && !isRefusal {
 			return malformed(fmt.Sprintf("does not list ledger %d", number))

@@ -66,11 +66,11 @@ func (c *Client) GetTransfers(ctx context.Context, ids []ID) ([]*StoredTransfer,
 // GetTransfersNear is like GetTransfers, but usually needs only one group if the transfers involve the account. It then
 // reports no duplicates. Transfers of other accounts are still found.
 func (c *Client) GetTransfersNear(ctx context.Context, account ID, ids []ID) ([]*StoredTransfer, error) {
-	request := &pb.GetTransfersRequest{Ids: encodeIDs(ids), Account: account.encodeOptional()}
+	request := &pb.GetTransfersRequest{Ids: encodeIDs(ids), Account: account.encodeOptional(), Consistency: c.consistency.encode()}
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	var response *pb.GetTransfersResponse
-	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+	err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 		if response, err = service.GetTransfers(ctx, request); err != nil {
 			return err
 		}
@@ -86,14 +86,14 @@ func (c *Client) GetTransfersNear(ctx context.Context, account ID, ids []ID) ([]
 // returns ErrNotFound for an unused id.
 func (c *Client) GetChain(ctx context.Context, id ID) ([]*StoredTransfer, error) {
 	var e encoder
-	request := &pb.GetChainRequest{Id: e.requiredID("id", id)}
+	request := &pb.GetChainRequest{Id: e.requiredID("id", id), Consistency: c.consistency.encode()}
 	if e.err != nil {
 		return nil, e.err
 	}
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	var response *pb.GetChainResponse
-	err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+	err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 		response, err = service.GetChain(ctx, request)
 		return err
 	})

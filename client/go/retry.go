@@ -5,6 +5,7 @@ import (
 	"math/rand"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 
@@ -23,8 +24,14 @@ const (
 	attemptTimeMin = 10 * time.Millisecond
 )
 
+// services holds the stubs of one router.
+type services struct {
+	pb.PostingServiceClient
+	admin pb.AdminServiceClient
+}
+
 // attemptFunc makes one attempt at one router.
-type attemptFunc func(ctx context.Context, service pb.PostingServiceClient) error
+type attemptFunc func(ctx context.Context, service services) error
 
 // retry repeats an attempt at the routers in turn. It returns nil after a success, or the last fault if that fault is
 // permanent or the deadline is near.
@@ -40,18 +47,33 @@ func (c *Client) retryWithTimeout(ctx context.Context, timeout time.Duration, at
 		return f
 	}
 	var earlier *fault
+	router, earlierRouter, mayShare := c.routers.choose(), 0, c.mayShare(ctx)
 	for failures := 1; ; failures++ {
-		router, started := c.preferred.Load(), time.Now()
+		started := time.Now()
 		attemptCtx, cancelAttempt := context.WithTimeout(ctx, timeout)
-		f := c.attemptAt(attemptCtx, router, attempt)
+		f := c.attemptAt(attemptCtx, router, mayShare, attempt)
 		cancelAttempt()
+		if f == nil && earlier != nil && router != earlierRouter && (earlier.isOutage() || earlier.reason == "NOT_READY") {
+			c.routers.leave(earlierRouter) // Only that router may be unable to reach the group.
+		}
 		if f == nil || !f.isTransient {
 			return f
 		}
-		if time.Since(started) > timeout/2 {
+		// Separate calls would make an overload worse.
+		earlierRouter, mayShare = router, mayShare && (f.wasQueued || f.code == codes.ResourceExhausted && f.hadNoEffect)
+		if time.Since(started) > timeout/2 && f.reason != groupUnreachable && !mayShare {
 			timeout *= 2 // A large batch may need more time, and would otherwise never finish.
 		}
-		if !c.backOff(ctx, router, f, failures) {
+		if ctx.Err() != context.Canceled {
+			router = c.routers.recordFault(router, f, started)
+		}
+		pause := pauseAfter(f, failures, len(c.routers.connections))
+		if c.config.FailFast && f.isOutage() {
+			if pause = 0; failures >= len(c.routers.connections) {
+				return f
+			}
+		}
+		if !c.backOff(ctx, pause) {
 			if f.code == codes.DeadlineExceeded && earlier != nil && earlier.code != f.code {
 				f.message += "; an earlier attempt failed: " + earlier.message
 			}
@@ -83,36 +105,59 @@ func (c *Client) checkUsable(ctx context.Context) *fault {
 	return nil
 }
 
+// mayShare reports whether a shared call would have the same headers and credentials as the caller's own call.
+func (c *Client) mayShare(ctx context.Context) bool {
+	_, hasHeaders := metadata.FromOutgoingContext(ctx)
+	return !hasHeaders && (len(c.config.DialOptions) == 0 || c.config.AlwaysShare)
+}
+
 // attemptAt makes one attempt at the router with this index, with the current bearer token.
-func (c *Client) attemptAt(ctx context.Context, router int32, attempt attemptFunc) *fault {
+func (c *Client) attemptAt(ctx context.Context, router int, mayShare bool, attempt attemptFunc) *fault {
+	var token string
 	if c.config.Token != nil {
-		token, err := c.config.Token(ctx)
-		if err != nil {
+		var err error
+		if token, err = c.config.Token(ctx); err != nil {
 			return &fault{code: codes.Unauthenticated, message: "cannot get a token: " + err.Error(), item: -1, cause: err}
 		}
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+token)
+		token = "Bearer " + token
 	}
-	if err := attempt(ctx, pb.NewPostingServiceClient(c.connections[router])); err != nil {
+	var connection grpc.ClientConnInterface = c.routers.connections[router]
+	if mayShare {
+		connection = sharingConnection{c.routers.connections[router], &c.sharedCalls, token}
+	}
+	service := services{pb.NewPostingServiceClient(connection), pb.NewAdminServiceClient(connection)}
+	if err := attempt(withToken(ctx, token), service); err != nil {
 		return faultFromError(err)
 	}
+	c.routers.recordSuccess(router, token)
 	return nil
 }
 
-// backOff switches to the next router and pauses. It reports whether another attempt may start.
-func (c *Client) backOff(ctx context.Context, failedRouter int32, f *fault, failures int) bool {
-	// Concurrent calls that failed at the same router move on only once.
-	c.preferred.CompareAndSwap(failedRouter, (failedRouter+1)%int32(len(c.connections)))
-	pause := pauseAfter(f, failures, len(c.connections))
+// withToken adds the header for a token that includes its scheme. An empty token adds nothing.
+func withToken(ctx context.Context, token string) context.Context {
+	if token == "" {
+		return ctx
+	}
+	return metadata.AppendToOutgoingContext(ctx, "authorization", token)
+}
+
+// backOff pauses, and reports whether another attempt may start.
+func (c *Client) backOff(ctx context.Context, pause time.Duration) bool {
 	if deadline, hasDeadline := ctx.Deadline(); hasDeadline && pause+attemptTimeMin >= time.Until(deadline) {
 		return false
 	}
+	return sleep(ctx, pause) && !c.isClosed.Load()
+}
+
+// sleep returns false if the context has ended.
+func sleep(ctx context.Context, pause time.Duration) bool {
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	select {
 	case <-ctx.Done():
 	case <-timer.C:
 	}
-	return c.checkUsable(ctx) == nil
+	return ctx.Err() == nil
 }
 
 // pauseAfter returns the pause after consecutive failures. A pause that the engine requested takes precedence.
@@ -124,7 +169,7 @@ func pauseAfter(f *fault, failures, routers int) time.Duration {
 		}
 		return pause + jitter(pause/2)
 	}
-	if failures%routers != 0 {
+	if failures%routers != 0 || f.isDeclined {
 		return 0
 	}
 	pause := backoffFirst

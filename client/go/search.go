@@ -32,6 +32,8 @@ type TransferQuery struct {
 	NewestFirst      bool
 	// PageSize is the number of transfers per request. The default is 1000.
 	PageSize int32
+	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
+	Cursor string
 }
 
 // AccountStatus is a status by which FindAccounts selects. An account can have several statuses at once.
@@ -64,6 +66,8 @@ type AccountQuery struct {
 	Overdrawn bool
 	// BalanceMin and BalanceMax are inclusive bounds of the balance, and may be negative. They require Ledger.
 	BalanceMin, BalanceMax Amount
+	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
+	Cursor string
 }
 
 // FindTransfers searches for transfers, and returns them in booking order.
@@ -89,14 +93,15 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		OpenHolds:     query.OpenReservations,
 		NewestFirst:   query.NewestFirst,
 		PageSize:      query.PageSize,
+		Consistency:   c.consistency.encode(),
 	}
 	for _, kind := range query.Kinds {
 		request.Kinds = append(request.Kinds, pb.TransferKind(kind))
 	}
-	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]*StoredTransfer, string, error) {
+	return newIterator(ctx, c, query.Cursor, e.err, func(ctx context.Context, token string) ([]*StoredTransfer, string, error) {
 		request.PageToken = token
 		var page *pb.ListTransfersResponse
-		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 			if page, err = service.ListTransfers(ctx, request); err == nil && query.OnlyRefusals && !page.HasOnlyRefusals {
 				return optionIgnored("OnlyRefusals")
 			}
@@ -126,6 +131,7 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		Metadata:      e.metadata(query.Metadata),
 		Codes:         encodeCodes(query.Codes),
 		PageSize:      query.PageSize,
+		Consistency:   c.consistency.encode(),
 		Overdrawn:     query.Overdrawn,
 		BalanceMin:    e.balance("balance_min", query.BalanceMin, ledger),
 		BalanceMax:    e.balance("balance_max", query.BalanceMax, ledger),
@@ -134,10 +140,10 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		request.Statuses = append(request.Statuses, pb.AccountStatus(status))
 	}
 	filtersByState := hasBounds || query.Overdrawn || len(query.Statuses) > 0
-	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]*AccountState, string, error) {
+	return newIterator(ctx, c, query.Cursor, e.err, func(ctx context.Context, token string) ([]*AccountState, string, error) {
 		request.PageToken = token
 		var page *pb.ListAccountsResponse
-		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 			if page, err = service.ListAccounts(ctx, request); err != nil {
 				return err
 			}

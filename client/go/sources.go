@@ -90,6 +90,7 @@ var allUnits = new(big.Int).Sub(new(big.Int).Lsh(big.NewInt(1), 128), big.NewInt
 func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([]Transfer, error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
+	c = c.WithConsistency(Linearizable)
 	reservations, err := c.GetChain(ctx, hold)
 	if err != nil {
 		return nil, err

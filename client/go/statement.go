@@ -27,6 +27,8 @@ type StatementQuery struct {
 	PageSize int32
 	// NewestFirst reverses the order. Each entry keeps its running balance.
 	NewestFirst bool
+	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
+	Cursor string
 }
 
 // Entry is the effect of one posted transfer on an account. A commit or reversal without a reference shows that of its
@@ -61,15 +63,16 @@ func (c *Client) Statement(ctx context.Context, query StatementQuery) *Iterator[
 		FromTime:    e.time("from_time", query.From),
 		ToTime:      e.time("to_time", query.To),
 		PageSize:    query.PageSize,
+		Consistency: c.consistency.encode(),
 		NewestFirst: query.NewestFirst,
 	}
 	if query.ByValueDate {
 		request.Basis = pb.Basis_BASIS_VALUE
 	}
-	return newIterator(ctx, c, e.err, func(ctx context.Context, token string) ([]Entry, string, error) {
+	return newIterator(ctx, c, query.Cursor, e.err, func(ctx context.Context, token string) ([]Entry, string, error) {
 		request.PageToken = token
 		var page *pb.ListEntriesResponse
-		err := c.read(ctx, func(ctx context.Context, service pb.PostingServiceClient) (err error) {
+		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
 			if page, err = service.ListEntries(ctx, request); err == nil && query.NewestFirst && !page.IsNewestFirst {
 				return optionIgnored("NewestFirst")
 			}

@@ -74,7 +74,7 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		return nil, e.err
 	}
 	var totals *Totals
-	f := c.retryWithTimeout(ctx, reportAttemptTimeout, func(ctx context.Context, service pb.PostingServiceClient) error {
+	f := c.retryWithTimeout(ctx, reportAttemptTimeout, func(ctx context.Context, service services) error {
 		response, err := service.GetTotals(ctx, request)
 		if err == nil && query.ByCode && !response.KnowsLines {
 			return optionIgnored("ByCode")

@@ -151,6 +151,7 @@ func (c *Client) Adjust(
 func (c *Client) Reverse(ctx context.Context, id, original ID, amount Amount) (Result, error) {
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
+	c = c.WithConsistency(Linearizable)
 	stored, err := c.GetTransfer(ctx, original)
 	if err == nil && len(stored.Duplicates) > 0 {
 		err = invalid("followed", "several transfers have the id %v: select one, and post its NewReversal", original)
@@ -193,6 +194,16 @@ func (c *Client) requireSingleLeg(ctx context.Context, payment ID) error {
 // A nil error does not mean that every transfer took effect, so check the Err of each result. The error is set instead
 // of the results if a transfer cannot be encoded or no router responds.
 func (c *Client) PostBatch(ctx context.Context, transfers []Transfer) ([]Result, error) {
+	return c.postBatch(ctx, transfers, false)
+}
+
+// PostBatchInOrder is like PostBatch, but every account sees its transfers in the order of the batch, at any size. It is
+// slower on several groups, because transfers with a common account take turns.
+func (c *Client) PostBatchInOrder(ctx context.Context, transfers []Transfer) ([]Result, error) {
+	return c.postBatch(ctx, transfers, true)
+}
+
+func (c *Client) postBatch(ctx context.Context, transfers []Transfer, strictOrder bool) ([]Result, error) {
 	if err := checkBatchSize(len(transfers), "transfers"); err != nil {
 		return nil, err
 	}
@@ -214,7 +225,7 @@ func (c *Client) PostBatch(ctx context.Context, transfers []Transfer) ([]Result,
 			chain = index + 1
 		}
 	}
-	return write(ctx, c, items, newTransferSender(withBalances))
+	return write(ctx, c, items, newTransferSender(withBalances, strictOrder))
 }
 
 // PostChain posts transfers atomically: either all legs take effect or none does.
@@ -259,11 +270,11 @@ func severity(err error) int {
 	return 2
 }
 
-func newTransferSender(withBalances bool) sendFunc[*pb.Transfer, *pb.TransferResult] {
+func newTransferSender(withBalances, strictOrder bool) sendFunc[*pb.Transfer, *pb.TransferResult] {
 	return func(
-		ctx context.Context, service pb.PostingServiceClient, transfers []*pb.Transfer, attempt uint32, option grpc.CallOption,
+		ctx context.Context, service services, transfers []*pb.Transfer, attempt uint32, option grpc.CallOption,
 	) ([]*pb.TransferResult, error) {
-		request := &pb.PostTransfersRequest{Transfers: transfers, Attempt: attempt, WithBalances: withBalances}
+		request := &pb.PostTransfersRequest{Transfers: transfers, Attempt: attempt, WithBalances: withBalances, StrictOrder: strictOrder}
 		response, err := service.PostTransfers(ctx, request, option)
 		return response.GetResults(), err
 	}

@@ -106,7 +106,7 @@ type writeItem[Request any] struct {
 
 // sendFunc sends requests once, and returns one response per request.
 type sendFunc[Request any, Response itemResponse] func(
-	ctx context.Context, service pb.PostingServiceClient, requests []Request, attempt uint32, option grpc.CallOption,
+	ctx context.Context, service services, requests []Request, attempt uint32, option grpc.CallOption,
 ) ([]Response, error)
 
 // write sends items until each has an outcome or a permanent fault, or until the deadline. A retry carries only the
@@ -115,7 +115,7 @@ func write[Request any, Response itemResponse](
 	ctx context.Context, client *Client, items []*writeItem[Request], send sendFunc[Request, Response],
 ) ([]Result, error) {
 	pending, attempt, hasResponse := items, uint32(0), false
-	lastFault := client.retry(ctx, func(ctx context.Context, service pb.PostingServiceClient) error {
+	lastFault := client.retry(ctx, func(ctx context.Context, service services) error {
 		requests := make([]Request, len(pending))
 		for index, item := range pending {
 			requests[index] = item.request
@@ -130,7 +130,7 @@ func write[Request any, Response itemResponse](
 		}
 		if err != nil {
 			f := faultFromError(err)
-			wasSent := server.Addr != nil // gRPC reports no peer if it had no connection for the call.
+			wasSent := server.Addr != nil || f.isShared // gRPC reports no peer if it had no connection for the call.
 			for _, item := range pending {
 				item.recordFault(f, wasSent)
 			}
@@ -187,7 +187,7 @@ func selectRetries[Request any](items []*writeItem[Request]) (retries []*writeIt
 	for _, item := range items {
 		if isRetryable[item.chain] {
 			retries = append(retries, item)
-			if first == nil {
+			if first == nil || first.isOutage() && item.fault != nil { // FailFast must not end the other retries.
 				first = item.fault
 			}
 		}
@@ -210,10 +210,11 @@ func (item *writeItem[Request]) result(index int) Result {
 	}
 	outcome := item.response.GetOutcome()
 	account, isAccount := item.response.(*pb.AccountResult)
-	if isAccount && tookEffect(outcome) && !account.KnowsControls && setsControls(item.request) {
-		err := controlsIgnored().toError()
-		err.Item = index
-		return Result{ID: item.id, Err: err}
+	if isAccount && tookEffect(outcome) {
+		if f := findIgnoredFields(item.request, account); f != nil {
+			f.item = index
+			return Result{ID: item.id, Err: f.toError()}
+		}
 	}
 	result := Result{
 		ID:       item.id,
