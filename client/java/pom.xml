@@ -136,7 +136,8 @@
                     <argument>-ec</argument>
                     <argument>
                       jar xf /usr/share/java/proto-google-common-protos.jar google/rpc/status.proto
-                      jar xf /usr/share/java/protobuf.jar google/protobuf/any.proto
+                      test -f /usr/include/google/protobuf/any.proto ||
+                        { echo "google/protobuf/any.proto is missing: install libprotobuf-dev"; exit 1; }
                       protoc -I. -I"$0" --java_out=. "$0"/postingengine/v1/*.proto
                     </argument>
                     <argument>${contract.directory}</argument>

@@ -18,9 +18,14 @@ public final class Account {
   /** Null if the account has no maximum. */
   private final BigDecimal balanceMax;
   private final String ledger;
+  private final VelocityLimits debitLimits;
+  private final VelocityLimits creditLimits;
 
   private Account(
-      postingengine.v1.Account.Builder fields, BigDecimal overdraftLimit, BigDecimal balanceMax, String ledger) {
+      postingengine.v1.Account.Builder fields, BigDecimal overdraftLimit, BigDecimal balanceMax, String ledger,
+      VelocityLimits debitLimits, VelocityLimits creditLimits) {
+    this.debitLimits = debitLimits;
+    this.creditLimits = creditLimits;
     this.fields = fields.build();
     this.overdraftLimit = overdraftLimit;
     this.balanceMax = balanceMax;
@@ -30,7 +35,7 @@ public final class Account {
   /** Describes an account without a balance rule, so that its balance may be any number. */
   public static Account of(UUID id, String ledger) {
     postingengine.v1.Account.Builder fields = postingengine.v1.Account.newBuilder().setId(Fields.id("id", id));
-    return new Account(fields, BigDecimal.ZERO, null, Fields.required("ledger", ledger));
+    return new Account(fields, BigDecimal.ZERO, null, Fields.required("ledger", ledger), VelocityLimits.NONE, VelocityLimits.NONE);
   }
 
   /** Describes an account that has this name and the id {@code Ids.ofName(name)}. */
@@ -45,12 +50,12 @@ public final class Account {
 
   /** Returns a copy whose balance rule lets it go this far below zero. */
   public Account withOverdraftLimit(BigDecimal limit) {
-    return new Account(fields.toBuilder(), Fields.required("overdraft_limit", limit), balanceMax, ledger);
+    return new Account(fields.toBuilder(), Fields.required("overdraft_limit", limit), balanceMax, ledger, debitLimits, creditLimits);
   }
 
   /** Returns a copy with a maximum balance, which includes incoming reservations. */
   public Account withBalanceMax(BigDecimal maximum) {
-    return new Account(fields.toBuilder(), overdraftLimit, Fields.required("balance_max", maximum), ledger);
+    return new Account(fields.toBuilder(), overdraftLimit, Fields.required("balance_max", maximum), ledger, debitLimits, creditLimits);
   }
 
   /** Returns a copy whose debits are blocked. Commits of earlier reservations and transfers with FORCE pass. */
@@ -91,6 +96,33 @@ public final class Account {
   /** Returns a copy with your own searchable pairs of strings: up to 20 pairs and 1024 bytes in all. */
   public Account withMetadata(Map<String, String> pairs) {
     return with(fields.toBuilder().clearMetadata().putAllMetadata(Fields.metadata(pairs)));
+  }
+
+  /** Returns a copy with velocity limits on money that leaves the account. */
+  public Account withDebitLimits(VelocityLimits limits) {
+    return new Account(fields.toBuilder(), overdraftLimit, balanceMax, ledger, Fields.required("debit_limits", limits), creditLimits);
+  }
+
+  /** Returns a copy with velocity limits on money that enters the account. */
+  public Account withCreditLimits(VelocityLimits limits) {
+    return new Account(fields.toBuilder(), overdraftLimit, balanceMax, ledger, debitLimits, Fields.required("credit_limits", limits));
+  }
+
+  /** Returns a copy whose limits count the days and months of a zone such as "Europe/Berlin", or of "business". */
+  public Account withLimitsTimeZone(String zone) {
+    return with(fields.toBuilder().setLimitsTimeZone(Fields.text("limits_time_zone", zone)));
+  }
+
+  public VelocityLimits debitLimits() {
+    return debitLimits;
+  }
+
+  public VelocityLimits creditLimits() {
+    return creditLimits;
+  }
+
+  public String limitsTimeZone() {
+    return fields.getLimitsTimeZone();
   }
 
   public UUID id() {
@@ -151,6 +183,7 @@ public final class Account {
   @Override
   public boolean equals(Object other) {
     return other instanceof Account that && fields.equals(that.fields) && ledger.equals(that.ledger)
+        && debitLimits.equals(that.debitLimits) && creditLimits.equals(that.creditLimits)
         && overdraftLimit.compareTo(that.overdraftLimit) == 0
         && balanceMax().map(BigDecimal::stripTrailingZeros).equals(that.balanceMax().map(BigDecimal::stripTrailingZeros));
   }
@@ -168,6 +201,8 @@ public final class Account {
   postingengine.v1.Account encode(Ledger resolved) {
     postingengine.v1.Account.Builder request = fields.toBuilder();
     balanceMax().ifPresent(maximum -> request.setBalanceMax(resolved.encode("balance_max", maximum)));
+    debitLimits.encode("debit_limits", resolved, VelocityLimits.NONE).ifPresent(request::setDebitLimits);
+    creditLimits.encode("credit_limits", resolved, VelocityLimits.NONE).ifPresent(request::setCreditLimits);
     return request
         .setLedger(resolved.number())
         .setOverdraftLimit(resolved.encode("overdraft_limit", overdraftLimit))
@@ -175,15 +210,17 @@ public final class Account {
   }
 
   static Account decode(postingengine.v1.Account stored, Ledger ledger) {
-    postingengine.v1.Account.Builder fields = stored.toBuilder().clearOverdraftLimit().clearBalanceMax().clearLedger();
+    postingengine.v1.Account.Builder fields = stored.toBuilder().clearOverdraftLimit().clearBalanceMax().clearLedger()
+        .clearDebitLimits().clearCreditLimits();
     if (!stored.getReferenceText().isEmpty()) {
       fields.clearReference(); // The bytes are only a digest of the text.
     }
     BigDecimal balanceMax = stored.hasBalanceMax() ? ledger.decode(stored.getBalanceMax()) : null;
-    return new Account(fields, ledger.decode(stored.getOverdraftLimit()), balanceMax, ledger.code());
+    return new Account(fields, ledger.decode(stored.getOverdraftLimit()), balanceMax, ledger.code(),
+        VelocityLimits.decode(stored.getDebitLimits(), ledger), VelocityLimits.decode(stored.getCreditLimits(), ledger));
   }
 
   private Account with(postingengine.v1.Account.Builder changed) {
-    return new Account(changed, overdraftLimit, balanceMax, ledger);
+    return new Account(changed, overdraftLimit, balanceMax, ledger, debitLimits, creditLimits);
   }
 }

@@ -17,6 +17,8 @@ public final class AccountChange {
   private Boolean frozen;
   private BigDecimal overdraftLimit;
   private BigDecimal balanceMax;
+  private VelocityLimits debitLimits;
+  private VelocityLimits creditLimits;
 
   /** Starts a change. The id is the change's own id, which makes it safe to send again. */
   public AccountChange(UUID id) {
@@ -33,6 +35,30 @@ public final class AccountChange {
   /** Replaces all pairs of the metadata. An empty map removes them. */
   public AccountChange metadata(Map<String, String> pairs) {
     fields.clearMetadata().putAllMetadata(Fields.metadata(pairs)).setClearMetadata(pairs.isEmpty());
+    return this;
+  }
+
+  /** Replaces all velocity limits on money that leaves the account. */
+  public AccountChange debitLimits(VelocityLimits limits) {
+    debitLimits = Fields.required("debit_limits", limits);
+    return this;
+  }
+
+  /** Replaces all velocity limits on money that enters the account. */
+  public AccountChange creditLimits(VelocityLimits limits) {
+    creditLimits = Fields.required("credit_limits", limits);
+    return this;
+  }
+
+  /** Sets the time zone of the velocity limits, as in {@link Account#withLimitsTimeZone}. */
+  public AccountChange limitsTimeZone(String zone) {
+    fields.setLimitsTimeZone(Fields.text("limits_time_zone", zone));
+    return this;
+  }
+
+  /** Replaces the display name. */
+  public AccountChange name(String name) {
+    fields.setName(Fields.text("name", name));
     return this;
   }
 
@@ -112,6 +138,12 @@ public final class AccountChange {
     AccountUpdate.Builder update = fields.clone();
     if (balanceMax != null) {
       update.setBalanceMax(ledger.encode("balance_max", balanceMax));
+    }
+    if (debitLimits != null) {
+      debitLimits.encode("debit_limits", ledger, account.debitLimits()).ifPresent(update::setDebitLimits);
+    }
+    if (creditLimits != null) {
+      creditLimits.encode("credit_limits", ledger, account.creditLimits()).ifPresent(update::setCreditLimits);
     }
     return update
         .setAccount(Fields.id("account", account.id()))

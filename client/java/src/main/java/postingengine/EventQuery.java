@@ -15,6 +15,16 @@ public final class EventQuery {
   final SubscribeRequest.Builder request = SubscribeRequest.newBuilder();
   final List<String> ledgers = new ArrayList<>();
   Cursor start;
+  String subscription;
+
+  /**
+   * Lets the engine store the cursor under a name. A cursor or start time then applies only to the name's first use. One
+   * instance at a time receives events, and the others wait. An event is processed after you request the next event.
+   */
+  public EventQuery subscription(String name) {
+    subscription = Fields.text("subscription", name);
+    return this;
+  }
 
   /** Resumes after the event that returned this cursor. A cursor takes precedence over a start time. */
   public EventQuery after(String cursor) {

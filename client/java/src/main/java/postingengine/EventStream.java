@@ -1,5 +1,6 @@
 package postingengine;
 
+import com.google.protobuf.ByteString;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Deadline;
@@ -9,10 +10,14 @@ import java.util.ArrayDeque;
 import java.util.Iterator;
 import java.util.List;
 import java.util.NoSuchElementException;
+import java.util.Optional;
 import java.util.Queue;
+import java.util.UUID;
 import java.util.concurrent.ArrayBlockingQueue;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.TimeUnit;
+import postingengine.v1.GroupPosition;
+import postingengine.v1.KeepPlaceRequest;
 import postingengine.v1.SubscribeRequest;
 import postingengine.v1.SubscribeResponse;
 
@@ -27,7 +32,7 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   private static final long IDLE_FIRST_MS = 5000;
   private static final long IDLE_MS_MAX = 40_000;
 
-  private final Routers routers;
+  private final Calls calls;
   private final LedgerCache ledgers;
   private final SubscribeRequest.Builder request;
   private final Deadline startDeadline;
@@ -35,20 +40,33 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   private Cursor cursor = Cursor.EMPTY;
   private int failures;
   private long idleMsMax = IDLE_FIRST_MS;
+  private int router;
+  private boolean hasStarted;
+  /** Names the subscription and this instance, or is null without a named subscription. */
+  private final KeepPlaceRequest subscription;
+  private boolean hasResumedLease;
+  /** The event that the caller is processing, or null. */
+  private Event lastEvent;
+  /** In a stream of entries, the sides of the events of the last response. */
+  private ByteString sides;
+  private volatile Lease lease;
   private volatile Connection connection;
   private volatile boolean isClosed;
 
   /** Connects at once, so that a stream of new events includes everything that is posted after this call. */
-  EventStream(Routers routers, LedgerCache ledgers, EventQuery query) {
-    this.routers = routers;
+  EventStream(Calls calls, LedgerCache ledgers, EventQuery query, boolean asEntries) {
+    this.calls = calls;
     this.ledgers = ledgers;
-    request = query.request.clone();
-    startDeadline = routers.newDeadline();
+    request = query.request.clone().setEntries(asEntries);
+    startDeadline = calls.newDeadline();
+    router = calls.routers().choose();
     query.ledgers.forEach(code -> request.addLedgers(ledgers.byCode(code, startDeadline).number()));
     if (query.start != null) {
       resumeAt(query.start);
     }
-    while (cursor.positions().isEmpty()) {
+    subscription = query.subscription == null ? null : KeepPlaceRequest.newBuilder().setSubscription(query.subscription)
+        .setInstance(Fields.id("instance", UUID.randomUUID())).addAllLedgers(request.getLedgersList()).build();
+    while (!hasStarted) {
       receiveOrBackOff();
     }
   }
@@ -59,21 +77,28 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
     return new Iterator<>() {
       @Override
       public boolean hasNext() {
+        if (lease != null && lease.failure() != null) {
+          events.clear();
+        } else if (lease != null && lastEvent != null) {
+          lease.markProcessed(lastEvent.cursor());
+        }
+        lastEvent = null;
         while (events.isEmpty() && !isClosed) {
           receiveOrBackOff();
         }
         if (isClosed) {
-          disconnect(); // A connection may have been opened while another thread closed the stream.
+          close(); // A connection may have been opened while another thread closed the stream.
         }
         return !isClosed;
       }
 
       @Override
       public Event next() {
-        if (events.isEmpty() && !hasNext()) {
+        if ((events.isEmpty() || lastEvent != null) && !hasNext() && events.isEmpty()) {
           throw new NoSuchElementException("the event stream is closed");
         }
-        return events.remove();
+        lastEvent = events.remove();
+        return lastEvent;
       }
     };
   }
@@ -82,6 +107,12 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   public void close() {
     isClosed = true;
     disconnect();
+    Optional.ofNullable(lease).ifPresent(Lease::close);
+  }
+
+  /** Returns the sides of the event that the iterator returned last. */
+  int lastSides() {
+    return sides.byteAt(sides.size() - events.size() - 1);
   }
 
   /** Makes the next connection start at a cursor. A group that was added later starts at its first event. */
@@ -90,26 +121,91 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   }
 
   private void receiveOrBackOff() {
-    Connection current = connection;
-    int router = current == null ? routers.preferredRouter() : current.router;
     try {
+      if (subscription != null) {
+        holdLease();
+      }
+      Connection current = connection;
       if (current == null) {
-        connection = current = new Connection(router);
+        connection = current = new Connection(request);
       }
       deliver(current.receive());
+      if (lease != null && events.isEmpty()) {
+        lease.advanceTo(cursor);
+      }
     } catch (Fault fault) {
       disconnect();
-      Deadline deadline = cursor.positions().isEmpty() ? startDeadline : null;
-      if (!isClosed && !(fault.isTransient() && routers.backOff(router, fault, ++failures, deadline))) {
+      boolean isTaken = fault.reason.equals(Lease.TAKEN);
+      hasStarted |= isTaken;
+      if (isTaken) {
+        dropLease();
+      }
+      if (!isClosed && !(isTaken ? calls.pause(Lease.INTERVAL_MS) : backOff(fault))) {
+        dropLease();
         throw fault.toException(List.of());
       }
     }
   }
 
+  /** Chooses the next router and pauses. Returns whether another connection may be opened. */
+  private boolean backOff(Fault fault) {
+    if (!fault.isTransient() || calls.isAborted()) {
+      return false;
+    }
+    router = calls.routers().recordFault(router, fault, Deadline.after(0, TimeUnit.SECONDS));
+    long pauseMs = Retries.computePauseMs(fault, ++failures, calls.routers().count());
+    return (hasStarted || pauseMs < startDeadline.timeRemaining(TimeUnit.MILLISECONDS)) && calls.pause(pauseMs);
+  }
+
+  /** Acquires the lease if necessary, and marks all delivered events as processed. */
+  private void holdLease() throws Fault {
+    if (lease == null) {
+      lease = new Lease(calls, subscription);
+      cursor = Cursor.EMPTY;
+      hasResumedLease = lease.stored().positions().isEmpty();
+    }
+    if (lease.failure() != null) {
+      throw lease.failure();
+    } else if (!hasResumedLease) {
+      resumeStored(lease.stored());
+      hasResumedLease = true;
+    } else if (!cursor.positions().isEmpty()) {
+      lease.advanceTo(cursor);
+    }
+  }
+
+  private void dropLease() {
+    Optional.ofNullable(lease).ifPresent(Lease::close);
+    lease = null;
+  }
+
+  /**
+   * Makes the next connection start at a stored cursor.
+   *
+   * <p>A group has no stored position if the first instance stopped before it saved to every group. That group starts
+   * where the query says, or else at the time that the other groups have reached, because starting now would skip events.
+   */
+  private void resumeStored(Cursor stored) throws Fault {
+    Connection probe = new Connection(request.clone().clearFromTime().clearBegin().addAllBegin(stored.positions()));
+    connection = probe;
+    long reachedTime = stored.positions().stream().mapToLong(GroupPosition::getTime).max().orElse(0);
+    long startTime = request.hasFromTime() ? request.getFromTime() : reachedTime;
+    List<GroupPosition> starts = probe.receive().getNextList().stream()
+        .filter(start -> start.getPosition() != 0 || start.getTime() != 0) // An added group starts at its first event.
+        .map(start -> Cursor.position(start.getGroup(), 0, startTime))
+        .toList();
+    disconnect();
+    resumeAt(new Cursor(starts).advancedTo(request.getBeginList()).advancedTo(stored.positions()));
+  }
+
   private void deliver(SubscribeResponse response) throws Fault {
+    sides = response.getSides();
+    if (request.getEntries() && (!response.getEntries() || 8 * sides.size() != response.getPositions().size())) {
+      throw Fault.ofIgnoredOption("requests for entries");
+    }
     try {
       events.addAll(Event.decodeAll(
-          response, cursor, (number, isRefusal) -> ledgers.byNumber(number, isRefusal, routers.newDeadline())));
+          response, cursor, (number, isRefusal) -> ledgers.byNumber(number, isRefusal, calls.newDeadline())));
     } catch (PostingException error) {
       // The connection must be replaced, because its next response would skip these events.
       Status.Code code = error instanceof NotAllowedException ? Status.Code.PERMISSION_DENIED : Status.Code.UNAVAILABLE;
@@ -118,6 +214,7 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
     cursor = cursor.advancedTo(response.getNextList());
     if (!cursor.positions().isEmpty()) {
       resumeAt(cursor);
+      hasStarted = true;
     }
   }
 
@@ -131,17 +228,15 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
 
   /** One Subscribe call. It requests one response at a time, so that a slow consumer does not fill the memory. */
   private final class Connection extends ClientCall.Listener<SubscribeResponse> {
-    final int router;
     private final ClientCall<SubscribeRequest, SubscribeResponse> call;
     /** Holds at most one response, followed by the Fault that ended the call. */
     private final BlockingQueue<Object> inbox = new ArrayBlockingQueue<>(2);
     private int responses;
 
-    Connection(int router) throws Fault {
-      this.router = router;
-      call = routers.channel(router).newCall(Methods.SUBSCRIBE, CallOptions.DEFAULT);
+    Connection(SubscribeRequest.Builder start) throws Fault {
+      call = calls.routers().channel(router, calls.fetchToken()).newCall(Methods.SUBSCRIBE, CallOptions.DEFAULT);
       call.start(this, new Metadata());
-      call.sendMessage(request.build());
+      call.sendMessage(start.build());
       call.halfClose();
     }
 

@@ -14,6 +14,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import java.util.concurrent.CompletionException;
 import java.util.regex.Pattern;
 
 /** The parsed status of a failed attempt, or of one item that has no outcome. It never reaches the caller. */
@@ -23,6 +24,10 @@ final class Fault extends Exception {
       Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
   /** Matches gRPC's error for an oversized message, which has the same status code as overload. */
   private static final Pattern SIZE_LIMIT = Pattern.compile("larger than max|exceeds maximum size");
+  static final String GROUP_UNREACHABLE = "GROUP_UNREACHABLE";
+  private static final String QUEUE_FULL = "QUEUE_FULL";
+  /** Distinguishes a group that is known to be down from a group that has missed one deadline. */
+  private static final long OUTAGE_RETRY_MS = 500;
 
   final Code code;
   String reason = "";
@@ -32,6 +37,10 @@ final class Fault extends Exception {
   boolean hadNoEffect;
   /** The pause that the server requested, or -1. */
   long retryAfterMs = -1;
+  /** Whether the request ended while it was waiting for a shared call. */
+  boolean wasQueued;
+  /** Whether the request needs its own call, because the server has declined a shared call. */
+  boolean isDeclined;
 
   Fault(Code code, String message, Throwable cause) {
     super(message, cause, false, false);
@@ -55,12 +64,42 @@ final class Fault extends Exception {
         + "limits and redaction, and applied this request without them: upgrade the servers, then set them in an update with a new id");
   }
 
+  /** Describes a request that an older engine applied without its velocity limits. */
+  static Fault ofIgnoredLimits() {
+    return ofOlderServer("LIMITS_IGNORED", "the engine runs a version without velocity limits or their time zones, and "
+        + "applied this request without them: upgrade the servers, then set them in an update with a new id");
+  }
+
+  static Fault ofDeclinedCall(boolean hadNoEffect) {
+    Fault fault = new Fault(Code.UNAVAILABLE, "the server declined a call that several requests shared", null);
+    fault.hadNoEffect = hadNoEffect;
+    fault.isDeclined = true;
+    return fault;
+  }
+
+  static Fault ofFullQueue() {
+    Fault fault = new Fault(Code.RESOURCE_EXHAUSTED, "the request was not sent, because the client's queue of "
+        + SharedCalls.QUEUED_ITEMS_MAX + " items is full: retry later", null);
+    fault.reason = QUEUE_FULL;
+    fault.hadNoEffect = true;
+    return fault;
+  }
+
+  /** Converts the exception of a future or of gRPC. */
+  static Fault ofError(Throwable error) {
+    Throwable cause = error instanceof CompletionException ? error.getCause() : error;
+    return cause instanceof Fault fault ? fault : ofCall(Status.fromThrowable(cause), Status.trailersFromThrowable(cause));
+  }
+
+  static Fault ofIgnoredOption(String option) {
+    return ofOlderServer("OPTION_IGNORED",
+        "the server runs an older version that ignores " + option + ": upgrade the server, or connect to an upgraded router");
+  }
+
   /** Throws the caller's exception if an older server has ignored an option, so that the result would mislead. */
   static void requireApplied(String option, boolean isRequested, boolean isApplied) {
     if (isRequested && !isApplied) {
-      String advice = ": upgrade the server, or connect to an upgraded router";
-      throw ofOlderServer("OPTION_IGNORED", "the server runs an older version that ignores " + option + advice)
-          .toException(List.of());
+      throw ofIgnoredOption(option).toException(List.of());
     }
   }
 
@@ -74,11 +113,7 @@ final class Fault extends Exception {
   static Fault ofCall(Status status, Metadata trailers) {
     byte[] details = trailers == null ? null : trailers.get(DETAILS_KEY);
     if (details != null) {
-      try {
-        return ofStatus(com.google.rpc.Status.parseFrom(details));
-      } catch (InvalidProtocolBufferException error) {
-        return ofMalformedResponse("has unreadable error details");
-      }
+      return ofEncodedStatus(details);
     }
     Throwable cause = status.getCause();
     String message = status.getCode() + ": " + status.getDescription() + (cause == null ? "" : ": " + cause);
@@ -87,6 +122,14 @@ final class Fault extends Exception {
     fault.hadNoEffect = cause instanceof ConnectException || cause instanceof UnknownHostException
         || fault.isOversized() && message.contains("SERVER: Received message");
     return fault;
+  }
+
+  static Fault ofEncodedStatus(byte[] status) {
+    try {
+      return ofStatus(com.google.rpc.Status.parseFrom(status));
+    } catch (InvalidProtocolBufferException error) {
+      return ofMalformedResponse("has unreadable error details");
+    }
   }
 
   static Fault ofStatus(com.google.rpc.Status status) {
@@ -133,11 +176,15 @@ final class Fault extends Exception {
     return code == Code.RESOURCE_EXHAUSTED && reason.isEmpty() && SIZE_LIMIT.matcher(getMessage()).find();
   }
 
+  boolean isOutage() {
+    return reason.equals(GROUP_UNREACHABLE) && retryAfterMs == OUTAGE_RETRY_MS;
+  }
+
   /** Returns whether a retry may succeed. */
   boolean isTransient() {
     return switch (code) {
       case UNAUTHENTICATED, PERMISSION_DENIED, UNIMPLEMENTED -> false;
-      case RESOURCE_EXHAUSTED -> !isOversized();
+      case RESOURCE_EXHAUSTED -> !isOversized() && !reason.equals(QUEUE_FULL);
       case UNAVAILABLE, DEADLINE_EXCEEDED, ABORTED, CANCELLED, UNKNOWN, INTERNAL -> true;
       default -> reason.isEmpty() || retryAfterMs >= 0;
     };
@@ -151,7 +198,7 @@ final class Fault extends Exception {
       return new OutcomeUnknownException(this, unknownIds);
     } else if (code == Code.UNAUTHENTICATED || code == Code.PERMISSION_DENIED) {
       return new NotAllowedException(this);
-    } else if (isTransient()) {
+    } else if (isTransient() || reason.equals(QUEUE_FULL)) {
       return new UnavailableException(this);
     }
     return code == Code.NOT_FOUND ? new NotFoundException(this) : new InvalidRequestException(this);

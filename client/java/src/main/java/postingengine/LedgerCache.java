@@ -16,23 +16,30 @@ final class LedgerCache {
   /** Timeout for replacing an expired list. It leaves time to try a second router. */
   private static final long REFRESH_S_MAX = 6;
 
-  private final Routers routers;
-  private volatile List<Ledger> ledgers = List.of();
-  private volatile Deadline expiry = Deadline.after(0, SECONDS);
+  private final Calls calls;
+  private final State state;
 
-  LedgerCache(Routers routers) {
-    this.routers = routers;
+  /** The part that the views of a client share. */
+  private static final class State {
+    volatile List<Ledger> ledgers = List.of();
+    volatile Deadline expiry = Deadline.after(0, SECONDS);
+  }
+
+  /** Uses the same list as another cache, unless that cache is null. */
+  LedgerCache(Calls calls, LedgerCache other) {
+    this.calls = calls;
+    state = other == null ? new State() : other.state;
   }
 
   List<Ledger> readAll(Deadline deadline) {
-    return routers.read(deadline, this::refresh);
+    return calls.read(deadline, this::refresh);
   }
 
   /** Resolves the ledger of a request. */
   Ledger byCode(String code, Deadline deadline) {
     Predicate<Ledger> hasCode = ledger -> ledger.code().equals(code);
     return find(cached(deadline), hasCode).or(() -> find(readAll(deadline), hasCode)).orElseThrow(() ->
-        Fields.invalid("ledger", "must be one of " + ledgers.stream().map(Ledger::code).toList(), code));
+        Fields.invalid("ledger", "must be one of " + state.ledgers.stream().map(Ledger::code).toList(), code));
   }
 
   /**
@@ -44,7 +51,7 @@ final class LedgerCache {
   Ledger byNumber(int number, boolean isRefusal, Deadline deadline) {
     Ledger none = new Ledger(number, "", 0);
     Predicate<Ledger> hasNumber = ledger -> ledger.number() == number;
-    return number == 0 ? none : find(cached(deadline), hasNumber).orElseGet(() -> routers.read(deadline, attempt -> {
+    return number == 0 ? none : find(cached(deadline), hasNumber).orElseGet(() -> calls.read(deadline, attempt -> {
       Optional<Ledger> ledger = find(refresh(attempt), hasNumber);
       if (ledger.isEmpty() && !isRefusal) {
         throw Fault.ofMalformedResponse("does not list ledger " + number);
@@ -58,17 +65,17 @@ final class LedgerCache {
    * another period, so that the request or event stream reports or survives the outage as usual.
    */
   private List<Ledger> cached(Deadline deadline) {
-    if (!ledgers.isEmpty() && expiry.isExpired()) {
+    if (!state.ledgers.isEmpty() && state.expiry.isExpired()) {
       try {
-        routers.retry(deadline.minimum(Deadline.after(REFRESH_S_MAX, SECONDS)), this::refresh);
+        calls.retry(deadline.minimum(Deadline.after(REFRESH_S_MAX, SECONDS)), this::refresh);
       } catch (Fault unavailable) {
-        expiry = Deadline.after(AGE_S_MAX, SECONDS);
+        state.expiry = Deadline.after(AGE_S_MAX, SECONDS);
       }
     }
-    return ledgers;
+    return state.ledgers;
   }
 
-  private List<Ledger> refresh(Routers.Attempt attempt) throws Fault {
+  private List<Ledger> refresh(Attempt attempt) throws Fault {
     List<Ledger> read = new ArrayList<>();
     String token = "";
     do {
@@ -77,9 +84,9 @@ final class LedgerCache {
       page.getLedgersList().forEach(row -> read.add(new Ledger(row.getLedger(), row.getCode(), row.getScale())));
       token = page.getNextPageToken();
     } while (!token.isEmpty());
-    ledgers = List.copyOf(read);
-    expiry = Deadline.after(AGE_S_MAX, SECONDS);
-    return ledgers;
+    state.ledgers = List.copyOf(read);
+    state.expiry = Deadline.after(AGE_S_MAX, SECONDS);
+    return state.ledgers;
   }
 
   private static Optional<Ledger> find(List<Ledger> ledgers, Predicate<Ledger> matches) {

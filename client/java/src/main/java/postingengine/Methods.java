@@ -1,20 +1,25 @@
 package postingengine;
 
-import com.google.protobuf.Descriptors;
 import com.google.protobuf.Message;
 import io.grpc.MethodDescriptor;
 import io.grpc.MethodDescriptor.MethodType;
 import io.grpc.protobuf.ProtoUtils;
+import postingengine.v1.CloseDayRequest;
+import postingengine.v1.CloseDayResponse;
 import postingengine.v1.CreateAccountsRequest;
 import postingengine.v1.CreateAccountsResponse;
 import postingengine.v1.GetAccountsRequest;
 import postingengine.v1.GetAccountsResponse;
+import postingengine.v1.GetBalanceAtRequest;
+import postingengine.v1.GetBalanceAtResponse;
 import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetChainResponse;
 import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTotalsResponse;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.GetTransfersResponse;
+import postingengine.v1.KeepPlaceRequest;
+import postingengine.v1.KeepPlaceResponse;
 import postingengine.v1.ListAccountChangesRequest;
 import postingengine.v1.ListAccountChangesResponse;
 import postingengine.v1.ListAccountsRequest;
@@ -28,6 +33,10 @@ import postingengine.v1.ListTransfersResponse;
 import postingengine.v1.PostTransfersRequest;
 import postingengine.v1.PostTransfersResponse;
 import postingengine.v1.PostingServiceProto;
+import postingengine.v1.ReadDaysRequest;
+import postingengine.v1.ReadDaysResponse;
+import postingengine.v1.ReportDayRequest;
+import postingengine.v1.ReportDayResponse;
 import postingengine.v1.SubscribeRequest;
 import postingengine.v1.SubscribeResponse;
 import postingengine.v1.UpdateAccountsRequest;
@@ -61,16 +70,26 @@ final class Methods {
       describe("ListLedgers", ListLedgersRequest.getDefaultInstance(), ListLedgersResponse.getDefaultInstance());
   static final MethodDescriptor<SubscribeRequest, SubscribeResponse> SUBSCRIBE =
       describe("Subscribe", SubscribeRequest.getDefaultInstance(), SubscribeResponse.getDefaultInstance());
+  static final MethodDescriptor<GetBalanceAtRequest, GetBalanceAtResponse> GET_BALANCE_AT =
+      describe("GetBalanceAt", GetBalanceAtRequest.getDefaultInstance(), GetBalanceAtResponse.getDefaultInstance());
+  static final MethodDescriptor<KeepPlaceRequest, KeepPlaceResponse> KEEP_PLACE =
+      describe("KeepPlace", KeepPlaceRequest.getDefaultInstance(), KeepPlaceResponse.getDefaultInstance());
+  static final MethodDescriptor<ReadDaysRequest, ReadDaysResponse> READ_DAYS =
+      describe("ReadDays", ReadDaysRequest.getDefaultInstance(), ReadDaysResponse.getDefaultInstance());
+  static final MethodDescriptor<CloseDayRequest, CloseDayResponse> CLOSE_DAY =
+      describe("CloseDay", CloseDayRequest.getDefaultInstance(), CloseDayResponse.getDefaultInstance());
+  static final MethodDescriptor<ReportDayRequest, ReportDayResponse> REPORT_DAY =
+      describe("ReportDay", ReportDayRequest.getDefaultInstance(), ReportDayResponse.getDefaultInstance());
 
   private Methods() {}
 
   private static <Q extends Message, R extends Message> MethodDescriptor<Q, R> describe(
       String name, Q request, R response) {
-    Descriptors.ServiceDescriptor service = PostingServiceProto.getDescriptor().findServiceByName("PostingService");
-    boolean isStream = service.findMethodByName(name).toProto().getServerStreaming();
+    boolean isPosting = PostingServiceProto.getDescriptor().getServices().get(0).findMethodByName(name) != null;
+    String service = isPosting ? "postingengine.v1.PostingService" : "postingengine.v1.AdminService";
     return MethodDescriptor.newBuilder(ProtoUtils.marshaller(request), ProtoUtils.marshaller(response))
-        .setFullMethodName(MethodDescriptor.generateFullMethodName(service.getFullName(), name))
-        .setType(isStream ? MethodType.SERVER_STREAMING : MethodType.UNARY)
+        .setFullMethodName(MethodDescriptor.generateFullMethodName(service, name))
+        .setType(request instanceof SubscribeRequest ? MethodType.SERVER_STREAMING : MethodType.UNARY)
         .build();
   }
 }

@@ -2,7 +2,6 @@ package postingengine;
 
 import java.util.Collections;
 import java.util.Iterator;
-import java.util.List;
 import java.util.Spliterator;
 import java.util.Spliterators;
 import java.util.function.Consumer;
@@ -12,21 +11,27 @@ import java.util.stream.StreamSupport;
 
 /** Turns a paged RPC into a stream that fetches each page when its first row is needed. */
 final class Pages<T> extends Spliterators.AbstractSpliterator<T> {
-  private final Function<String, Page<T>> fetchPage;
+  private final Function<String, ResultPage<T>> fetchPage;
   private Iterator<T> rows = Collections.emptyIterator();
   private String token = "";
   private boolean isLastPage;
 
-  /** The rows of one response. The token is empty on the last page. */
-  record Page<T>(List<T> rows, String nextToken) {}
-
-  private Pages(Function<String, Page<T>> fetchPage) {
+  private Pages(Function<String, ResultPage<T>> fetchPage) {
     super(Long.MAX_VALUE, Spliterator.ORDERED | Spliterator.NONNULL);
     this.fetchPage = fetchPage;
   }
 
-  static <T> Stream<T> stream(Function<String, Page<T>> fetchPage) {
+  static <T> Stream<T> stream(Function<String, ResultPage<T>> fetchPage) {
     return StreamSupport.stream(new Pages<>(fetchPage), false);
+  }
+
+  /** Returns the first page after a cursor that has rows, or else the last page. A null or empty cursor is the start. */
+  static <T> ResultPage<T> read(Function<String, ResultPage<T>> fetchPage, String cursor) {
+    ResultPage<T> page = fetchPage.apply(cursor == null ? "" : cursor);
+    while (page.rows().isEmpty() && !page.nextCursor().isEmpty()) {
+      page = fetchPage.apply(page.nextCursor());
+    }
+    return page;
   }
 
   @Override
@@ -35,9 +40,9 @@ final class Pages<T> extends Spliterators.AbstractSpliterator<T> {
       if (isLastPage) {
         return false;
       }
-      Page<T> page = fetchPage.apply(token);
+      ResultPage<T> page = fetchPage.apply(token);
       rows = page.rows().iterator();
-      token = page.nextToken();
+      token = page.nextCursor();
       isLastPage = token.isEmpty();
     }
     action.accept(rows.next());

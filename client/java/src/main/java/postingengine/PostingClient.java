@@ -1,6 +1,7 @@
 package postingengine;
 
 import io.grpc.ChannelCredentials;
+import io.grpc.ClientInterceptor;
 import io.grpc.Deadline;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.Status;
@@ -9,43 +10,73 @@ import java.io.IOException;
 import java.math.BigDecimal;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.Instant;
+import java.time.LocalDate;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.BiFunction;
+import java.util.function.Function;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
+import postingengine.v1.Basis;
 import postingengine.v1.TransferFlag;
 
 /**
- * A blocking client for a cluster. It is safe for concurrent use, so create one per process.
+ * A client for a cluster. Create one per process, because its concurrent posts and reads share calls.
  *
  * <p>Every request that moves money carries an id that the caller chooses. The client retries with that id at all
  * routers until its timeout, and the engine applies each id at most once. A method that returns one {@link Result}
  * throws a {@link PostingException} unless the request took effect. After an {@link OutcomeUnknownException}, send the
  * same request with the same id again.
  */
-public final class PostingClient implements AutoCloseable {
+public class PostingClient implements AutoCloseable {
   /** The most transfers, accounts or ids that one call takes. */
   public static final int BATCH_ITEMS_MAX = 8190;
 
-  private final Routers routers;
+  private final Calls calls;
   private final LedgerCache ledgers;
   private final Reads reads;
   private final Writes writes;
+  /** Serves the lookups that precede a write, which must never be stale. */
+  private final Reads currentReads;
 
-  private PostingClient(Routers routers) {
-    this.routers = routers;
-    ledgers = new LedgerCache(routers);
-    reads = new Reads(routers, ledgers);
-    writes = new Writes(routers, ledgers);
+  /**
+   * Creates a fake without routers, for unit tests. Override the methods that your code calls, with {@link FakeResults}.
+   *
+   * <p>{@link #postChain} also serves post, reserve, commit, adjust, release, postFrom and reserveFrom. An asynchronous
+   * method calls its blocking form, and a view is the fake itself. Other methods throw UnsupportedOperationException.
+   */
+  protected PostingClient() {
+    this(new Calls(null, null, null, Duration.ZERO, false), null, ReadConsistency.LINEARIZABLE);
   }
 
-  /** Starts to configure a client. It uses the first "host:port" until that router fails, and then the next. */
+  private PostingClient(Calls calls, LedgerCache cache, ReadConsistency consistency) {
+    this.calls = calls;
+    ledgers = new LedgerCache(calls, cache);
+    reads = new Reads(calls, ledgers, consistency);
+    currentReads = new Reads(calls, ledgers, ReadConsistency.LINEARIZABLE);
+    writes = new Writes(calls, ledgers);
+  }
+
+  /** Starts to configure a client, which uses the first "host:port" whose router works. */
   public static Builder builder(String... routers) {
     return new Builder(List.of(routers));
+  }
+
+  /** Returns a view of this client with another time limit per call. A view is cheap, and shares the connections. */
+  public PostingClient withTimeout(Duration limit) {
+    return isFake() ? this : new PostingClient(calls.withTimeout(Builder.checkTimeout(limit)), ledgers, reads.consistency());
+  }
+
+  /** Returns a view of this client whose lookups, statements and searches have this consistency. */
+  public PostingClient withConsistency(ReadConsistency consistency) {
+    return isFake() ? this : new PostingClient(calls, ledgers, Fields.required("consistency", consistency));
   }
 
   /** Creates an account. Creating it again with the same fields succeeds, and reports a replay. */
@@ -55,12 +86,12 @@ public final class PostingClient implements AutoCloseable {
 
   /** Creates accounts independently of each other. Check each result, as with {@link #postBatch}. */
   public List<Result> createAccounts(List<Account> accounts) {
-    return writes.createAccounts(accounts, routers.newDeadline());
+    return writes.createAccounts(accounts, calls.newDeadline());
   }
 
   /** Changes an account that was read earlier, unless it has changed since. A retry must pass the same state. */
   public Result updateAccount(AccountState state, AccountChange change) {
-    return writes.updateAccount(state, change, routers.newDeadline());
+    return writes.updateAccount(state, change, calls.newDeadline());
   }
 
   /** Posts one transfer of any kind. It returns only if the transfer took effect, now or earlier. */
@@ -74,12 +105,20 @@ public final class PostingClient implements AutoCloseable {
    * <p>Check each result, because this method throws only if a transfer cannot be encoded or no router responds.
    */
   public List<Result> postBatch(List<Transfer> transfers) {
-    return writes.postBatch(transfers, routers.newDeadline());
+    return writes.postBatch(transfers, false, calls.newDeadline());
+  }
+
+  /**
+   * Like {@link #postBatch}, but every account sees its transfers in the order of the batch, at any size. It is slower
+   * on several groups, because transfers with a common account take turns.
+   */
+  public List<Result> postBatchInOrder(List<Transfer> transfers) {
+    return writes.postBatch(transfers, true, calls.newDeadline());
   }
 
   /** Posts transfers atomically: all legs take effect, or none does and the exception describes the cause. */
   public List<Result> postChain(List<Transfer> legs) {
-    return writes.postChain(legs, routers.newDeadline());
+    return writes.postChain(legs, calls.newDeadline());
   }
 
   /** Reserves the transfer's amount until it is committed, is released or expires. Duration.ZERO never expires. */
@@ -175,17 +214,17 @@ public final class PostingClient implements AutoCloseable {
    * this method again with the same id.
    */
   public List<Transfer> newCommitFrom(UUID id, UUID hold) {
-    return buildEnding(id, hold, null, routers.newDeadline());
+    return buildEnding(id, hold, null, calls.newDeadline());
   }
 
   /** Like {@link #newCommitFrom(UUID, UUID)}, but the legs post only a part of the hold and release the rest. */
   public List<Transfer> newCommitFrom(UUID id, UUID hold, BigDecimal part) {
-    return buildEnding(id, hold, requireAboveZero(part), routers.newDeadline());
+    return buildEnding(id, hold, requireAboveZero(part), calls.newDeadline());
   }
 
   /** Like {@link #newCommitFrom(UUID, UUID)}, but builds the legs of {@link #releaseFrom}. */
   public List<Transfer> newReleaseFrom(UUID id, UUID hold) {
-    return buildEnding(id, hold, BigDecimal.ZERO, routers.newDeadline());
+    return buildEnding(id, hold, BigDecimal.ZERO, calls.newDeadline());
   }
 
   /** Reads an account with its balances. */
@@ -193,9 +232,23 @@ public final class PostingClient implements AutoCloseable {
     return getAccounts(List.of(id)).get(0);
   }
 
+  /** Reads an account's amounts, which costs less than {@link #getAccount}. */
+  public Optional<AccountBalance> getBalance(UUID account) {
+    return reads.getBalance(account, calls.newDeadline());
+  }
+
+  /**
+   * Reads an account's posted balance at a booking time or value date, inclusive.
+   *
+   * @throws NotFoundException if the account does not exist
+   */
+  public BigDecimal getBalanceAt(UUID account, Instant time, Basis basis) {
+    return reads.getBalanceAt(account, time, basis, calls.newDeadline());
+  }
+
   /** Reads accounts in the order of their ids. */
   public List<Optional<AccountState>> getAccounts(List<UUID> ids) {
-    return reads.getAccounts(ids, routers.newDeadline());
+    return reads.getAccounts(ids, calls.newDeadline());
   }
 
   /**
@@ -210,7 +263,7 @@ public final class PostingClient implements AutoCloseable {
 
   /** Reads transfers in the order of their ids. */
   public List<Optional<StoredTransfer>> getTransfers(List<UUID> ids) {
-    return reads.getTransfers(ids, routers.newDeadline());
+    return reads.getTransfers(null, ids, calls.newDeadline());
   }
 
   /**
@@ -218,7 +271,7 @@ public final class PostingClient implements AutoCloseable {
    * reports no duplicates. Transfers of other accounts are still found.
    */
   public List<Optional<StoredTransfer>> getTransfersNear(UUID account, List<UUID> ids) {
-    return reads.getTransfersNear(account, ids, routers.newDeadline());
+    return reads.getTransfers(Fields.required("account", account), ids, calls.newDeadline());
   }
 
   /**
@@ -227,22 +280,22 @@ public final class PostingClient implements AutoCloseable {
    * @throws NotFoundException if no transfer has this id
    */
   public List<StoredTransfer> getChain(UUID id) {
-    return reads.getChain(id, routers.newDeadline());
+    return reads.getChain(id, calls.newDeadline());
   }
 
   /** Reads an account's entries. The stream fetches pages as needed, each with its own timeout. */
   public Stream<Entry> statement(StatementQuery query) {
-    return reads.statement(query);
+    return Pages.stream(reads.statement(query));
   }
 
   /** Searches for transfers, in booking order. The stream fetches pages as needed, each with its own timeout. */
   public Stream<StoredTransfer> findTransfers(TransferQuery query) {
-    return reads.findTransfers(query);
+    return Pages.stream(reads.findTransfers(query));
   }
 
   /** Searches for accounts. The stream fetches pages as needed, each with its own timeout. */
   public Stream<AccountState> findAccounts(AccountQuery query) {
-    return reads.findAccounts(query);
+    return Pages.stream(reads.findAccounts(query));
   }
 
   /**
@@ -250,7 +303,27 @@ public final class PostingClient implements AutoCloseable {
    * account's declined payments, see {@link TransferQuery#onlyRefusals}.
    */
   public Stream<AccountRevision> accountHistory(UUID account, boolean newestFirst) {
-    return reads.accountHistory(account, newestFirst);
+    return Pages.stream(reads.accountHistory(account, newestFirst, 0));
+  }
+
+  /** Reads one page of {@link #statement}. The cursor is null at first, and then the last page's nextCursor. */
+  public ResultPage<Entry> statementPage(StatementQuery query, String cursor) {
+    return Pages.read(reads.statement(query), cursor);
+  }
+
+  /** Reads one page of {@link #findTransfers}. The cursor is null at first, and then the last page's nextCursor. */
+  public ResultPage<StoredTransfer> findTransfersPage(TransferQuery query, String cursor) {
+    return Pages.read(reads.findTransfers(query), cursor);
+  }
+
+  /** Reads one page of {@link #findAccounts}. The cursor is null at first, and then the last page's nextCursor. */
+  public ResultPage<AccountState> findAccountsPage(AccountQuery query, String cursor) {
+    return Pages.read(reads.findAccounts(query), cursor);
+  }
+
+  /** Reads one page of {@link #accountHistory}. The cursor is null at first, and then the last page's nextCursor. */
+  public ResultPage<AccountRevision> accountHistoryPage(UUID account, boolean newestFirst, int pageSize, String cursor) {
+    return Pages.read(reads.accountHistory(account, newestFirst, pageSize), cursor);
   }
 
   /**
@@ -258,32 +331,125 @@ public final class PostingClient implements AutoCloseable {
    * A past time takes longer the more transfers were booked after it, so it may need a long timeout.
    */
   public Totals totals(TotalsQuery query) {
-    return reads.totals(query, routers.newDeadline());
+    return reads.totals(query, calls.newDeadline());
   }
 
   /** Opens a stream of events, which the caller must close. */
   public EventStream events(EventQuery query) {
-    return new EventStream(routers, ledgers, query);
+    return new EventStream(calls, ledgers, query, false);
+  }
+
+  /** Opens a stream of each account's entries in order, which the caller must close. It cannot include refusals. */
+  public EntryStream entries(EventQuery query) {
+    return new EntryStream(new EventStream(calls, ledgers, query, true));
+  }
+
+  /** Reads the closed business days and the next day to close. */
+  public ClosedDays days() {
+    return ClosedDays.read(calls);
+  }
+
+  /**
+   * Permanently closes the next business day after it has ended, which needs the role "operate".
+   *
+   * @throws OutcomeUnknownException if some groups may still book into the day, so that you must call it again
+   */
+  public ClosedDays closeDay(LocalDate date) {
+    return ClosedDays.close(calls, date);
+  }
+
+  /**
+   * Reads the report of a closed day, which needs the role "audit".
+   *
+   * @param knownAt the same day, or a later closed day up to which backdated transfers restate the report
+   */
+  public DayReport dayReport(LocalDate date, LocalDate knownAt) {
+    return reads.dayReport(date, knownAt, calls.newDeadline());
+  }
+
+  /**
+   * Like {@link #post}, but does not block. The future fails with the exception that post would throw.
+   *
+   * <p>Unfinished calls have no order. After you cancel the future, the outcome is unknown. Futures complete on a small
+   * pool of the client, so give a callback that blocks an executor of your own.
+   */
+  public CompletableFuture<Result> postAsync(Transfer transfer) {
+    return startPost(() -> post(transfer), List.of(transfer), results -> Writes.requireSuccess(results).get(0));
+  }
+
+  /** Like {@link #postChain}, but does not block. See {@link #postAsync}. */
+  public CompletableFuture<List<Result>> postChainAsync(List<Transfer> legs) {
+    return startPost(() -> postChain(legs), Writes.link(legs), Writes::requireSuccess);
+  }
+
+  /** Like {@link #postBatch}, but does not block. See {@link #postAsync}. */
+  public CompletableFuture<List<Result>> postBatchAsync(List<Transfer> transfers) {
+    return startPost(() -> postBatch(transfers), List.copyOf(transfers), results -> results);
+  }
+
+  /** Like {@link #getAccount}, but does not block. */
+  public CompletableFuture<Optional<AccountState>> getAccountAsync(UUID id) {
+    return startAsync(() -> getAccount(id), (view, deadline) -> AsyncCall.start(view.calls, deadline,
+        () -> view.reads.prepareAccounts(List.of(id), false), lookups -> view.reads.toAccount(lookups.get(0), deadline)));
+  }
+
+  /** Like {@link #getBalance}, but does not block. */
+  public CompletableFuture<Optional<AccountBalance>> getBalanceAsync(UUID id) {
+    return startAsync(() -> getBalance(id), (view, deadline) -> AsyncCall.start(view.calls, deadline,
+        () -> view.reads.prepareAccounts(List.of(id), true), lookups -> view.reads.toBalance(lookups.get(0), deadline)));
+  }
+
+  /** Like {@link #getTransfer}, but does not block. */
+  public CompletableFuture<Optional<StoredTransfer>> getTransferAsync(UUID id) {
+    return startAsync(() -> getTransfer(id), (view, deadline) -> AsyncCall.start(view.calls, deadline,
+        () -> view.reads.prepareTransfers(null, List.of(id)), lookups -> view.reads.toTransfer(lookups.get(0), deadline)));
   }
 
   /** Reads the cluster's ledgers. */
   public List<Ledger> ledgers() {
-    return ledgers.readAll(routers.newDeadline());
+    return ledgers.readAll(calls.newDeadline());
   }
 
   /** Closes the connections. Writes that are still in flight end with an {@link OutcomeUnknownException}. */
   @Override
   public void close() {
-    routers.close();
+    if (!isFake()) {
+      calls.routers().close();
+    }
+  }
+
+  private boolean isFake() {
+    return calls.routers() == null;
+  }
+
+  private <V> CompletableFuture<V> startPost(Supplier<V> fake, List<Transfer> transfers, Function<List<Result>, V> convert) {
+    return startAsync(fake, (view, deadline) ->
+        AsyncCall.start(view.calls, deadline, () -> view.writes.prepareBatch(transfers, false, deadline), convert));
+  }
+
+  /** Starts a call on a view with the caller's current token, because the supplier may depend on the calling thread. */
+  private <V> CompletableFuture<V> startAsync(Supplier<V> fake, BiFunction<PostingClient, Deadline, CompletableFuture<V>> start) {
+    try {
+      if (isFake()) {
+        return CompletableFuture.completedFuture(fake.get());
+      }
+      String token = calls.fetchToken();
+      PostingClient view = token == null ? this : new PostingClient(calls.withTokens(() -> token), ledgers, reads.consistency());
+      return start.apply(view, calls.newDeadline());
+    } catch (Fault fault) {
+      return CompletableFuture.failedFuture(fault.toException(List.of()));
+    } catch (PostingException error) {
+      return CompletableFuture.failedFuture(error);
+    }
   }
 
   private List<Result> endHold(UUID id, UUID hold, BigDecimal amount) {
-    Deadline deadline = routers.newDeadline();
+    Deadline deadline = calls.newDeadline();
     return writes.postChain(buildEnding(id, hold, amount, deadline), deadline);
   }
 
   private List<Transfer> buildEnding(UUID id, UUID hold, BigDecimal amount, Deadline deadline) {
-    List<StoredTransfer> reservations = reads.getChain(hold, deadline);
+    List<StoredTransfer> reservations = currentReads.getChain(hold, deadline);
     List<StoredTransfer> earlierAttempt = Sources.hasChanged(reservations) ? findChain(id, deadline) : List.of();
     return Sources.buildEnding(id, reservations, amount, earlierAttempt);
   }
@@ -298,21 +464,21 @@ public final class PostingClient implements AutoCloseable {
   /** Returns the legs of a chain, or none for an unused id. */
   private List<StoredTransfer> findChain(UUID id, Deadline deadline) {
     try {
-      return reads.getChain(id, deadline);
+      return currentReads.getChain(id, deadline);
     } catch (NotFoundException unused) {
       return List.of();
     }
   }
 
   private Result lookUpAndReverse(UUID original, UnaryOperator<Transfer> toReversal) {
-    Deadline deadline = routers.newDeadline();
-    StoredTransfer stored = reads.getTransfers(List.of(original), deadline).get(0).orElseThrow(() ->
+    Deadline deadline = calls.newDeadline();
+    StoredTransfer stored = currentReads.getTransfers(null, List.of(original), deadline).get(0).orElseThrow(() ->
         new NotFoundException(new Fault(Status.Code.NOT_FOUND, "the transfer " + original + " does not exist", null)));
     if (!stored.duplicates().isEmpty()) {
       throw Fields.invalid("followed", "names several transfers: select one, and post its newReversal", original);
     }
     if (stored.transfer().flags().contains(TransferFlag.TRANSFER_FLAG_LINKED)) {
-      Refunds.requireSingleLeg(original, reads.getChain(original, deadline));
+      Refunds.requireSingleLeg(original, currentReads.getChain(original, deadline));
     }
     return writes.postChain(List.of(toReversal.apply(stored.transfer())), deadline).get(0);
   }
@@ -326,6 +492,9 @@ public final class PostingClient implements AutoCloseable {
     private Duration timeout = Duration.ofSeconds(10);
     private ChannelCredentials credentials = InsecureChannelCredentials.create();
     private Supplier<String> token;
+    private final List<ClientInterceptor> interceptors = new ArrayList<>();
+    private boolean alwaysShares;
+    private boolean failsFast;
 
     private Builder(List<String> addresses) {
       this.addresses = addresses;
@@ -333,11 +502,15 @@ public final class PostingClient implements AutoCloseable {
 
     /** Limits each call, including its retries. The default is 10 seconds. */
     public Builder timeout(Duration limit) {
+      timeout = checkTimeout(limit);
+      return this;
+    }
+
+    private static Duration checkTimeout(Duration limit) {
       if (limit.compareTo(Duration.ofMillis(1)) < 0 || limit.compareTo(TIMEOUT_MAX) > 0) {
         throw Fields.invalid("timeout", "must be from one millisecond to one year", limit);
       }
-      timeout = limit;
-      return this;
+      return limit;
     }
 
     /** Turns on TLS without a client certificate, for callers that present a token. The file is in PEM format. */
@@ -357,9 +530,33 @@ public final class PostingClient implements AutoCloseable {
       return this;
     }
 
-    /** Presents a bearer token, which requires TLS. The supplier is called for each attempt, so it should cache. */
+    /**
+     * Presents a bearer token, which requires TLS. The supplier is called for each attempt, so it should cache. It runs
+     * on the caller's thread, except to renew a named subscription. An asynchronous call keeps its first token.
+     */
     public Builder token(Supplier<String> supplier) {
       token = Fields.required("token", supplier);
+      return this;
+    }
+
+    /** Adds a gRPC interceptor, which sees every attempt. The last one runs first. See also {@link #alwaysShare}. */
+    public Builder intercept(ClientInterceptor interceptor) {
+      interceptors.add(Fields.required("interceptor", interceptor));
+      return this;
+    }
+
+    /**
+     * Lets concurrent requests share calls even with interceptors or call credentials. Use it unless those depend on the
+     * caller's thread or Context, because a shared call has neither.
+     */
+    public Builder alwaysShare() {
+      alwaysShares = true;
+      return this;
+    }
+
+    /** Ends a call at once if it needs a group that is known to be down. By default, the call waits for the group. */
+    public Builder failFast() {
+      failsFast = true;
       return this;
     }
 
@@ -377,7 +574,10 @@ public final class PostingClient implements AutoCloseable {
       if (token != null && credentials instanceof InsecureChannelCredentials) {
         throw Fields.invalid("token", "requires TLS, because it would be sent unencrypted", "no TLS");
       }
-      return new PostingClient(new Routers(addresses, credentials, token, timeout));
+      boolean isPlain = credentials instanceof InsecureChannelCredentials || credentials instanceof TlsChannelCredentials;
+      SharedCalls sharedCalls = alwaysShares || isPlain && interceptors.isEmpty() ? new SharedCalls() : null;
+      Routers routers = new Routers(addresses, credentials, interceptors);
+      return new PostingClient(new Calls(routers, sharedCalls, token, timeout, failsFast), null, ReadConsistency.LINEARIZABLE);
     }
   }
 }

@@ -1,18 +1,29 @@
 package postingengine;
 
+import com.google.protobuf.ByteString;
+import com.google.protobuf.Message;
 import io.grpc.Deadline;
+import io.grpc.MethodDescriptor;
 import io.grpc.Status.Code;
+import java.math.BigDecimal;
+import java.time.Instant;
+import java.time.LocalDate;
 import java.util.List;
 import java.util.Optional;
 import java.util.UUID;
-import java.util.stream.Stream;
-import postingengine.Pages.Page;
+import java.util.function.Function;
 import postingengine.v1.AccountAnswer;
+import postingengine.v1.Basis;
 import postingengine.v1.GetAccountsRequest;
+import postingengine.v1.GetAccountsResponse;
+import postingengine.v1.GetBalanceAtRequest;
+import postingengine.v1.GetBalanceAtResponse;
 import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTotalsResponse;
 import postingengine.v1.GetTransfersRequest;
+import postingengine.v1.GetTransfersResponse;
+import postingengine.v1.GroupDay;
 import postingengine.v1.ListAccountChangesRequest;
 import postingengine.v1.ListAccountChangesResponse;
 import postingengine.v1.ListAccountsRequest;
@@ -21,48 +32,89 @@ import postingengine.v1.ListEntriesRequest;
 import postingengine.v1.ListEntriesResponse;
 import postingengine.v1.ListTransfersRequest;
 import postingengine.v1.ListTransfersResponse;
+import postingengine.v1.ReportDayRequest;
 import postingengine.v1.TransferAnswer;
 
 /** Implements the lookups, statements and searches of PostingClient. */
-record Reads(Routers routers, LedgerCache ledgers) {
+record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
+  /** A read of accounts or transfers by id, which fails unless the server has read or ruled out each record. */
+  private record Lookup<Q extends Message, R, A>(MethodDescriptor<Q, R> method, Q request, int count,
+      Function<R, List<A>> listResults, Function<A, com.google.rpc.Status> getFault) implements Calls.Exchange<Q, R, List<A>> {
+
+    @Override
+    public Q buildRequest(int attemptNumber) {
+      return request;
+    }
+
+    @Override
+    public List<A> readResponse(R response) throws Fault {
+      List<A> results = listResults.apply(response);
+      checkLookups(results.stream().map(getFault).toList(), count);
+      return results;
+    }
+  }
+
+  Calls.Exchange<GetAccountsRequest, GetAccountsResponse, List<AccountAnswer>> prepareAccounts(List<UUID> ids, boolean onlyBalances) {
+    GetAccountsRequest.Builder request = GetAccountsRequest.newBuilder().setConsistency(consistency.encode())
+        .setOnlyBalances(onlyBalances).setReturnPartialSuccess(onlyBalances && consistency == ReadConsistency.PARTIAL);
+    ids.forEach(id -> request.addIds(Fields.id("ids", id)));
+    return new Lookup<>(
+        Methods.GET_ACCOUNTS, request.build(), ids.size(), GetAccountsResponse::getAccountsList, AccountAnswer::getFault);
+  }
+
+  /** The account may be null. */
+  Calls.Exchange<GetTransfersRequest, GetTransfersResponse, List<TransferAnswer>> prepareTransfers(UUID account, List<UUID> ids) {
+    GetTransfersRequest.Builder request = GetTransfersRequest.newBuilder().setConsistency(consistency.encode())
+        .setAccount(account == null ? ByteString.EMPTY : Fields.id("account", account));
+    ids.forEach(id -> request.addIds(Fields.id("ids", id)));
+    return new Lookup<>(
+        Methods.GET_TRANSFERS, request.build(), ids.size(), GetTransfersResponse::getTransfersList, TransferAnswer::getFault);
+  }
+
   List<Optional<AccountState>> getAccounts(List<UUID> ids, Deadline deadline) {
-    GetAccountsRequest.Builder request = GetAccountsRequest.newBuilder();
-    ids.forEach(id -> request.addIds(Fields.id("ids", id)));
-    List<AccountAnswer> lookups = routers.read(deadline, attempt -> {
-      List<AccountAnswer> response = attempt.call(Methods.GET_ACCOUNTS, request.build()).getAccountsList();
-      checkLookups(response.stream().map(AccountAnswer::getFault).toList(), ids.size());
-      return response;
-    });
-    return lookups.stream()
-        .map(lookup -> Optional.of(lookup).filter(AccountAnswer::hasState).map(state -> decode(state, deadline)))
-        .toList();
+    return calls.exchange(deadline, prepareAccounts(ids, false)).stream().map(lookup -> toAccount(lookup, deadline)).toList();
   }
 
-  List<Optional<StoredTransfer>> getTransfers(List<UUID> ids, Deadline deadline) {
-    return getTransfers(GetTransfersRequest.newBuilder(), ids, deadline);
+  Optional<AccountBalance> getBalance(UUID account, Deadline deadline) {
+    return toBalance(calls.exchange(deadline, prepareAccounts(List.of(account), true)).get(0), deadline);
   }
 
-  List<Optional<StoredTransfer>> getTransfersNear(UUID account, List<UUID> ids, Deadline deadline) {
-    return getTransfers(GetTransfersRequest.newBuilder().setAccount(Fields.id("account", account)), ids, deadline);
+  List<Optional<StoredTransfer>> getTransfers(UUID account, List<UUID> ids, Deadline deadline) {
+    return calls.exchange(deadline, prepareTransfers(account, ids)).stream().map(lookup -> toTransfer(lookup, deadline)).toList();
   }
 
-  private List<Optional<StoredTransfer>> getTransfers(
-      GetTransfersRequest.Builder request, List<UUID> ids, Deadline deadline) {
-    ids.forEach(id -> request.addIds(Fields.id("ids", id)));
-    List<TransferAnswer> lookups = routers.read(deadline, attempt -> {
-      List<TransferAnswer> response = attempt.call(Methods.GET_TRANSFERS, request.build()).getTransfersList();
-      checkLookups(response.stream().map(TransferAnswer::getFault).toList(), ids.size());
-      return response;
-    });
-    return lookups.stream()
-        .map(lookup -> Optional.of(lookup).filter(TransferAnswer::hasStored).map(stored ->
-            decode(stored.getStored(), decodeAll(stored.getDuplicatesList(), deadline), deadline)))
-        .toList();
+  Optional<AccountState> toAccount(AccountAnswer lookup, Deadline deadline) {
+    return lookup.hasState() ? Optional.of(decode(lookup, deadline)) : Optional.empty();
+  }
+
+  Optional<AccountBalance> toBalance(AccountAnswer lookup, Deadline deadline) {
+    Ledger ledger = ledgers.byNumber(lookup.getState().getAccount().getLedger(), false, deadline);
+    return lookup.hasState() ? Optional.of(AccountBalance.decode(lookup, ledger)) : Optional.empty();
+  }
+
+  Optional<StoredTransfer> toTransfer(TransferAnswer lookup, Deadline deadline) {
+    List<StoredTransfer> duplicates = decodeAll(lookup.getDuplicatesList(), deadline);
+    return lookup.hasStored() ? Optional.of(decode(lookup.getStored(), duplicates, deadline)) : Optional.empty();
+  }
+
+  BigDecimal getBalanceAt(UUID account, Instant time, Basis basis, Deadline deadline) {
+    GetBalanceAtRequest request = GetBalanceAtRequest.newBuilder().setAccount(Fields.id("account", account))
+        .setTime(Fields.time("time", time)).setBasis(Fields.required("basis", basis)).setConsistency(consistency.encode()).build();
+    GetBalanceAtResponse response = calls.read(deadline, attempt -> attempt.call(Methods.GET_BALANCE_AT, request));
+    Fault.requireApplied("the ledger of a past balance", true, response.getLedger() != 0);
+    return ledgers.byNumber(response.getLedger(), false, deadline).decode(response.getBalance().getBalance());
+  }
+
+  DayReport dayReport(LocalDate date, LocalDate knownAt, Deadline deadline) {
+    ReportDayRequest request = ReportDayRequest.newBuilder().setDate(Fields.required("date", date).toString())
+        .setKnownAt(Fields.required("known_at", knownAt).toString()).build();
+    List<GroupDay> groups = calls.readReport(deadline, attempt -> attempt.call(Methods.REPORT_DAY, request)).getGroupsList();
+    return DayReport.combine(groups, number -> ledgers.byNumber(number, false, deadline));
   }
 
   List<StoredTransfer> getChain(UUID id, Deadline deadline) {
-    GetChainRequest request = GetChainRequest.newBuilder().setId(Fields.id("id", id)).build();
-    return decodeAll(routers.read(deadline, attempt -> attempt.call(Methods.GET_CHAIN, request)).getLegsList(), deadline);
+    GetChainRequest request = GetChainRequest.newBuilder().setId(Fields.id("id", id)).setConsistency(consistency.encode()).build();
+    return decodeAll(calls.read(deadline, attempt -> attempt.call(Methods.GET_CHAIN, request)).getLegsList(), deadline);
   }
 
   Totals totals(TotalsQuery query, Deadline deadline) {
@@ -70,63 +122,66 @@ record Reads(Routers routers, LedgerCache ledgers) {
     if (query.ledger != null) {
       request.setLedger(ledgers.byCode(query.ledger, deadline).number());
     }
-    GetTotalsResponse response = routers.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
+    GetTotalsResponse response = calls.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
     Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
     return Totals.decode(response);
   }
 
-  Stream<AccountRevision> accountHistory(UUID account, boolean newestFirst) {
+  Function<String, ResultPage<AccountRevision>> accountHistory(UUID account, boolean newestFirst, int pageSize) {
     ListAccountChangesRequest.Builder request =
         ListAccountChangesRequest.newBuilder().setAccount(Fields.id("account", account)).setNewestFirst(newestFirst);
-    return Pages.stream(token -> {
-      Deadline deadline = routers.newDeadline();
-      ListAccountChangesResponse page = routers.read(
+    request.setPageSize(pageSize).setConsistency(consistency.encode());
+    return token -> {
+      Deadline deadline = calls.newDeadline();
+      ListAccountChangesResponse page = calls.read(
           deadline, attempt -> attempt.call(Methods.LIST_ACCOUNT_CHANGES, request.setPageToken(token).build()));
       List<AccountRevision> revisions = page.getChangesList().stream().map(change -> {
         int ledger = change.hasCreated() ? change.getCreated().getLedger() : change.getUpdate().getLedger();
         return AccountRevision.decode(change, ledgers.byNumber(ledger, false, deadline));
       }).toList();
-      return new Page<>(revisions, page.getNextPageToken());
-    });
+      return new ResultPage<>(revisions, page.getNextPageToken());
+    };
   }
 
-  Stream<Entry> statement(StatementQuery query) {
+  Function<String, ResultPage<Entry>> statement(StatementQuery query) {
     ListEntriesRequest.Builder request = query.request.clone();
-    return Pages.stream(token -> {
-      Deadline deadline = routers.newDeadline();
+    request.setConsistency(consistency.encode());
+    return token -> {
+      Deadline deadline = calls.newDeadline();
       ListEntriesResponse page =
-          routers.read(deadline, attempt -> attempt.call(Methods.LIST_ENTRIES, request.setPageToken(token).build()));
+          calls.read(deadline, attempt -> attempt.call(Methods.LIST_ENTRIES, request.setPageToken(token).build()));
       Fault.requireApplied("newestFirst", request.getNewestFirst(), page.getIsNewestFirst());
       List<Entry> entries = page.getEntriesList().stream()
           .map(entry -> Entry.decode(entry, ledgers.byNumber(entry.getLedger(), false, deadline)))
           .toList();
-      return new Page<>(entries, page.getNextPageToken());
-    });
+      return new ResultPage<>(entries, page.getNextPageToken());
+    };
   }
 
-  Stream<StoredTransfer> findTransfers(TransferQuery query) {
+  Function<String, ResultPage<StoredTransfer>> findTransfers(TransferQuery query) {
     ListTransfersRequest.Builder request = query.request.clone();
     if (query.ledger != null) {
-      Ledger ledger = ledgers.byCode(query.ledger, routers.newDeadline());
+      Ledger ledger = ledgers.byCode(query.ledger, calls.newDeadline());
       request.setLedger(ledger.number());
       Optional.ofNullable(query.amountMin).ifPresent(min -> request.setAmountMin(ledger.encode("amount_min", min)));
       Optional.ofNullable(query.amountMax).ifPresent(max -> request.setAmountMax(ledger.encode("amount_max", max)));
     } else if (query.amountMin != null || query.amountMax != null) {
       throw Fields.invalid("ledger", "is required in a search by amount, because it gives the decimal places", null);
     }
-    return Pages.stream(token -> {
-      Deadline deadline = routers.newDeadline();
+    request.setConsistency(consistency.encode());
+    return token -> {
+      Deadline deadline = calls.newDeadline();
       ListTransfersResponse page =
-          routers.read(deadline, attempt -> attempt.call(Methods.LIST_TRANSFERS, request.setPageToken(token).build()));
+          calls.read(deadline, attempt -> attempt.call(Methods.LIST_TRANSFERS, request.setPageToken(token).build()));
       Fault.requireApplied("onlyRefusals", request.getOnlyRefusals(), page.getHasOnlyRefusals());
-      return new Page<>(decodeAll(page.getTransfersList(), deadline), page.getNextPageToken());
-    });
+      return new ResultPage<>(decodeAll(page.getTransfersList(), deadline), page.getNextPageToken());
+    };
   }
 
-  Stream<AccountState> findAccounts(AccountQuery query) {
+  Function<String, ResultPage<AccountState>> findAccounts(AccountQuery query) {
     ListAccountsRequest.Builder request = query.request.clone();
     if (query.ledger != null) {
-      Ledger ledger = ledgers.byCode(query.ledger, routers.newDeadline());
+      Ledger ledger = ledgers.byCode(query.ledger, calls.newDeadline());
       request.setLedger(ledger.number());
       Optional.ofNullable(query.balanceMin).ifPresent(min -> request.setBalanceMin(ledger.encodeBalance("balance_min", min)));
       Optional.ofNullable(query.balanceMax).ifPresent(max -> request.setBalanceMax(ledger.encodeBalance("balance_max", max)));
@@ -135,9 +190,10 @@ record Reads(Routers routers, LedgerCache ledgers) {
     }
     boolean filtersByState =
         request.getStatusesCount() > 0 || request.getOverdrawn() || request.hasBalanceMin() || request.hasBalanceMax();
-    return Pages.stream(token -> {
-      Deadline deadline = routers.newDeadline();
-      ListAccountsResponse page = routers.read(deadline, attempt -> {
+    request.setConsistency(consistency.encode());
+    return token -> {
+      Deadline deadline = calls.newDeadline();
+      ListAccountsResponse page = calls.read(deadline, attempt -> {
         ListAccountsResponse response = attempt.call(Methods.LIST_ACCOUNTS, request.setPageToken(token).build());
         for (AccountAnswer lookup : response.getAccountsList()) {
           if (!lookup.hasState()) {
@@ -148,8 +204,8 @@ record Reads(Routers routers, LedgerCache ledgers) {
       });
       Fault.requireApplied("the filters by status and balance", filtersByState, page.getIsFilteredByState());
       List<AccountState> accounts = page.getAccountsList().stream().map(lookup -> decode(lookup, deadline)).toList();
-      return new Page<>(accounts, page.getNextPageToken());
-    });
+      return new ResultPage<>(accounts, page.getNextPageToken());
+    };
   }
 
   /** Fails unless the server read or ruled out each record. The status of a record that was read is OK. */

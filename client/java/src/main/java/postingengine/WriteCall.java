@@ -1,11 +1,16 @@
 package postingengine;
 
-import io.grpc.Deadline;
+import com.google.protobuf.Message;
+import io.grpc.MethodDescriptor;
 import java.util.ArrayList;
+import java.util.Comparator;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
 import java.util.UUID;
+import java.util.function.BiFunction;
 import postingengine.v1.Outcome;
 import postingengine.v1.TransferResult;
 
@@ -13,31 +18,28 @@ import postingengine.v1.TransferResult;
  * One call that posts transfers or creates accounts. It sends its items until each has an outcome or a permanent
  * fault, or until the deadline. A retry carries only the chains that still need one.
  */
-final class WriteCall<Q> {
+final class WriteCall<I, Q extends Message, R> implements Calls.Exchange<Q, R, List<Result>> {
   private static final int ATTEMPT_NUMBER_MAX = 65535;
 
   private final List<Item> items = new ArrayList<>();
-  private final Sender<Q> sender;
+  private final MethodDescriptor<Q, R> method;
+  private final BiFunction<List<I>, Integer, Q> encode;
+  private final BiFunction<R, List<I>, List<Response>> decode;
   private List<Item> pending = items;
   private boolean hasResponse;
 
   /**
    * The result of a transfer or an account. The outcome is 0 if there is none, and an account has no amounts.
    *
-   * @param ignoresControls whether the request has controls that the engine does not know
+   * @param ignoredFields the fault for fields of the request that the engine does not know, or null
    */
   record Response(int outcome, boolean replayed, long timestamp, com.google.rpc.Status fault, TransferResult amounts,
-      boolean ignoresControls) {}
-
-  /** Sends requests once, and returns one response per request. */
-  interface Sender<Q> {
-    List<Response> send(Routers.Attempt attempt, List<Q> requests, int attemptNumber) throws Fault;
-  }
+      Fault ignoredFields) {}
 
   private final class Item {
     final int index = items.size();
     final UUID id;
-    final Q request;
+    final I request;
     final Ledger ledger;
     final int chain;
     /** Holds the outcome. While it is null, the fault says why there is none. */
@@ -45,7 +47,7 @@ final class WriteCall<Q> {
     Fault fault;
     boolean mayHaveTakenEffect;
 
-    Item(UUID id, Q request, Ledger ledger, int chain) {
+    Item(UUID id, I request, Ledger ledger, int chain) {
       this.id = id;
       this.request = request;
       this.ledger = ledger;
@@ -73,8 +75,8 @@ final class WriteCall<Q> {
         PostingException error = fault.toException(mayHaveTakenEffect ? List.of(id) : List.of()).atItem(index);
         return new Result(id, Outcome.OUTCOME_UNSPECIFIED, false, null, error);
       }
-      if (response.ignoresControls() && Outcomes.tookEffect(response.outcome())) {
-        PostingException error = Fault.ofIgnoredControls().toException(List.of()).atItem(index);
+      if (response.ignoredFields() != null && Outcomes.tookEffect(response.outcome())) {
+        PostingException error = response.ignoredFields().toException(List.of()).atItem(index);
         return new Result(id, Outcome.OUTCOME_UNSPECIFIED, false, null, error);
       }
       Outcome outcome = Outcomes.decode(response.outcome());
@@ -89,37 +91,49 @@ final class WriteCall<Q> {
     }
   }
 
-  WriteCall(Sender<Q> sender) {
-    this.sender = sender;
+  /** The functions build a request from items and an attempt number, and read the response to those items. */
+  WriteCall(
+      MethodDescriptor<Q, R> method, BiFunction<List<I>, Integer, Q> encode, BiFunction<R, List<I>, List<Response>> decode) {
+    this.method = method;
+    this.encode = encode;
+    this.decode = decode;
   }
 
   /** Adds an item. Items with the same chain number are only sent together. */
-  void add(UUID id, Q request, Ledger ledger, int chain) {
+  void add(UUID id, I request, Ledger ledger, int chain) {
     items.add(new Item(id, request, ledger, chain));
   }
 
+  @Override
+  public MethodDescriptor<Q, R> method() {
+    return method;
+  }
+
+  @Override
+  public Q buildRequest(int attemptNumber) {
+    return encode.apply(listPending(), Math.min(attemptNumber, ATTEMPT_NUMBER_MAX));
+  }
+
+  @Override
+  public void recordFailure(Fault fault) {
+    pending.forEach(item -> item.recordFault(fault));
+  }
+
   /** Returns one result per item, or throws a PostingException if no attempt got a response. */
-  List<Result> run(Routers routers, Deadline deadline) {
-    try {
-      routers.retry(deadline, this::sendPending);
-    } catch (Fault fault) {
-      if (!hasResponse) {
-        throw fault.toException(items.stream().filter(item -> item.mayHaveTakenEffect).map(item -> item.id).toList());
-      }
+  @Override
+  public List<Result> finishWith(Fault fault) {
+    if (!hasResponse) {
+      throw fault.toException(items.stream().filter(item -> item.mayHaveTakenEffect).map(item -> item.id).toList());
     }
     return items.stream().map(Item::toResult).toList();
   }
 
-  private Void sendPending(Routers.Attempt attempt) throws Fault {
-    List<Response> responses;
-    try {
-      List<Q> requests = pending.stream().map(item -> item.request).toList();
-      responses = sender.send(attempt, requests, Math.min(attempt.number(), ATTEMPT_NUMBER_MAX));
-      if (responses.size() != requests.size()) {
-        throw Fault.ofMalformedResponse("has " + responses.size() + " results for " + requests.size() + " items");
-      }
-    } catch (Fault fault) {
-      pending.forEach(item -> item.recordFault(fault));
+  @Override
+  public List<Result> readResponse(R message) throws Fault {
+    List<Response> responses = decode.apply(message, listPending());
+    if (responses.size() != pending.size()) {
+      Fault fault = Fault.ofMalformedResponse("has " + responses.size() + " results for " + pending.size() + " items");
+      recordFailure(fault);
       throw fault;
     }
     hasResponse = true;
@@ -132,11 +146,16 @@ final class WriteCall<Q> {
       }
     }
     pending = pending.stream().filter(item -> isRetryableByChain.getOrDefault(item.chain, false)).toList();
-    for (Item item : pending) {
-      if (item.fault != null) {
-        throw item.fault;
-      }
+    // An outage comes last, because failing fast must not end the other retries.
+    Optional<Fault> fault =
+        pending.stream().map(item -> item.fault).filter(Objects::nonNull).min(Comparator.comparing(Fault::isOutage));
+    if (fault.isPresent()) {
+      throw fault.get();
     }
-    return null;
+    return items.stream().map(Item::toResult).toList();
+  }
+
+  private List<I> listPending() {
+    return pending.stream().map(item -> item.request).toList();
   }
 }

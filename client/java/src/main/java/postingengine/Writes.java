@@ -7,27 +7,29 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
-import java.util.function.IntPredicate;
+import java.util.function.BiFunction;
 import java.util.stream.IntStream;
 import postingengine.WriteCall.Response;
 import postingengine.v1.AccountResult;
 import postingengine.v1.AccountUpdate;
 import postingengine.v1.CreateAccountsRequest;
+import postingengine.v1.CreateAccountsResponse;
 import postingengine.v1.Outcome;
 import postingengine.v1.PostTransfersRequest;
+import postingengine.v1.PostTransfersResponse;
 import postingengine.v1.TransferResult;
 import postingengine.v1.UpdateAccountsRequest;
+import postingengine.v1.UpdateAccountsResponse;
 
 /** Implements the calls of PostingClient that create or update accounts and post transfers. */
-record Writes(Routers routers, LedgerCache ledgers) {
+record Writes(Calls calls, LedgerCache ledgers) {
   List<Result> createAccounts(List<Account> accounts, Deadline deadline) {
     checkSize("accounts", accounts);
-    WriteCall<postingengine.v1.Account> call = new WriteCall<>((attempt, requests, number) -> {
-      CreateAccountsRequest request =
-          CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build();
-      return toResponses(attempt.call(Methods.CREATE_ACCOUNTS, request).getResultsList(),
-          row -> row < requests.size() && setsControls(requests.get(row)));
-    });
+    WriteCall<postingengine.v1.Account, CreateAccountsRequest, CreateAccountsResponse> call = new WriteCall<>(
+        Methods.CREATE_ACCOUNTS,
+        (requests, number) -> CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build(),
+        (response, requests) -> toResponses(response.getResultsList(), requests, (row, account) -> findIgnoredFields(
+            row, setsControls(account), account.hasDebitLimits() || account.hasCreditLimits(), account.getLimitsTimeZone())));
     int index = 0;
     for (Account account : accounts) {
       try {
@@ -38,35 +40,41 @@ record Writes(Routers routers, LedgerCache ledgers) {
       }
       index++;
     }
-    return call.run(routers, deadline);
+    return calls.exchange(deadline, call);
   }
 
   Result updateAccount(AccountState state, AccountChange change, Deadline deadline) {
     Ledger ledger = ledgers.byCode(state.account().ledger(), deadline);
     AccountUpdate update = change.encode(state, ledger);
     boolean setsControls = !ControlChanges.decode(update, ledger).equals(ControlChanges.NONE);
-    WriteCall<AccountUpdate> call = new WriteCall<>((attempt, updates, number) -> {
-      UpdateAccountsRequest request = UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build();
-      return toResponses(attempt.call(Methods.UPDATE_ACCOUNTS, request).getResultsList(), row -> setsControls);
-    });
+    WriteCall<AccountUpdate, UpdateAccountsRequest, UpdateAccountsResponse> call = new WriteCall<>(
+        Methods.UPDATE_ACCOUNTS,
+        (updates, number) -> UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build(),
+        (response, updates) -> toResponses(response.getResultsList(), updates, (row, sent) -> findIgnoredFields(
+            row, setsControls, sent.hasDebitLimits() || sent.hasCreditLimits(), sent.getLimitsTimeZone())));
     call.add(change.id, update, ledger, 0);
-    return requireSuccess(call.run(routers, deadline)).get(0);
+    return requireSuccess(calls.exchange(deadline, call)).get(0);
   }
 
-  List<Result> postBatch(List<Transfer> transfers, Deadline deadline) {
+  List<Result> postBatch(List<Transfer> transfers, boolean strictOrder, Deadline deadline) {
+    return calls.exchange(deadline, prepareBatch(transfers, strictOrder, deadline));
+  }
+
+  Calls.Exchange<PostTransfersRequest, PostTransfersResponse, List<Result>> prepareBatch(
+      List<Transfer> transfers, boolean strictOrder, Deadline deadline) {
     checkSize("transfers", transfers);
     int last = transfers.size() - 1;
     if (transfers.get(last).flags().contains(TRANSFER_FLAG_LINKED)) {
       throw Fields.invalid("flags", "must not link the last transfer: pass all legs to postChain", "LINKED")
           .atItem(last);
     }
-    WriteCall<postingengine.v1.Transfer> call = new WriteCall<>((attempt, requests, number) -> {
-      PostTransfersRequest request = PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number)
-          .setWithBalances(transfers.stream().anyMatch(transfer -> transfer.wantsBalances)).build();
-      return attempt.call(Methods.POST_TRANSFERS, request).getResultsList().stream()
-          .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row, false))
-          .toList();
-    });
+    WriteCall<postingengine.v1.Transfer, PostTransfersRequest, PostTransfersResponse> call = new WriteCall<>(
+        Methods.POST_TRANSFERS,
+        (requests, number) -> PostTransfersRequest.newBuilder().addAllTransfers(requests).setAttempt(number)
+            .setWithBalances(transfers.stream().anyMatch(transfer -> transfer.wantsBalances)).setStrictOrder(strictOrder).build(),
+        (response, requests) -> response.getResultsList().stream()
+            .map(row -> new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(), row, null))
+            .toList());
     int index = 0;
     int chain = 0;
     for (Transfer transfer : transfers) {
@@ -81,15 +89,19 @@ record Writes(Routers routers, LedgerCache ledgers) {
         chain = index;
       }
     }
-    return call.run(routers, deadline);
+    return call;
   }
 
   List<Result> postChain(List<Transfer> legs, Deadline deadline) {
+    return requireSuccess(postBatch(link(legs), false, deadline));
+  }
+
+  static List<Transfer> link(List<Transfer> legs) {
     List<Transfer> linked = new ArrayList<>(legs);
     for (int index = 0; index < linked.size() - 1; index++) {
       linked.set(index, linked.get(index).withFlag(TRANSFER_FLAG_LINKED));
     }
-    return requireSuccess(postBatch(linked, deadline));
+    return linked;
   }
 
   /** Returns the results of one request or chain if it took effect, and otherwise throws the cause of its failure. */
@@ -123,12 +135,21 @@ record Writes(Routers routers, LedgerCache ledgers) {
     return !account.getDebitBlock().isEmpty() || !account.getCreditBlock().isEmpty() || account.hasBalanceMax();
   }
 
-  /** Converts the results of accounts. The predicate tells whether the request with an index sets any control. */
-  private static List<Response> toResponses(List<AccountResult> results, IntPredicate setsControls) {
+  /** Returns a fault if an older engine applied a request without its controls or velocity limits, or else null. */
+  private static Fault findIgnoredFields(AccountResult row, boolean setsControls, boolean setsLimits, String timeZone) {
+    if (setsControls && !row.getKnowsControls()) {
+      return Fault.ofIgnoredControls();
+    }
+    boolean ignoresLimits = setsLimits && !row.getKnowsLimits() || !timeZone.isEmpty() && !row.getKnowsLimitsTimeZone();
+    return ignoresLimits ? Fault.ofIgnoredLimits() : null;
+  }
+
+  private static <I> List<Response> toResponses(
+      List<AccountResult> results, List<I> requests, BiFunction<AccountResult, I, Fault> findIgnored) {
     return IntStream.range(0, results.size()).mapToObj(index -> {
       AccountResult row = results.get(index);
       return new Response(row.getOutcomeValue(), row.getReplayed(), row.getTimestamp(), row.getFault(),
-          TransferResult.getDefaultInstance(), !row.getKnowsControls() && setsControls.test(index));
+          TransferResult.getDefaultInstance(), index < requests.size() ? findIgnored.apply(row, requests.get(index)) : null);
     }).toList();
   }
 

@@ -1,0 +1,40 @@
+package postingengine;
+
+import java.util.Collections;
+import java.util.Iterator;
+
+/** An endless stream with each account's entries in order. It resumes and fails like an {@link EventStream}. */
+public final class EntryStream implements Iterable<AccountEntry>, AutoCloseable {
+  private final EventStream stream;
+  private Iterator<AccountEntry> entries = Collections.emptyIterator();
+
+  EntryStream(EventStream stream) {
+    this.stream = stream;
+  }
+
+  /** Returns an iterator that waits for the next entry, and ends after the stream is closed. */
+  @Override
+  public Iterator<AccountEntry> iterator() {
+    Iterator<Event> events = stream.iterator();
+    return new Iterator<>() {
+      @Override
+      public boolean hasNext() {
+        while (!entries.hasNext() && events.hasNext()) {
+          entries = AccountEntry.listFor(events.next(), stream.lastSides()).iterator();
+        }
+        return entries.hasNext();
+      }
+
+      @Override
+      public AccountEntry next() {
+        hasNext();
+        return entries.next();
+      }
+    };
+  }
+
+  @Override
+  public void close() {
+    stream.close();
+  }
+}
