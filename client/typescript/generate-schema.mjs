@@ -11,4 +11,5 @@ const folder = fileURLToPath(new URL(".", import.meta.url));
 const root = new protobuf.Root();
 root.resolvePath = (_, file) => join(folder, file.startsWith("google/") ? "proto" : "../../proto", file);
 root.loadSync(["google/rpc/status.proto", "google/rpc/error_details.proto", "postingengine/v1/posting_service.proto"]);
+root.loadSync("postingengine/v1/admin_service.proto");
 writeFileSync(join(folder, "src/schema.json"), JSON.stringify(root.toJSON()));

@@ -112,6 +112,8 @@ export interface Balance {
   /** The remaining velocity limits for debits, if any. `creditAllowance` has those for credits. */
   debitAllowance?: Allowance;
   creditAllowance?: Allowance;
+  /** The groups whose buckets a partial read has left out, if there are any. */
+  missing?: number[];
 }
 
 /** An account's current settings, as returned by a search. */
@@ -177,6 +179,7 @@ export interface AccountMessage extends SidesMessage {
 export interface AccountAnswer {
   answer?: string;
   fault: StatusMessage;
+  missing?: number[];
   state: {
     account: AccountMessage;
     redacted: boolean;
@@ -310,7 +313,7 @@ function allowanceOf({ nextDayAt, nextMonthAt, countsFrom, spentToday, spentThis
 }
 
 /** Decodes an account's balance, or returns undefined if the result has no account. */
-export function balanceOf({ answer, state }: AccountAnswer): Balance | undefined {
+export function balanceOf({ answer, state, missing = [] }: AccountAnswer): Balance | undefined {
   if (answer !== "state") {
     return undefined;
   }
@@ -322,6 +325,7 @@ export function balanceOf({ answer, state }: AccountAnswer): Balance | undefined
     creditsReserved: unsigned(creditsReserved),
     ...(debitAllowance && { debitAllowance: allowanceOf(debitAllowance) }),
     ...(creditAllowance && { creditAllowance: allowanceOf(creditAllowance) }),
+    ...(missing.length > 0 && { missing }),
   };
 }
 

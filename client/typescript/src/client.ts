@@ -1,7 +1,5 @@
 // The client class. Refusals are returned as results, and a `Fault` is thrown only if a request has no outcome.
 
-import { inspect } from "node:util";
-
 import { status } from "@grpc/grpc-js";
 
 import { type AccountHistoryOptions, accountHistoryMessage, type AccountRevision, revisionOf, type RevisionsPage } from "./account-history.js";
@@ -23,11 +21,14 @@ import {
   setsControls,
   updateMessage,
 } from "./accounts.js";
-import { AMOUNT_ALL } from "./amounts.js";
-import { whole } from "./checks.js";
+import { AMOUNT_ALL, type Halves, signed } from "./amounts.js";
+import type { CallSettings } from "./call-settings.js";
+import { oneOf, refuse, whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
+import { type BusinessDays, type DayReport, type DaysMessage, daysOf, type ReportMessage, reportOf } from "./days.js";
+import { type AccountEntry, entriesOf } from "./entries.js";
 import type { Event, Following } from "./events.js";
-import { Fault, requireApplied, type StatusMessage, type Told, toldBy } from "./faults.js";
+import { clientStatus, Fault, isOutage, requireApplied, type StatusMessage, type Told, toldBy } from "./faults.js";
 import {
   type AccountSearch,
   accountSearchMessage,
@@ -42,9 +43,12 @@ import {
 import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, newId } from "./ids.js";
+import { allRows, firstPage, pageMessage, type PageOptions, type Pages, type ResultPage } from "./pages.js";
+import { RequestQueues } from "./request-queues.js";
 import { Routers } from "./routers.js";
 import { endingLegs, hasChanged, legsFromSources, type Payment } from "./sources.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
+import { nanoseconds } from "./times.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
 import { type Totals, type TotalsMessage, totalsMessage, totalsOf, type TotalsSearch } from "./totals.js";
 import { type AmountsMessage, type Followed, type Follower, following, type Result, resultOf, type Transfer, transferMessage, withFlag } from "./transfers.js";
@@ -78,9 +82,9 @@ const CONTROLS_IGNORED: Told = {
   reason: "CONTROLS_IGNORED",
 };
 
-export interface Options extends TlsOptions {
-  /** The time limit of a call in milliseconds, including retries. The default is 10,000. */
-  timeoutMs?: number;
+export interface Options extends TlsOptions, CallSettings {
+  /** Lets concurrent requests share calls even with your own `credentials`. Set it unless those depend on the caller. */
+  alwaysShare?: boolean;
 }
 
 interface ResultMessage extends AmountsMessage {
@@ -129,14 +133,23 @@ export class PostingClient {
   /**
    * Creates a client for the routers at `addresses`: one host:port, or several in a list or separated by commas.
    *
-   * Calls go to the first router until it fails, and then to the next one.
+   * Calls go to the first router that works. Concurrent posts and reads share calls, so create one client per process.
    */
-  constructor(addresses: string | readonly string[], options: Options = {}) {
-    const timeoutMs = options.timeoutMs ?? 10_000;
-    if (typeof timeoutMs !== "number" || Number.isNaN(timeoutMs)) {
-      throw new TypeError(`timeoutMs is ${inspect(timeoutMs)}; it must be a number of milliseconds`);
+  constructor(addresses: string | readonly string[], options?: Options);
+  constructor(addresses: string | readonly string[] | Connection, options: Options = {}) {
+    if (addresses instanceof Connection) {
+      this.#connection = addresses;
+      return;
     }
-    this.#connection = new Connection(new Routers(addresses, buildCredentials(options)), timeoutMs);
+    const queues = options.credentials === undefined || options.alwaysShare ? new RequestQueues() : undefined;
+    this.#connection = new Connection(new Routers(addresses, buildCredentials(options)), queues, options);
+  }
+
+  /** Returns a view with its own time limit, signal or token. A view is cheap, and shares the client's connections. */
+  with(settings: CallSettings): PostingClient {
+    const { timeoutMs, signal, token, failFast, ...unknown } = settings;
+    refuse(unknown, "a view of a client");
+    return new PostingClient(this.#connection.with(settings) as never);
   }
 
   close(): void {
@@ -197,13 +210,14 @@ export class PostingClient {
   /**
    * Posts up to 8190 transfers in one call, and returns one `Result` or `Fault` per transfer, in order.
    *
-   * A transfer can spend money that an earlier one brings, and can commit, release or reverse an earlier one.
+   * A transfer can spend money that an earlier one brings, and can commit, release or reverse an earlier one. With
+   * `strictOrder`, every account sees its transfers in the order of the batch, which is slower on several groups.
    *
    * Throws a `Fault` if the call as a whole got no response. A retry is safe if every transfer has the same `id`.
    */
-  async postAll(transfers: readonly Transfer[]): Promise<(Result | Fault)[]> {
+  async postAll(transfers: readonly Transfer[], { strictOrder }: { strictOrder?: boolean } = {}): Promise<(Result | Fault)[]> {
     const withIds = requireBatchSize(transfers).map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
-    const request = { transfers: withIds.map(transferMessage), withBalances: withIds.some(({ balances }) => balances) };
+    const request = { transfers: withIds.map(transferMessage), withBalances: withIds.some(({ balances }) => balances), strictOrder };
     const holds = withIds.map(({ kind }) => kind === "RESERVE");
     return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), { holds });
   }
@@ -302,8 +316,9 @@ export class PostingClient {
   }
 
   /** Reads one account with its version and balance. Throws a `Fault` if it does not exist. */
-  async account(id: string): Promise<AccountState> {
-    return this.#connection.ask("GetAccounts", { ids: [bytesOf(id, "id")] }, [], ({ accounts: [item] }: AccountsPage) =>
+  async account(id: string, { stale }: { stale?: boolean } = {}): Promise<AccountState> {
+    const request = { ids: [bytesOf(id, "id")], consistency: consistencyMessage(stale) };
+    return this.#connection.ask("GetAccounts", request, [], ({ accounts: [item] }: AccountsPage) =>
       item?.answer === "state" ? [accountStateOf(item), undefined] : [undefined, toldBy(item?.fault ?? MISSING_RESULT_STATUS)],
     );
   }
@@ -328,9 +343,21 @@ export class PostingClient {
     return ledgers;
   }
 
-  /** Reads the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as undefined. */
-  async balances(ids: readonly string[]): Promise<(Balance | undefined)[]> {
-    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")) };
+  /** Reads an account's posted balance at a past time, inclusive. Throws a `Fault` if the account does not exist. */
+  async balanceAt(account: string, at: Date, { basis = "BOOKED", stale }: Pick<Period, "basis" | "stale"> = {}): Promise<bigint> {
+    const options = { basis: `BASIS_${oneOf(["BOOKED", "VALUE"], basis, "basis")}`, consistency: consistencyMessage(stale) };
+    const request = { account: bytesOf(account, "account"), time: nanoseconds(at ?? null, "at"), ...options };
+    return signed((await this.#connection.read<{ balance: { balance: Halves } }>("GetBalanceAt", request)).balance.balance);
+  }
+
+  /**
+   * Reads the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as undefined.
+   *
+   * A `partial` read is a `stale` read that leaves out the unavailable buckets of a split account.
+   */
+  async balances(ids: readonly string[], { stale, partial }: { stale?: boolean; partial?: boolean } = {}): Promise<(Balance | undefined)[]> {
+    const options = { onlyBalances: true, consistency: consistencyMessage(stale || partial), returnPartialSuccess: partial };
+    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")), ...options };
     return this.#connection.ask("GetAccounts", request, [], (response: { accounts: AccountAnswer[] }) => {
       const faults = response.accounts.filter((item) => item.answer !== "state").map((item) => toldBy(item.fault));
       const failure = faults.find((fault) => fault.code !== status.NOT_FOUND);
@@ -343,9 +370,9 @@ export class PostingClient {
    *
    * With an `account` of the transfers, the lookup usually needs only that account's group. It is no filter.
    */
-  async transfers(ids: readonly string[], options: { account?: string } = {}): Promise<(Found | undefined)[]> {
+  async transfers(ids: readonly string[], options: { account?: string; stale?: boolean } = {}): Promise<(Found | undefined)[]> {
     const account = options.account === undefined ? undefined : bytesOf(options.account, "account");
-    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")), account };
+    const request = { ids: requireBatchSize(ids).map((id) => bytesOf(id, "id")), account, consistency: consistencyMessage(options.stale) };
     return this.#connection.ask("GetTransfers", request, [], ({ transfers }: { transfers: TransferAnswer[] }) => {
       const faults = transfers.filter(({ stored }) => !stored).map(({ fault }) => toldBy(fault ?? MISSING_RESULT_STATUS));
       const failure = faults.find((fault) => fault.code !== status.NOT_FOUND);
@@ -374,23 +401,41 @@ export class PostingClient {
   }
 
   /** Iterates over the transfers that match a search, in booking order. Pages are fetched on demand. */
-  async *findTransfers(search: Search): AsyncGenerator<Found, void, undefined> {
-    for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", searchMessage(search))) {
+  findTransfers(search: Search): AsyncGenerator<Found, void, undefined> {
+    return allRows(this.#findTransfersPages(search, {}));
+  }
+
+  /** Reads one page of `findTransfers`. */
+  findTransfersPage(search: Search, page: PageOptions = {}): Promise<ResultPage<Found>> {
+    return firstPage(this.#findTransfersPages(search, page));
+  }
+
+  async *#findTransfersPages(search: Search, start: PageOptions): Pages<Found> {
+    for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", { ...searchMessage(search), ...pageMessage(start) })) {
       requireApplied("onlyRefusals", search.onlyRefusals, page.hasOnlyRefusals);
-      yield* page.transfers.map(foundOf);
+      yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken };
     }
   }
 
   /** Iterates over the accounts that match a search, yielding id, balance and account. */
-  async *findAccounts(search: AccountSearch): AsyncGenerator<FoundEntry, void, undefined> {
+  findAccounts(search: AccountSearch): AsyncGenerator<FoundEntry, void, undefined> {
+    return allRows(this.#findAccountsPages(search, {}));
+  }
+
+  /** Reads one page of `findAccounts`. */
+  findAccountsPage(search: AccountSearch, page: PageOptions = {}): Promise<ResultPage<FoundEntry>> {
+    return firstPage(this.#findAccountsPages(search, page));
+  }
+
+  async *#findAccountsPages(search: AccountSearch, start: PageOptions): Pages<FoundEntry> {
     const failed = ({ accounts }: AccountsPage): Told | undefined => {
       const fault = accounts.find((item) => item.answer !== "state")?.fault;
       return fault && toldBy(fault);
     };
-    for await (const page of this.#connection.pages("ListAccounts", accountSearchMessage(search), failed)) {
+    for await (const page of this.#connection.pages("ListAccounts", { ...accountSearchMessage(search), ...pageMessage(start) }, failed)) {
       requireApplied("the filters by status and balance", filtersByState(search), page.isFilteredByState);
       // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
-      yield* page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name);
+      yield { rows: page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name), nextCursor: page.nextPageToken };
     }
   }
 
@@ -408,9 +453,18 @@ export class PostingClient {
    * Iterates over an account's creation and updates, each with its caller and time. Throws a `Fault` if the account does
    * not exist. For its declined payments, call `findTransfers` with `onlyRefusals`.
    */
-  async *accountHistory(account: string, options: AccountHistoryOptions = {}): AsyncGenerator<AccountRevision, void, undefined> {
-    for await (const page of this.#connection.pages<RevisionsPage>("ListAccountChanges", accountHistoryMessage(account, options))) {
-      yield* page.changes.map(revisionOf);
+  accountHistory(account: string, options: AccountHistoryOptions = {}): AsyncGenerator<AccountRevision, void, undefined> {
+    return allRows(this.#accountHistoryPages(account, options, {}));
+  }
+
+  /** Reads one page of `accountHistory`. */
+  accountHistoryPage(account: string, options: AccountHistoryOptions = {}, page: PageOptions = {}): Promise<ResultPage<AccountRevision>> {
+    return firstPage(this.#accountHistoryPages(account, options, page));
+  }
+
+  async *#accountHistoryPages(account: string, options: AccountHistoryOptions, start: PageOptions): Pages<AccountRevision> {
+    for await (const page of this.#connection.pages<RevisionsPage>("ListAccountChanges", { ...accountHistoryMessage(account, options), ...pageMessage(start) })) {
+      yield { rows: page.changes.map(revisionOf), nextCursor: page.nextPageToken };
     }
   }
 
@@ -420,10 +474,19 @@ export class PostingClient {
   }
 
   /** Iterates over an account's entries with the running balance. Throws a `Fault` if the account does not exist. */
-  async *statement(account: string, period: Period = {}): AsyncGenerator<Entry, void, undefined> {
-    for await (const page of this.#connection.pages<EntriesPage>("ListEntries", statementMessage(account, period))) {
+  statement(account: string, period: Period = {}): AsyncGenerator<Entry, void, undefined> {
+    return allRows(this.#statementPages(account, period, {}));
+  }
+
+  /** Reads one page of `statement`. */
+  statementPage(account: string, period: Period = {}, page: PageOptions = {}): Promise<ResultPage<Entry>> {
+    return firstPage(this.#statementPages(account, period, page));
+  }
+
+  async *#statementPages(account: string, period: Period, start: PageOptions): Pages<Entry> {
+    for await (const page of this.#connection.pages<EntriesPage>("ListEntries", { ...statementMessage(account, period), ...pageMessage(start) })) {
       requireApplied("newestFirst", period.newestFirst, page.isNewestFirst);
-      yield* page.entries.map(entryOf);
+      yield { rows: page.entries.map(entryOf), nextCursor: page.nextPageToken };
     }
   }
 
@@ -444,6 +507,35 @@ export class PostingClient {
    */
   events(following: Following = {}): AsyncGenerator<Event, void, undefined> {
     return follow(this.#connection, following);
+  }
+
+  /** Like `events`, but yields each account's entries in order, one per side. A split account is ordered per bucket. */
+  async *entries(following: Omit<Following, "refusals"> = {}): AsyncGenerator<AccountEntry, void, undefined> {
+    for await (const event of follow(this.#connection, following, true)) {
+      yield* entriesOf(event);
+    }
+  }
+
+  /** Reads the closed business days and the next day to close. */
+  async days(): Promise<BusinessDays> {
+    return daysOf(await this.#connection.read("ReadDays", {}));
+  }
+
+  /**
+   * Permanently closes the next business day after it has ended, which needs the role `operate`. After a `Fault` with an
+   * unknown outcome, some groups may still book into the day, so call it again.
+   */
+  async closeDay(date: string): Promise<BusinessDays> {
+    return this.#connection.ask("CloseDay", { date }, [date], (response: DaysMessage) => {
+      const days = daysOf(response);
+      const failure = clientStatus(status.UNAVAILABLE, `${date} is closed, except in the groups ${days.missing.join(", ")}`);
+      return days.missing.length === 0 ? [days, undefined] : [undefined, { ...failure, reason: "GROUP_UNREACHABLE", mayBeLogged: true }];
+    });
+  }
+
+  /** Reads the report of a closed day, which needs the role `audit`. Backdated transfers up to `knownAt` restate it. */
+  async dayReport(date: string, { knownAt }: { knownAt?: string } = {}): Promise<DayReport> {
+    return reportOf(await this.#connection.read<ReportMessage>("ReportDay", { date, knownAt }, { isSlow: true }), await this.ledgers());
   }
 
   /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
@@ -471,8 +563,10 @@ export class PostingClient {
           return outcomes[index];
         }
         const itemStatus = toldBy(fault ?? MISSING_RESULT_STATUS);
-        // `mayBeLogged` applies to this item only, not to the whole call.
-        retryStatus ??= itemStatus.isTransient ? { ...itemStatus, mayBeLogged: false } : undefined;
+        // `mayBeLogged` applies to this item only, not to the whole call. `failFast` must not end other items' retries.
+        if (itemStatus.isTransient && (retryStatus === undefined || isOutage(retryStatus))) {
+          retryStatus = { ...itemStatus, mayBeLogged: false };
+        }
         if (mayBeLogged || itemStatus.mayBeLogged) {
           inDoubt.add(index);
         }

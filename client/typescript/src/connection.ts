@@ -1,26 +1,26 @@
 // Makes gRPC calls, with retries, failover between routers, paging and event streams.
 
+import { setMaxListeners } from "node:events";
 import { setTimeout as pause } from "node:timers/promises";
 
-import { type Client, type ClientReadableStream, connectivityState, status, type ServiceError } from "@grpc/grpc-js";
+import { type ClientReadableStream, status, type ServiceError } from "@grpc/grpc-js";
 
+import { type CallSettings, checkSettings, fetchToken } from "./call-settings.js";
 import { decode, encode } from "./contract.js";
-import { Fault, type Told, toldBy, toldByError } from "./faults.js";
+import { clientStatus, Fault, isOutage, type Told, toldBy, toldByError } from "./faults.js";
+import type { RequestQueues } from "./request-queues.js";
 import type { Routers } from "./routers.js";
+import { ATTEMPT_MS_MAX, callUnary, headersOf, identity, isConnected, PACKAGE, pathOf } from "./transport.js";
 
-const PACKAGE = "postingengine.v1.";
-const READY = connectivityState.READY;
-const ATTEMPT_MS_MAX = 3000;
 /** A stream that sends nothing for this long is abandoned, because servers report progress every second or two. */
 const STREAM_IDLE_MS_MAX = 5000;
 const STREAM_TIMED_OUT = toldBy({ code: status.UNAVAILABLE, message: "the server stopped responding on the event stream", details: [] });
 const STREAM_ENDED = toldBy({ code: status.UNAVAILABLE, message: "the server ended the stream", details: [] });
 const CLOSED = toldBy({ code: status.UNAVAILABLE, message: "the client is closed", details: [] });
+const CANCELLED = clientStatus(status.CANCELLED, "the call was cancelled by its signal");
 const PAUSE_FIRST_MS = 20;
 const PAUSE_MS_MAX = 500;
 const PUSHBACK_MS_MAX = 5000;
-/** If a call times out and the connection has had no response for this long, the connection is replaced. */
-const UNRESPONSIVE_MS_MAX = 1000;
 /** No attempt starts with less time than this left, because it would only make the outcome unknown. */
 const ATTEMPT_MS_MIN = 10;
 const ATTEMPT_MAX = 65535;
@@ -42,42 +42,60 @@ interface CallOptions {
   isSlow?: boolean;
 }
 
-/** Calls the methods of PostingService by name. */
+/** The state that the views of a client share. */
+class Lifetime {
+  readonly streams = new Set<ClientReadableStream<Buffer>>();
+  isClosed = false;
+  isOver = false;
+  /** The number of `holdOpen` callers that have not finished their final calls. */
+  finalCallers = 0;
+  closeTimer: NodeJS.Timeout | undefined;
+}
+
+/** Calls the engine's methods by name. */
 export class Connection {
   readonly timeoutMs: number;
   readonly #routers: Routers;
-  readonly #streams = new Set<ClientReadableStream<Buffer>>();
-  /** The time of the last response, and the start of the first call after it. */
-  #lastResponseMs = 0;
-  #waitingSinceMs = 0;
-  #isClosed = false;
-  #isOver = false;
-  /** The number of `holdOpen` callers that have not finished their final calls. */
-  #finalCallers = 0;
-  #closeTimer: NodeJS.Timeout | undefined;
+  readonly #queues: RequestQueues | undefined;
+  readonly #settings: CallSettings;
+  readonly #lifetime: Lifetime;
+  /** The router at which the next stream starts after a failure. */
+  #streamRouter: number | undefined;
 
-  /** `timeoutMs` is the time limit of a call, including retries. */
-  constructor(routers: Routers, timeoutMs: number) {
+  /** Without `queues`, each request has its own call. Throws a TypeError for an invalid setting. */
+  constructor(routers: Routers, queues: RequestQueues | undefined, settings: CallSettings, lifetime = new Lifetime()) {
+    checkSettings(settings, routers.isSecure);
+    if (settings.signal !== undefined) {
+      setMaxListeners(0, settings.signal); // Each unfinished call listens to it.
+    }
     this.#routers = routers;
-    this.timeoutMs = timeoutMs;
+    this.#queues = queues;
+    this.#settings = { ...settings };
+    this.#lifetime = lifetime;
+    this.timeoutMs = settings.timeoutMs ?? 10_000;
+  }
+
+  /** Returns a view that has other settings. */
+  with(settings: CallSettings): Connection {
+    return new Connection(this.#routers, this.#queues, { ...this.#settings, ...settings }, this.#lifetime);
   }
 
   close(): void {
-    this.#isClosed = true;
-    this.#streams.forEach((stream) => stream.cancel());
-    if (this.#finalCallers === 0) {
+    this.#lifetime.isClosed = true;
+    this.#lifetime.streams.forEach((stream) => stream.cancel());
+    if (this.#lifetime.finalCallers === 0) {
       this.#end();
     } else {
-      this.#closeTimer ??= setTimeout(() => this.#end(), CLOSING_MS_MAX).unref();
+      this.#lifetime.closeTimer ??= setTimeout(() => this.#end(), CLOSING_MS_MAX).unref();
     }
   }
 
   /** Keeps the connection open for final calls after `close`. Call the returned function when they are done. */
   holdOpen(): () => void {
-    this.#finalCallers++;
+    this.#lifetime.finalCallers++;
     return () => {
-      this.#finalCallers--;
-      if (this.#isClosed && this.#finalCallers === 0) {
+      this.#lifetime.finalCallers--;
+      if (this.#lifetime.isClosed && this.#lifetime.finalCallers === 0) {
         this.#end();
       }
     };
@@ -85,13 +103,16 @@ export class Connection {
 
   /** Whether the connection is fully closed, even for final calls. */
   get isOver(): boolean {
-    return this.#isOver;
+    return this.#lifetime.isOver;
   }
 
-  /** Throws a `Fault` if the client is closed. */
-  requireOpen(): void {
-    if (this.#isClosed) {
-      throw new Fault(CLOSED, false, []);
+  /** Throws a `Fault` if the client is closed or the signal has aborted. */
+  requireOpen(unknownIds: readonly string[] = [], isLast = false): void {
+    if (isLast ? this.#lifetime.isOver : this.#lifetime.isClosed) {
+      throw new Fault(CLOSED, unknownIds.length > 0, unknownIds);
+    }
+    if (!isLast && this.#settings.signal?.aborted) {
+      throw new Fault(CANCELLED, unknownIds.length > 0, unknownIds);
     }
   }
 
@@ -106,7 +127,7 @@ export class Connection {
     request: object,
     failed: (page: Response) => Told | undefined = () => undefined,
   ): AsyncGenerator<Response, void, undefined> {
-    let pageToken = "";
+    let { pageToken = "" } = request as { pageToken?: string };
     do {
       const page = await this.ask(method, { ...request, pageToken }, [], (response: Response) => {
         const failure = failed(response);
@@ -134,98 +155,104 @@ export class Connection {
     let lastEngineStatus: Told | undefined;
     // An unresponsive router must leave time to try another one.
     let attemptMs = isSlow ? timeoutMs : this.#routers.count > 1 ? Math.min(ATTEMPT_MS_MAX, timeoutMs / 2) : ATTEMPT_MS_MAX;
-    for (let attempt = 1; ; attempt++) {
-      if (isLast ? this.#isOver : this.#isClosed) {
-        throw new Fault(CLOSED, mayBeLogged && ids.length > 0, ids);
+    const { token: tokenSource, failFast } = this.#settings;
+    const signal = isLast ? undefined : this.#settings.signal;
+    let [router, queues] = [this.#routers.current, this.#queues];
+    let suspectedRouter = -1; // The last failure may concern only this router.
+    for (let number = 1; ; number++) {
+      const token = tokenSource === undefined ? undefined : await fetchToken(tokenSource, untilMs - performance.now());
+      this.requireOpen(mayBeLogged ? ids : [], isLast);
+      if (typeof token === "object") {
+        throw new Fault(token, mayBeLogged && ids.length > 0, ids);
       }
-      const client = this.#routers.current;
-      this.#waitingSinceMs = this.#lastResponseMs >= this.#waitingSinceMs ? performance.now() : this.#waitingSinceMs;
-      const data = encode(`${PACKAGE}${method}Request`, { ...request, attempt: Math.min(attempt, ATTEMPT_MAX) });
-      let value: Value | undefined;
-      let failure: Told | undefined;
-      const startedMs = performance.now();
-      const reply = await call(client, method, data, Math.min(untilMs - startedMs, attemptMs));
-      const isConnected = client.getChannel().getConnectivityState(false) === READY;
-      if (isConnected && performance.now() - startedMs > attemptMs / 2) {
+      const [client, startedMs] = [this.#routers.channel(router), performance.now()];
+      const message = { ...request, attempt: Math.min(number, ATTEMPT_MAX) };
+      const attempt = { client, token, method, request: message, timeoutMs: Math.min(untilMs - startedMs, attemptMs), signal };
+      const reply = await (queues?.send(attempt) ?? callUnary(attempt));
+      const [value, failure]: ReturnType<typeof read> = reply.failure ? [undefined, reply.failure] : read(reply.response as Response, mayBeLogged);
+      if (failure === undefined) {
+        if (suspectedRouter !== router) {
+          this.#routers.leave(suspectedRouter);
+        }
+        this.#routers.recordSuccess(client, token);
+        return value!;
+      }
+      mayBeLogged ||= failure.mayBeLogged;
+      if (signal?.aborted) {
+        throw new Fault(CANCELLED, mayBeLogged && ids.length > 0, ids);
+      }
+      // Separate calls would make an overload worse.
+      queues = reply.wasQueued || (failure.code === status.RESOURCE_EXHAUSTED && !failure.mayBeLogged) ? queues : undefined;
+      if (isConnected(client) && performance.now() - startedMs > attemptMs / 2 && failure.reason !== "GROUP_UNREACHABLE" && !queues) {
         attemptMs *= 2; // A large batch may need more time and would otherwise never finish.
       }
-      if (reply instanceof Error) {
-        failure = toldByError(reply, this.#isOver || isConnected);
-      } else {
-        [value, failure] = read(decode<Response>(`${PACKAGE}${method}Response`, reply), mayBeLogged);
-      }
-      this.#failOverAfter(failure, client);
-      if (!(reply instanceof Error) || failure!.code !== status.DEADLINE_EXCEEDED || failure!.reason !== "") {
-        this.#lastResponseMs = performance.now();
-      } else {
-        if (performance.now() - Math.max(this.#waitingSinceMs, this.#lastResponseMs) >= UNRESPONSIVE_MS_MAX) {
-          this.#reconnect(client);
+      suspectedRouter = isOutage(failure) || failure.reason === "NOT_READY" ? router : -1;
+      const isLocal = reply.wasQueued || reply.isDeclined;
+      router = failure.isTransient && !isLocal ? this.#routers.recordFailure(router, client, failure, startedMs) : this.#routers.current;
+      const failsFast = failFast && isOutage(failure);
+      const pauseMs = failsFast || isLocal ? 0 : pauseAfter(failure, number - 1);
+      const isFinal = !failure.isTransient || failure.reason === "QUEUE_FULL" || (failsFast && number >= this.#routers.count);
+      if (isFinal || performance.now() + pauseMs + ATTEMPT_MS_MIN >= untilMs) {
+        if (value !== undefined) {
+          return value;
         }
-        const before = lastEngineStatus ? `; an earlier attempt failed: ${lastEngineStatus.message}` : "";
-        failure = { ...failure!, message: `no answer came in time${before}` };
+        throw new Fault(reply.wasQueued ? failure : explainTimeout(failure, lastEngineStatus), mayBeLogged && ids.length > 0, ids);
       }
-      lastEngineStatus = failure?.reason ? failure : lastEngineStatus;
-      const pauseMs = pauseAfter(failure, attempt - 1);
-      const isOver = !failure?.isTransient || performance.now() + pauseMs + ATTEMPT_MS_MIN >= untilMs;
-      if (isOver && value !== undefined) {
-        return value;
-      }
-      mayBeLogged ||= failure!.mayBeLogged;
-      if (isOver) {
-        throw new Fault(failure!, mayBeLogged && ids.length > 0, ids);
-      }
-      await pause(pauseMs);
+      lastEngineStatus = failure.reason ? failure : lastEngineStatus;
+      await pause(pauseMs, undefined, { signal }).catch(() => undefined); // The next round reports a cancellation.
     }
   }
 
   /** Yields the responses of a server stream, and throws a `Fault` with the reason when it ends. */
   async *hear<Response>(method: string, request: object): AsyncGenerator<Response, never, undefined> {
+    const { token: tokenSource, signal } = this.#settings;
+    const token = tokenSource === undefined ? undefined : await fetchToken(tokenSource, this.timeoutMs);
     this.requireOpen();
-    const client = this.#routers.current;
+    if (typeof token === "object") {
+      throw new Fault(token, false, []);
+    }
+    const router = this.#streamRouter ?? this.#routers.current;
+    const client = this.#routers.channel(router);
     const data = encode(`${PACKAGE}${method}Request`, request);
-    const stream = client.makeServerStreamRequest(pathOf(method), identity, identity, data);
+    const stream = client.makeServerStreamRequest(pathOf(method), identity, identity, data, headersOf(token));
+    const cancel = (): void => stream.cancel();
     stream.on("error", () => undefined); // The iterator reports the error.
-    this.#streams.add(stream);
+    signal?.addEventListener("abort", cancel);
+    this.#lifetime.streams.add(stream);
+    this.#streamRouter = undefined;
     try {
       const replies = stream[Symbol.asyncIterator]() as AsyncIterator<Buffer>;
       for (;;) {
         const reply = await nextResponse(stream, replies);
         if ("isTransient" in reply) {
-          this.#failOverAfter(reply, client);
+          this.requireOpen();
+          this.#streamRouter = reply.isTransient ? this.#routers.recordFailure(router, client, reply, performance.now()) : undefined;
           if (reply === STREAM_TIMED_OUT) {
-            this.#reconnect(client);
+            this.#routers.replace(router, client);
           }
-          throw new Fault(this.#isClosed ? CLOSED : reply, false, []);
+          throw new Fault(reply, false, []);
         }
         yield decode<Response>(`${PACKAGE}${method}Response`, reply);
       }
     } finally {
-      this.#streams.delete(stream);
-      stream.cancel();
+      signal?.removeEventListener("abort", cancel);
+      this.#lifetime.streams.delete(stream);
+      cancel();
     }
   }
 
   #end(): void {
-    clearTimeout(this.#closeTimer);
-    this.#isOver = true;
+    clearTimeout(this.#lifetime.closeTimer);
+    this.#lifetime.isOver = true;
     this.#routers.close();
   }
+}
 
-  /** Moves to the next router after a failure that another router may not have. Overload is not such a failure. */
-  #failOverAfter(failure: Told | undefined, client: Client): void {
-    if (failure?.isTransient && failure.code !== status.RESOURCE_EXHAUSTED) {
-      this.#routers.failOver(client);
-    }
-  }
-
-  /**
-   * Replaces a connection that a NAT or a dead host dropped silently. It reconnects once, however many calls notice.
-   */
-  #reconnect(stalled: Client): void {
-    if (!this.#isClosed && this.#routers.replace(stalled)) {
-      this.#lastResponseMs = performance.now();
-    }
-  }
+/** Replaces gRPC's text for a timeout, and adds the last failure that the engine reported. */
+function explainTimeout(failure: Told, lastEngineStatus: Told | undefined): Told {
+  const before = lastEngineStatus ? `; an earlier attempt failed: ${lastEngineStatus.message}` : "";
+  const isTimeout = failure.code === status.DEADLINE_EXCEEDED && failure.reason === "";
+  return isTimeout ? { ...failure, message: `no answer came in time${before}` } : failure;
 }
 
 /**
@@ -236,22 +263,6 @@ export function pauseAfter(failure: Told | undefined, failures: number): number 
     return Math.min(failure.retryAfterMs, PUSHBACK_MS_MAX) * (1 + Math.random() / 2);
   }
   return Math.min(PAUSE_FIRST_MS * 2 ** failures, PAUSE_MS_MAX) * (0.5 + Math.random() / 2);
-}
-
-/** Makes one attempt of a unary call, and returns the response or the error. */
-function call(client: Client, method: string, data: Buffer, timeoutMs: number): Promise<Buffer | ServiceError> {
-  const deadline = Date.now() + timeoutMs;
-  return new Promise((resolve) => {
-    client.makeUnaryRequest(pathOf(method), identity, identity, data, { deadline }, (error, reply) => resolve(error ?? reply!));
-  });
-}
-
-function identity(bytes: Buffer): Buffer {
-  return bytes;
-}
-
-function pathOf(method: string): string {
-  return `/${PACKAGE}PostingService/${method}`;
 }
 
 /** Returns the next response of a stream, or the status with which the stream ended. */

@@ -101,6 +101,8 @@ export interface SubscribeMessage {
   group: number;
   packed: Buffer;
   positions: Buffer;
+  entries: boolean;
+  sides: Buffer;
   callers: string[];
   askedBy: Buffer;
   requested: { event: number; amount: Halves }[];
@@ -167,6 +169,7 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
       ...(typeof eventTexts?.newDescription === "string" && { newDescription: eventTexts.newDescription }),
       ...(requested.has(index) && { requested: requested.get(index)! }),
       ...(changes.has(index) && { adjustedBy: changes.get(index)! }),
+      ...(answer.entries && { sides: answer.sides[index] }),
       ...limits.get(index),
       ...(controls.has(index) && { controls: controls.get(index)! }),
       cursor: cursorOf(new Map(before).set(answer.group, place)),

@@ -72,6 +72,19 @@ export function requireApplied(option: string, isRequested: boolean | undefined,
   }
 }
 
+/** Returns the status of a request that the client has not sent. */
+export function clientStatus(code: number, message: string): Told {
+  return { ...toldBy({ code, message, details: [] }), mayBeLogged: false };
+}
+
+/** Distinguishes a group that is known to be down from a group that has missed one deadline. */
+const OUTAGE_RETRY_MS = 500;
+
+/** Returns whether a request needs a group that is known to be down. */
+export function isOutage(failure: Told | undefined): boolean {
+  return failure?.reason === "GROUP_UNREACHABLE" && failure.retryAfterMs === OUTAGE_RETRY_MS;
+}
+
 /** The protobuf form of a google.rpc.Status. */
 export interface StatusMessage {
   code: number;

@@ -4,7 +4,7 @@ import { setTimeout as pause } from "node:timers/promises";
 
 import { type Connection, pauseAfter } from "./connection.js";
 import { bookingTimesOf, type Event, eventsOf, type Following, followingMessage, goingOn, type SubscribeMessage } from "./events.js";
-import { Fault } from "./faults.js";
+import { Fault, requireApplied } from "./faults.js";
 import { withBalances } from "./holdings.js";
 import { cursorOf, type Places, placesAfter } from "./places.js";
 import { Subscription, TAKEN } from "./subscriptions.js";
@@ -19,8 +19,8 @@ interface Batch {
 type Events = AsyncGenerator<Event, void, undefined>;
 
 /** Yields events without end, as described in `PostingClient.events`. */
-export async function* follow(connection: Connection, following: Following): Events {
-  const request = followingMessage(following);
+export async function* follow(connection: Connection, following: Following, entries = false): Events {
+  const request = { ...followingMessage(following), entries };
   const { subscription, waitMs } = following;
   if (subscription === undefined) {
     for await (const batch of streamBatches(connection, request, waitMs)) {
@@ -84,7 +84,7 @@ async function resumeRequest(connection: Connection, kept: Places, following: Fo
     const startPlaces = await startPositions(connection, since, following.waitMs);
     missingGroups.forEach(([group, place]) => places.set(group, startPlaces.get(group) ?? place));
   }
-  return goingOn(now, new Map([...places, ...kept]));
+  return goingOn(request, new Map([...places, ...kept]));
 }
 
 /** Returns the position at which each group's events would start for this request. */
@@ -112,6 +112,7 @@ async function* streamBatches(
       let hasStarted = false;
       const nextRequest = places.size > 0 ? goingOn(request, places) : request;
       for await (const answer of connection.hear<SubscribeMessage>("Subscribe", nextRequest)) {
+        requireApplied("requests for entries", (request as { entries?: boolean }).entries, answer.entries);
         const before = places;
         places = placesAfter(answer.next, before);
         yield { answer, before, places };

@@ -2,7 +2,10 @@
 
 import { inspect } from "node:util";
 
-import { type ChannelCredentials, Client } from "@grpc/grpc-js";
+import { type ChannelCredentials, Client, status } from "@grpc/grpc-js";
+
+import type { Told } from "./faults.js";
+import { callUnary, isShutDown } from "./transport.js";
 
 /** Matches a gRPC target such as "ipv4:10.0.0.1:7000,10.0.0.2:7000", whose commas gRPC interprets itself. */
 const GRPC_TARGET = /^(dns|ipv4|ipv6|unix):/;
@@ -18,15 +21,24 @@ const CHANNEL_OPTIONS = {
   "grpc.max_receive_message_length": 16 << 20,
 };
 
-/**
- * The routers of a client. All calls use the current router until it fails, and then the next router in the list. A
- * channel connects on its first call.
- */
+/** How long a router may let attempts time out. One shorter timeout shows only that a caller had a short deadline. */
+const UNRESPONSIVE_MS_MAX = 1000;
+const PROBE_INTERVAL_FIRST_MS = 2000;
+const PROBE_INTERVAL_MS_MAX = 32_000;
+/** The reasons that concern the server itself. A failed connection has no reason. */
+const FAILURE_REASONS = ["", "ROUTER_CUT_OFF", "STOPPING", "STANDBY", "NOT_LEADER"];
+
+/** The routers of a client in the order of preference. A channel connects on its first call. */
 export class Routers {
   readonly #addresses: readonly string[];
   readonly #credentials: ChannelCredentials;
   readonly #clients: Client[];
+  /** For each channel, the start of the first attempt that timed out after its last response. */
+  readonly #unresponsiveSinceMs = new WeakMap<Client, number>();
   #index = 0;
+  #probeAtMs = 0;
+  #probeIntervalMs = PROBE_INTERVAL_FIRST_MS;
+  #returnedAtMs = -Infinity;
 
   /** Throws a TypeError if there is no address, or if an address is not a string. */
   constructor(addresses: string | readonly string[], credentials: ChannelCredentials) {
@@ -39,25 +51,72 @@ export class Routers {
     return this.#clients.length;
   }
 
-  get current(): Client {
-    return this.#clients[this.#index]!;
+  get isSecure(): boolean {
+    return this.#credentials._isSecure();
   }
 
-  /** Moves to the next router if `failed` is still current, so that concurrent failures do not skip a healthy router. */
-  failOver(failed: Client): void {
-    if (failed === this.current) {
-      this.#index = (this.#index + 1) % this.count;
+  /** The index of the router for new calls. */
+  get current(): number {
+    return this.#index;
+  }
+
+  channel(router: number): Client {
+    return this.#clients[router]!;
+  }
+
+  /** Notes a response, and from time to time checks in the background whether a preferred router is back. */
+  recordSuccess(client: Client, token: string | undefined): void {
+    this.#unresponsiveSinceMs.delete(client);
+    if (this.#index > 0 && performance.now() > this.#probeAtMs && !isShutDown(client)) {
+      this.#probeAtMs = performance.now() + this.#probeIntervalMs;
+      for (let router = 0; router < this.#index; router++) {
+        void this.#probe(router, token);
+      }
     }
   }
 
-  /** Replaces a channel with a new channel to the same router. Returns false if it has already been replaced. */
-  replace(stalled: Client): boolean {
-    const index = this.#clients.indexOf(stalled);
-    if (index >= 0) {
+  async #probe(router: number, token: string | undefined): Promise<void> {
+    const attempt = { client: this.channel(router), token, method: "ListLedgers", request: { pageSize: 1 }, timeoutMs: UNRESPONSIVE_MS_MAX };
+    if ((await callUnary(attempt)).response && router < this.#index) {
+      [this.#index, this.#returnedAtMs] = [router, performance.now()];
+    }
+  }
+
+  /** Leaves the router if a transient failure shows that it has failed. Returns the router for the retry. */
+  recordFailure(router: number, client: Client, { code, reason }: Told, startedMs: number): number {
+    if (code === status.RESOURCE_EXHAUSTED || reason === "FATE_UNKNOWN") {
+      return router; // The router may still be working on the request.
+    }
+    if (code === status.DEADLINE_EXCEEDED && reason === "") {
+      const sinceMs = Math.min(this.#unresponsiveSinceMs.get(client) ?? Infinity, startedMs);
+      this.#unresponsiveSinceMs.set(client, sinceMs);
+      if (performance.now() - sinceMs >= UNRESPONSIVE_MS_MAX) {
+        this.replace(router, client);
+      }
+    } else if (FAILURE_REASONS.includes(reason) && !isShutDown(client)) {
+      this.leave(router);
+    }
+    return (router + 1) % this.count;
+  }
+
+  /** Moves new calls to the next router. Concurrent calls that failed at the same router move on only once. */
+  leave(router: number): void {
+    if (router === this.#index) {
+      // The interval grows while a router passes probes, but fails calls.
+      const isFlapping = performance.now() - this.#returnedAtMs < PROBE_INTERVAL_MS_MAX;
+      this.#probeIntervalMs = isFlapping ? Math.min(2 * this.#probeIntervalMs, PROBE_INTERVAL_MS_MAX) : PROBE_INTERVAL_FIRST_MS;
+      this.#probeAtMs = performance.now() + this.#probeIntervalMs;
+      this.#index = (router + 1) % this.count;
+    }
+  }
+
+  /** Leaves a router and replaces its channel, which a NAT may have dropped silently. Only the first call counts. */
+  replace(router: number, stalled: Client): void {
+    if (!isShutDown(stalled)) {
       stalled.close(); // Calls in flight can still complete.
-      this.#clients[index] = new Client(this.#addresses[index]!, this.#credentials, CHANNEL_OPTIONS);
+      this.#clients[router] = new Client(this.#addresses[router]!, this.#credentials, CHANNEL_OPTIONS);
+      this.leave(router);
     }
-    return index >= 0;
   }
 
   close(): void {

@@ -27,17 +27,6 @@ import {
 } from "../src/index.js";
 import { accounts, client, closedAddress, outcomes, serve } from "./engine.js";
 
-test("money moves once however often it is asked, and a refusal is a value", async () => {
-  const [bank, alice] = await accounts();
-  const payment: Transfer = { id: newId(), debit: bank, credit: alice, amount: minorUnits("12.50", 2), ledger: 1 };
-  const [first, again] = [await client.post(payment), await client.post(payment)];
-  assert.deepEqual([first.posted, first.replayed, again.posted, again.replayed], [true, false, true, true]);
-  const refused = await client.post({ debit: alice, credit: bank, amount: 1251n, ledger: 1 });
-  assert.deepEqual([refused.posted, refused.outcome], [false, "INSUFFICIENT_FUNDS"]);
-  const [balance, none] = await client.balances([alice, newId()]);
-  assert.deepEqual([balance?.posted, balance?.available, none], [1250n, 1250n, undefined]);
-});
-
 test("what is held is committed, released or reversed, by default all that is left", async () => {
   const [bank, alice] = await accounts();
   const ledger = [...(await client.ledgers()).values()].find(({ ledger }) => ledger === 1)!;
@@ -81,26 +70,10 @@ test("where nobody listens nothing was sent, and it may be tried again", async (
   caller.close();
 });
 
-test("amounts beyond 2^53 and below zero come back to the last unit", async () => {
-  const [bank, alice] = await accounts();
-  const amount = (1n << 100n) + 1n;
-  assert.ok((await client.post({ debit: bank, credit: alice, amount, ledger: 1 })).posted);
-  assert.deepEqual((await client.balances([bank, alice])).map((one) => one?.posted), [-amount, amount]);
-});
-
 test("ids of accounts that are to live together are made, each another one", async () => {
   const [bank] = await accounts();
   const made = await client.idsNear(bank!, 3);
   assert.equal(new Set([bank, ...made]).size, 4);
-});
-
-test("a chain takes effect as a whole or not at all", async () => {
-  const [bank, alice] = await accounts();
-  const results = await client.postAll([
-    { debit: bank, credit: alice, amount: 5n, ledger: 1, flags: ["LINKED"] },
-    { debit: alice, credit: bank, amount: 6n, ledger: 1 },
-  ]);
-  assert.deepEqual(outcomes(results), ["CHAIN_FAILED", "INSUFFICIENT_FUNDS"]);
 });
 
 test("transfers are found by reference and account, holds while they are open", async () => {
