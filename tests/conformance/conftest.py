@@ -1,18 +1,23 @@
 """The cluster that all scenarios share, and the driver of each client."""
 
 import importlib
+import os
 import pkgutil
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from datetime import timedelta
+from functools import cache
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
 
-from postingengine import Account, Client
+from postingengine import Account, Client, Transfer, Unavailable
+from postingengine.testing import Engine
 from tests.conformance import drivers
-from tests.conformance.driver import CALL_TIMEOUT_MS, Driver
+from tests.conformance.driver import CALL_TIMEOUT_MS, Driver, Json
 from tests.conformance.proxy import LossyProxy
-from tests.support.processes.cluster import Cluster
+from tests.support.processes.cluster import Cluster, run
 
 CLIENTS: Final = [module.name for module in pkgutil.iter_modules(drivers.__path__) if module.ispkg]
 
@@ -47,19 +52,42 @@ def account_in_group(observer: Client) -> dict[int, bytes]:
     return {result.group: result.id for result in results}
 
 
-@pytest.fixture(scope="module", params=CLIENTS)
-def running_driver(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Driver]:
-    folder = tmp_path_factory.mktemp(request.param)
-    command = importlib.import_module(f"{drivers.__name__}.{request.param}").build(folder)
-    with closing(Driver(command, folder / "driver.log")) as driver:
-        yield driver
+@pytest.fixture(scope="module")
+def start_driver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str], Driver]]:
+    """A function that starts a client's driver once. A name such as `java_futures` selects a variant."""
+    with ExitStack() as stack:
+
+        @cache
+        def start(name: str) -> Driver:
+            folder, (language, _, variant) = tmp_path_factory.mktemp(name), name.partition("_")
+            module = importlib.import_module(f"{drivers.__name__}.{language}")
+            if variant != "released":
+                command = [*module.build(folder), *filter(None, [variant])]
+            elif checkout := os.environ.get("PREVIOUS_RELEASE"):
+                command = module.build_released(folder, Path(checkout))
+            else:
+                pytest.skip("PREVIOUS_RELEASE names no checkout")
+            return stack.enter_context(closing(Driver(command, folder / "driver.log")))
+
+        yield start
+
+
+@pytest.fixture(params=CLIENTS)
+def client(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def running_driver(client: str, start_driver: Callable[[str], Driver]) -> Driver:
+    driver = start_driver(client)
+    while driver.pending:  # A failed scenario may have left responses behind.
+        driver.receive()
+    return driver
 
 
 @pytest.fixture
 def driver(running_driver: Driver, cluster: Cluster) -> Driver:
     """The driver of the client under test, connected to the router."""
-    while running_driver.pending:  # A failed scenario may have left responses behind.
-        running_driver.receive()
     running_driver.connect(cluster.router)
     return running_driver
 
@@ -79,3 +107,31 @@ def accounts(driver: Driver, observer: Client, account_in_group: dict[int, bytes
 def proxy(cluster: Cluster) -> Iterator[LossyProxy]:
     with closing(LossyProxy(cluster.router)) as proxy:
         yield proxy
+
+
+@pytest.fixture(scope="class")
+def outage(cluster: Cluster, observer: Client, account_in_group: dict[int, bytes]) -> Iterator[Json]:
+    """The variables of `outage.yml`, while group 1 is down."""
+    bank, alice, fees = ids = observer.ids_near(account_in_group[0], 3)
+    observer.create_accounts(Account(id, "EUR") for id in ids).results()
+    assert run("split", str(fees), "--server", cluster.router).returncode == 0
+    assert observer.post(bank, fees, 100, ledger="EUR").posted
+    cluster.kill(*cluster.replicas_of(1))
+    # A payment that starts before the router knows of the outage could leave its other account in doubt.
+    with Client(cluster.router, timeout_s=CALL_TIMEOUT_MS / 1000, fail_fast=True) as probe, pytest.raises(Unavailable):
+        probe.balance(account_in_group[1])
+    accounts = {"bank": bank, "alice": alice, "fees": fees, "shop": account_in_group[1]}
+    yield {"router": cluster.router} | {name: str(id) for name, id in accounts.items()}
+    cluster.start(*cluster.replicas_of(1))
+    cluster.until_level()
+
+
+@pytest.fixture(scope="class")
+def ended_day() -> Iterator[Json]:
+    """The variables of `days.yml`."""
+    with Engine(groups=2, test_clock=True) as engine, engine.client(timeout_s=CALL_TIMEOUT_MS / 1000) as client:
+        client.create_accounts(Account(number, "EUR", code=min(number, 2)) for number in range(1, 18)).results()
+        client.post_batch([Transfer(1, number, 100, "EUR") for number in range(2, 18)]).results()
+        date = client.days().next.date
+        engine.advance_time(timedelta(days=7))
+        yield {"router": engine.address, "date": date}

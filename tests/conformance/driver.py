@@ -62,9 +62,9 @@ class Driver:
         self.send(op, **fields)
         return self.receive()
 
-    def connect(self, *servers: str, timeout_ms: int = CALL_TIMEOUT_MS) -> None:
+    def connect(self, *servers: str, timeout_ms: int = CALL_TIMEOUT_MS, **options: object) -> None:
         """Replace the driver's client, unless it already has these settings."""
-        connection = {"servers": servers, "timeout_ms": timeout_ms}
+        connection = {"servers": servers, "timeout_ms": timeout_ms, **options}
         if connection != self._connection:
             response = self.call("connect", **connection)
             assert response == {}, response

@@ -21,6 +21,7 @@ from tests.support.paths import ROOT
 GO_CLIENT: Final = ROOT / "client/go"
 JAVA_CLIENT: Final = ROOT / "client/java"
 DRIVERS: Final = ROOT / "tests/conformance/drivers"
+JAVA_PROGRAMS: Final = (DRIVERS / "java/Driver.java", ROOT / "tests/integration/client/go_and_java/ClientChecks.java")
 BUILDS: Final = ROOT / ".build/clients"
 BUILD_S_MAX: Final = 600
 
@@ -31,7 +32,7 @@ JAVA_PACKAGES: Final = (
     *("maven", "libmaven-compiler-plugin-java", "libmaven-resources-plugin-java", "libexec-maven-plugin-java"),
     *("junit5", "protobuf-compiler", "libgrpc-java", "libprotobuf-java", "libgoogle-common-protos-java"),
     *("libnetty-java", "libperfmark-java", "libgoogle-gson-java", "libanimal-sniffer-java"),
-    *("libnetty-tcnative-java", "default-jdk-headless"),
+    *("libnetty-tcnative-java", "default-jdk-headless", "libprotobuf-dev"),
 )
 JARS: Final = (
     *("grpc-api", "grpc-context", "grpc-core", "grpc-netty", "grpc-protobuf", "grpc-protobuf-lite", "grpc-stub"),
@@ -47,7 +48,7 @@ JVM_OPTIONS: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 def build_go() -> Path:
     """Return the folder with the programs `driver` and `checkout`. Skip the test if the toolchain is missing."""
     toolchain = require_packages(GO_PACKAGES)
-    return build_once("go", toolchain, [GO_CLIENT, DRIVERS / "go/main.go"], compile_go)
+    return build_once("go", toolchain, [GO_CLIENT, *sorted(DRIVERS.glob("go/*.go"))], compile_go)
 
 
 def compile_go(folder: Path) -> None:
@@ -66,7 +67,7 @@ def run_go(folder: Path, *arguments: str) -> str:
 def build_java() -> Path:
     """Return the folder with the classes of the client, `Driver` and `Checkout`. Skip the test without a toolchain."""
     toolchain = require_packages(JAVA_PACKAGES)
-    sources = [JAVA_CLIENT / "pom.xml", JAVA_CLIENT / "src", JAVA_CLIENT / "examples", DRIVERS / "java/Driver.java"]
+    sources = [JAVA_CLIENT / "pom.xml", JAVA_CLIENT / "src", JAVA_CLIENT / "examples", *JAVA_PROGRAMS]
     return build_once("java", toolchain, [*sources, ROOT / "proto/postingengine"], compile_java) / "target/classes"
 
 
@@ -74,7 +75,7 @@ def compile_java(folder: Path) -> None:
     shutil.copytree(JAVA_CLIENT, folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("target"))
     options = ["-Ddebian", f"-Dmaven.repo.local={MAVEN_REPOSITORY}", f"-Dcontract.directory={ROOT / 'proto'}"]
     run_tool(["mvn", "--offline", "--batch-mode", *options, "compile"], folder, {"MAVEN_OPTS": " ".join(JVM_OPTIONS)})
-    classes, programs = folder / "target/classes", [DRIVERS / "java/Driver.java", folder / "examples/Checkout.java"]
+    classes, programs = folder / "target/classes", [*JAVA_PROGRAMS, folder / "examples/Checkout.java"]
     run_tool(["javac", "-cp", class_path(classes), "-d", str(classes), *map(str, programs)], folder, {})
     # Debian's Netty needs this library for TLS, but looks for it under a name that Debian does not install.
     (tls_library,) = Path("/usr/lib").glob("*/jni/libnetty-tcnative.so")
@@ -82,7 +83,7 @@ def compile_java(folder: Path) -> None:
 
 
 def java_command(main_class: str) -> list[str]:
-    """Return the command line that runs `Driver` or `Checkout`."""
+    """Return the command line that runs `Driver`, `ClientChecks` or `Checkout`."""
     classes = build_java()
     return ["java", *JVM_OPTIONS, f"-Djava.library.path={classes}", "-cp", class_path(classes), main_class]
 

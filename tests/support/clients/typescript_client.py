@@ -31,7 +31,7 @@ def install_locked_packages(folder: Path) -> None:
         pytest.skip(f"npm cannot install the packages: {process.stderr.strip()[-500:]}")
 
 
-def build_client(folder: Path) -> Path:
+def build_client(folder: Path, tests: Path | None = None) -> Path:
     """Build a copy of the client under `folder`, and return the package's directory.
 
     Tests build in a copy, because several of them may run at once. Skips the test if Node.js is missing or too old.
@@ -44,6 +44,9 @@ def build_client(folder: Path) -> Path:
     package = folder / "client/typescript"
     shutil.copytree(ROOT / "client/typescript", package, ignore=shutil.ignore_patterns("node_modules", "dist"))
     shutil.copytree(ROOT / "proto", folder / "proto")
+    if tests is not None:
+        shutil.rmtree(package / "test")
+        shutil.copytree(tests, package / "test")
     install_locked_packages(package)
     run(package, "npm", "run", "build")
     return package

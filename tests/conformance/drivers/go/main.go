@@ -40,34 +40,41 @@ type command struct {
 		Credit pe.ID
 		Share  pe.Decimal
 	}
-	RemainderTo               *pe.ID     `json:"remainder_to"`
-	RefundedBefore            pe.Decimal `json:"refunded_before"`
-	FindsAttempt              bool       `json:"finds_attempt"`
-	OtherChains               []pe.ID    `json:"other_chains"`
-	Servers                   []string
-	Transfer, Original        transferFields
-	Transfers                 []transferFields
-	Count                     int
-	Code                      uint16
-	Since, At                 time.Time
-	Refusals, Balances        bool
-	Description               *string
-	Metadata                  *pe.Metadata
-	AmountMin                 string `json:"amount_min"`
-	TimeoutMs                 int64  `json:"timeout_ms"`
-	ExpiresAfterS             int64  `json:"expires_after_s"`
-	CancelAfterMs             int64  `json:"cancel_after_ms"`
-	NoOverdraft               bool   `json:"no_overdraft"`
-	Frozen                    *bool
-	Closed, Redact, Overdrawn bool
-	Statuses                  []string
-	DebitBlock                *string `json:"debit_block"`
-	CreditBlock               *string `json:"credit_block"`
-	BalanceMin                string  `json:"balance_min"`
-	BalanceMax                string  `json:"balance_max"`
-	OnlyRefusals              bool    `json:"only_refusals"`
-	NewestFirst               bool    `json:"newest_first"`
-	ByCode                    bool    `json:"by_code"`
+	RemainderTo                                  *pe.ID     `json:"remainder_to"`
+	RefundedBefore                               pe.Decimal `json:"refunded_before"`
+	FindsAttempt                                 bool       `json:"finds_attempt"`
+	OtherChains                                  []pe.ID    `json:"other_chains"`
+	Servers                                      []string
+	Transfer, Original                           transferFields
+	Transfers                                    []transferFields
+	Count                                        int
+	Code                                         uint16
+	Since, At                                    time.Time
+	Refusals, Balances                           bool
+	Description                                  *string
+	Metadata                                     *pe.Metadata
+	AmountMin                                    string `json:"amount_min"`
+	TimeoutMs                                    int64  `json:"timeout_ms"`
+	ExpiresAfterS                                int64  `json:"expires_after_s"`
+	CancelAfterMs                                int64  `json:"cancel_after_ms"`
+	NoOverdraft                                  bool   `json:"no_overdraft"`
+	Frozen                                       *bool
+	Closed, Redact, Overdrawn                    bool
+	Statuses                                     []string
+	DebitBlock                                   *string `json:"debit_block"`
+	CreditBlock                                  *string `json:"credit_block"`
+	BalanceMin                                   string  `json:"balance_min"`
+	BalanceMax                                   string  `json:"balance_max"`
+	OnlyRefusals                                 bool    `json:"only_refusals"`
+	NewestFirst                                  bool    `json:"newest_first"`
+	ByCode                                       bool    `json:"by_code"`
+	Consistency, Subscription, Basis, Date, List string
+	Commands                                     []command
+	Callers                                      int
+	DayMax                                       string `json:"day_max"`
+	DelayMs                                      int64  `json:"delay_ms"`
+	FailFast                                     bool   `json:"fail_fast"`
+	StrictOrder                                  bool   `json:"strict_order"`
 }
 
 var (
@@ -88,14 +95,26 @@ func main() {
 		} else if err != nil {
 			log.Fatal(err)
 		}
-		response, err := next.run(context.Background())
-		if err != nil {
-			response = formatError(err)
-		}
-		if err := responses.Encode(response); err != nil {
+		if err := responses.Encode(next.respond()); err != nil {
 			log.Fatal(err)
 		}
 	}
+}
+
+type tokenKey struct{}
+
+func (c command) respond() object {
+	ctx := context.WithValue(context.Background(), tokenKey{}, c.Token)
+	if c.TimeoutMs > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Duration(c.TimeoutMs)*time.Millisecond)
+		defer cancel()
+	}
+	response, err := c.run(ctx)
+	if err != nil {
+		return formatError(err)
+	}
+	return response
 }
 
 func (c command) run(ctx context.Context) (object, error) {
@@ -109,6 +128,13 @@ func (c command) run(ctx context.Context) (object, error) {
 		return object{}, c.connect()
 	case "close":
 		return object{}, client.Close()
+	case "together":
+		return c.runTogether(), nil
+	case "load":
+		return c.load(ctx)
+	case "close_day":
+		_, err := client.CloseDay(ctx, c.Date)
+		return object{}, err
 	case "parse_id":
 		id, err := pe.ParseID(c.Text)
 		return object{"id": id}, err
@@ -116,7 +142,7 @@ func (c command) run(ctx context.Context) (object, error) {
 		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return pe.NewID() })}, nil
 	case "create_account":
 		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata()}
-		account.BalanceMax = parseLimit(c.BalanceMax)
+		account.BalanceMax, account.DebitLimits.DayMax = parseLimit(c.BalanceMax), parseLimit(c.DayMax)
 		if c.DebitBlock != nil {
 			account.DebitBlock = *c.DebitBlock
 		}
@@ -135,6 +161,7 @@ func (c command) run(ctx context.Context) (object, error) {
 		change := pe.AccountChange{
 			ID: c.ID, Description: c.Description, Metadata: c.Metadata, Frozen: c.Frozen, Close: c.Closed, Redact: c.Redact,
 			DebitBlock: c.DebitBlock, CreditBlock: c.CreditBlock, BalanceMax: parseLimit(c.BalanceMax),
+			DebitLimits: pe.Limits{DayMax: parseLimit(c.DayMax)},
 		}
 		if c.NoOverdraft {
 			change.AddBalanceLimit = pe.DebitsMustNotExceedCredits
@@ -154,7 +181,11 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "reverse":
 		return formatCall(client.Reverse(ctx, c.ID, c.Original.ID, c.amountOrAll()))
 	case "batch":
-		results, err := client.PostBatch(ctx, convert(c.Transfers, transferFields.parse))
+		post := client.PostBatch
+		if c.StrictOrder {
+			post = client.PostBatchInOrder
+		}
+		results, err := post(ctx, convert(c.Transfers, transferFields.parse))
 		return object{"results": convert(results, formatResult)}, err
 	case "chain":
 		return formatChain(client.PostChain(ctx, convert(c.Transfers, transferFields.parse)...))
@@ -235,13 +266,36 @@ func (c command) postLegs(ctx context.Context) func([]pe.Transfer, error) (objec
 }
 
 func (c command) read(ctx context.Context) (object, error) {
+	client := client.WithConsistency(map[string]pe.Consistency{"stale": pe.Stale, "partial": pe.Partial}[c.Consistency])
 	switch c.Op {
 	case "balance":
-		state, err := client.GetAccount(ctx, c.Account)
+		balance, err := client.GetBalance(ctx, c.Account)
 		if err != nil {
 			return object{"balance": nil}, ignoreNotFound(err)
 		}
-		return object{"balance": object{"posted": state.Balance, "available": state.Available}}, nil
+		fields := object{"posted": balance.Posted, "available": balance.Available, "missing": balance.MissingGroups, "left_today": nil}
+		if balance.DebitAllowance != nil {
+			fields["left_today"] = balance.DebitAllowance.LeftToday
+		}
+		return object{"balance": fields}, nil
+	case "balance_at":
+		posted, err := client.GetBalanceAt(ctx, pe.BalanceQuery{Account: c.Account, At: c.At, ByValueDate: c.Basis == "VALUE"})
+		return object{"posted": posted}, err
+	case "page":
+		return c.page(ctx)
+	case "entries":
+		return c.entries(ctx)
+	case "days":
+		days, err := client.Days(ctx)
+		return object{"closed": convert(days.Closed, func(day pe.BusinessDay) string { return day.Date })}, err
+	case "day_report":
+		report, err := client.DayReport(ctx, c.Date, "")
+		if err != nil {
+			return nil, err
+		}
+		return object{"balanced": report.IsBalanced, "lines": convert(report.Lines, func(line pe.TrialBalanceLine) object {
+			return object{"code": line.Code, "debits": line.Debits, "credits": line.Credits, "closing": line.Closing}
+		})}, nil
 	case "lookup":
 		if !c.Account.IsZero() {
 			transfers, err := client.GetTransfersNear(ctx, c.Account, []pe.ID{c.ID})
@@ -303,14 +357,19 @@ func (c command) connect() (err error) {
 	if client != nil {
 		client.Close()
 	}
-	config := pe.Config{Routers: c.Servers, Timeout: time.Duration(c.TimeoutMs) * time.Millisecond}
+	config := pe.Config{Routers: c.Servers, Timeout: time.Duration(c.TimeoutMs) * time.Millisecond, FailFast: c.FailFast}
 	if c.CA != "" {
 		if config.TLS, err = pe.LoadTLS(c.CA, c.Cert, c.Key); err != nil {
 			return err
 		}
 	}
 	if c.Token != "" {
-		config.Token = func(context.Context) (string, error) { return c.Token, nil }
+		config.Token = func(ctx context.Context) (string, error) {
+			if token := ctx.Value(tokenKey{}).(string); token != "" {
+				return token, nil
+			}
+			return c.Token, nil
+		}
 	}
 	client, err = pe.NewClient(config)
 	return err
@@ -337,6 +396,7 @@ func (c command) events(ctx context.Context) (object, error) {
 	if kind, isListed := map[string]pe.Kind{"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust}[c.Kind]; isListed {
 		query.Kinds = []pe.Kind{kind}
 	}
+	query.Subscription = c.Subscription
 	var events []object
 	err := client.Events(ctx, query, func(event pe.Event) error {
 		events = append(events, object{
@@ -358,6 +418,31 @@ func (c command) events(ctx context.Context) (object, error) {
 		err = nil
 	}
 	return object{"events": events}, err
+}
+
+func (c command) entries(ctx context.Context) (object, error) {
+	var entries []object
+	query := pe.EventQuery{Cursor: c.Cursor, From: time.Unix(0, 0), Accounts: c.Sources}
+	err := client.Entries(ctx, query, func(entry pe.AccountEntry) error {
+		fields := object{"id": entry.Event.ID, "account": entry.Account, "side": entry.Side, "change": entry.Change, "cursor": entry.Cursor}
+		if entries = append(entries, fields); len(entries) == c.Count {
+			return errEnoughEvents
+		}
+		return nil
+	})
+	if err == errEnoughEvents {
+		err = nil
+	}
+	return object{"entries": entries}, err
+}
+
+func (c command) page(ctx context.Context) (object, error) {
+	if c.List == "search" {
+		page, err := client.FindTransfers(ctx, pe.TransferQuery{Account: c.Account, PageSize: int32(c.Count), Cursor: c.Cursor}).NextPage()
+		return object{"rows": convert(page.Rows, formatStored), "cursor": page.NextCursor}, err
+	}
+	page, err := client.Statement(ctx, pe.StatementQuery{Account: c.Account, PageSize: int32(c.Count), Cursor: c.Cursor}).NextPage()
+	return object{"rows": convert(page.Rows, formatEntry), "cursor": page.NextCursor}, err
 }
 
 func (c command) metadata() pe.Metadata {
@@ -428,6 +513,7 @@ func formatError(err error) object {
 	var details *pe.Error
 	if errors.As(err, &details) {
 		response["class"] = strings.ReplaceAll(details.Kind.Error(), " ", "_")
+		response["reason"] = details.Reason
 		response["ids"], response["field"], response["item"] = details.IDs, details.Field, details.Item
 	}
 	switch {

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from datetime import datetime
 from http import HTTPStatus
@@ -30,7 +31,7 @@ class ProblemResponse(Exception):
 
 def problem_to_response(problem: Json) -> Json:
     """Convert a refusal or conflict to a result, and any other problem to an error."""
-    if problem["status"] in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY):
+    if problem["status"] in (HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY) and "replayed" in problem:
         return {"id": problem["id"], "outcome": problem["code"], "replayed": problem["replayed"]}
     if problem["status"] in (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT) and problem["outcome_unknown"]:
         return {"error": "unknown_outcome", "message": str(problem), "ids": [problem["id"]]}
@@ -95,12 +96,25 @@ class Commands:
         self._address = address
         self._gateway: subprocess.Popen[bytes] | None = None
 
+    def respond(self, command: Json) -> Json:
+        if day_max := command.pop("day_max", None):
+            command["debit_limits"] = {"day_max": None if day_max == "none" else day_max}
+        try:
+            return getattr(self, command.pop("op"))(**command)
+        except ProblemResponse as error:
+            return problem_to_response(error.problem)
+
+    def together(self, commands: list[Json]) -> Json:
+        with ThreadPoolExecutor(len(commands)) as callers:
+            return {"responses": list(callers.map(self.respond, commands))}
+
     def close(self) -> None:
         if self._gateway is not None:
             self._gateway.kill()
             self._gateway.wait()
 
-    def connect(self, servers: list[str], timeout_ms: int) -> Json:
+    def connect(self, servers: list[str], timeout_ms: int, fail_fast: bool = False) -> Json:
+        self._headers = {"Fail-Fast": "true"} if fail_fast else {}
         self.close()
         options = ["--server", ",".join(servers), "--listen", self._address, "--deadline", str(timeout_ms / 1000)]
         command = [sys.executable, "-m", "cli", "gateway", *options]
@@ -131,8 +145,8 @@ class Commands:
     def reserve(self, transfer: Json) -> Json:
         return self._call("/v1/holds", transfer)
 
-    def batch(self, transfers: list[Json]) -> Json:
-        items = self._call("/v1/batches", {"transfers": transfers})["results"]
+    def batch(self, transfers: list[Json], **options: bool) -> Json:
+        items = self._call("/v1/batches", {"transfers": transfers, **options})["results"]
         return {"results": [item["transfer"] or problem_to_response(item["problem"]) for item in items]}
 
     def chain(self, transfers: list[Json]) -> Json:
@@ -178,9 +192,34 @@ class Commands:
     def reverse(self, original: Json, **fields: str) -> Json:
         return self._call(f"/v1/transfers/{quote(original['id'], safe='')}/reversals", fields)
 
-    def balance(self, account: str) -> Json:
-        found = self._find(f"/v1/accounts/{quote(account, safe='')}")
-        return {"balance": found and {"posted": found["balance"], "available": found["available"]}}
+    def balance(self, account: str, **options: str) -> Json:
+        state = self._find(f"/v1/accounts/{quote(account, safe='')}?{urlencode(options)}")
+        if state is None:
+            return {"balance": None}
+        missing = state.get("staleness", {}).get("missing_groups")
+        return {"balance": state | (state["debit_limits"] or {}) | {"posted": state["balance"], "missing": missing}}
+
+    def balance_at(self, account: str, at: str, basis: str) -> Json:
+        return {"posted": self._call(f"/v1/accounts/{account}/balance?at={at}&basis={basis.lower()}")["balance"]}
+
+    def page(self, account: str, count: int, **options: str) -> Json:
+        is_search = options.pop("list") == "search"
+        path = f"/v1/transfers?account={account}&" if is_search else f"/v1/accounts/{account}/statement?"
+        page = self._call(path + urlencode(options | {"limit": count}))
+        return {
+            "rows": list(map(format_stored if is_search else format_entry, page["data"])),
+            "cursor": page["next_cursor"] or "",
+        }
+
+    def days(self) -> Json:
+        return {"closed": [day["date"] for day in self._call("/v1/days")["closed"]]}
+
+    def close_day(self, date: str) -> Json:
+        return self._call(f"/v1/days/{date}/close", {})
+
+    def day_report(self, date: str) -> Json:
+        report = self._call(f"/v1/days/{date}/report")
+        return report | {"lines": report["trial_balance"]}
 
     def lookup(self, id: str, account: str = "") -> Json:
         found = self._find(f"/v1/transfers/{quote(id, safe='')}" + (account and f"?account={account}"))
@@ -226,9 +265,9 @@ class Commands:
         """Send a POST if there is a body, and otherwise a GET. Raise `ProblemResponse` for an error status."""
         with closing(HTTPConnection(self._address, timeout=WAIT_S_MAX)) as connection:
             if body is None:
-                connection.request("GET", path, headers=headers or {})
+                connection.request("GET", path, headers=self._headers | (headers or {}))
             else:
-                connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+                connection.request("POST", path, json.dumps(body), self._headers | {"Content-Type": "application/json"})
             with connection.getresponse() as response:
                 if response.status >= HTTPStatus.BAD_REQUEST:
                     raise ProblemResponse(json.load(response) | {"status": response.status})
@@ -259,12 +298,7 @@ class Commands:
 def main() -> None:
     with closing(Commands(sys.argv[1])) as commands:
         for line in sys.stdin:
-            fields = json.loads(line)
-            try:
-                response = getattr(commands, fields.pop("op"))(**fields)
-            except ProblemResponse as error:
-                response = problem_to_response(error.problem)
-            print(json.dumps(response), flush=True)
+            print(json.dumps(commands.respond(json.loads(line))), flush=True)
 
 
 if __name__ == "__main__":

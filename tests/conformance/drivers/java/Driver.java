@@ -11,21 +11,27 @@ import java.math.BigDecimal;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.time.Instant;
+import java.time.LocalDate;
 import java.time.temporal.ChronoUnit;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Objects;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Function;
 import java.util.function.Supplier;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import java.util.stream.StreamSupport;
 import postingengine.*;
 import postingengine.v1.AccountFlag;
 import postingengine.v1.AccountStatus;
+import postingengine.v1.Basis;
 import postingengine.v1.EventKind;
 import postingengine.v1.TransferFlag;
 
@@ -36,7 +42,11 @@ import postingengine.v1.TransferFlag;
 public class Driver {
   private static final int SCALE = 2;
 
-  private static PostingClient client;
+  private static final ThreadLocal<String> TOKEN = new ThreadLocal<>();
+
+  private static PostingClient connected;
+  /** Whether posts and balances use the methods that return futures. */
+  private static boolean async;
 
   static class TransferFields {
     String id, debit, credit, amount, ledger, reference = "", description = "";
@@ -92,6 +102,34 @@ public class Driver {
     @SerializedName("only_refusals") boolean onlyRefusals;
     @SerializedName("newest_first") boolean newestFirst;
     @SerializedName("by_code") boolean byCode;
+    String consistency = "linearizable", subscription, basis, date, list;
+    List<Command> commands;
+    int callers;
+    @SerializedName("day_max") String dayMax;
+    @SerializedName("delay_ms") long delayMs;
+    @SerializedName("fail_fast") boolean failFast;
+    @SerializedName("strict_order") boolean strictOrder;
+    transient PostingClient client;
+
+    Map<String, Object> respond() {
+      try {
+        if (delayMs > 0) {
+          Thread.sleep(delayMs);
+        }
+        TOKEN.set(token);
+        if (connected != null) {
+          client = connected.withConsistency(ReadConsistency.valueOf(consistency.toUpperCase(Locale.ROOT)));
+          client = timeoutMs == 0 ? client : client.withTimeout(Duration.ofMillis(timeoutMs));
+        }
+        return run();
+      } catch (PostingException error) {
+        return formatError(error);
+      } catch (IOException | InterruptedException error) {
+        throw new IllegalStateException(error);
+      } finally {
+        Thread.interrupted(); // An interruption applies to one command.
+      }
+    }
 
     Map<String, Object> run() throws IOException {
       if (cancelAfterMs > 0) {
@@ -108,7 +146,7 @@ public class Driver {
         case "new_ids" -> object("ids", Stream.generate(Ids::newId).limit(count).toList());
         case "create_account" -> formatCall(this::createAccount);
         case "update_account" -> formatCall(this::updateAccount);
-        case "post" -> formatCall(() -> client.post(transfer.parse()));
+        case "post" -> formatCall(() -> async ? await(client.postAsync(transfer.parse())) : client.post(transfer.parse()));
         case "reserve" -> formatCall(() -> client.reserve(transfer.parse(), Duration.ofMillis(transfer.expiresAfterMs)));
         case "commit" -> formatCall(() -> amount == null
             ? client.commit(Ids.parse(id), original.parse())
@@ -119,8 +157,8 @@ public class Driver {
         case "reverse" -> formatCall(() -> amount == null
             ? client.reverse(Ids.parse(id), Ids.parse(original.id))
             : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
-        case "batch" -> object("results", formatResults(client.postBatch(parseTransfers())));
-        case "chain" -> formatChain(() -> client.postChain(parseTransfers()));
+        case "batch" -> object("results", formatResults(strictOrder ? client.postBatchInOrder(parseTransfers()) : client.postBatch(parseTransfers())));
+        case "chain" -> formatChain(() -> async ? await(client.postChainAsync(parseTransfers())) : client.postChain(parseTransfers()));
         case "post_from" -> formatChain(() -> client.postFrom(sources, transfer.parse()));
         case "reserve_from" -> formatChain(() -> client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
         case "commit_from" -> formatChain(this::commitFrom);
@@ -129,8 +167,20 @@ public class Driver {
             : client.releaseFrom(Ids.parse(id), hold));
         case "split" -> formatChain(() -> client.postChain(split()));
         case "refund" -> formatChain(this::refund);
-        case "balance" -> object("balance", client.getAccount(Ids.parse(account))
-            .map(state -> object("posted", state.balance(), "available", state.available())).orElse(null));
+        case "balance" -> object("balance", (async ? await(client.getBalanceAsync(Ids.parse(account))) : client.getBalance(Ids.parse(account)))
+            .map(Driver::formatBalance).orElse(null));
+        case "balance_at" -> object("posted", client.getBalanceAt(Ids.parse(account), Instant.parse(at), Basis.valueOf("BASIS_" + basis)));
+        case "page" -> page();
+        case "entries" -> entries();
+        case "together" -> object("responses", runInParallel(commands.size(), index -> commands.get(index).respond()));
+        case "load" -> runInParallel(callers, this::load).get(0);
+        case "days" -> object("closed", client.days().closed().stream().map(day -> day.date().toString()).toList());
+        case "close_day" -> object("next", client.closeDay(LocalDate.parse(date)).next().date().toString());
+        case "day_report" -> {
+          DayReport report = client.dayReport(LocalDate.parse(date), LocalDate.parse(date));
+          yield object("balanced", report.isBalanced(), "lines", report.lines().stream().map(line ->
+              object("code", line.code(), "debits", line.debits(), "credits", line.credits(), "closing", line.closing())).toList());
+        }
         case "lookup" -> object("transfer", (account == null
             ? client.getTransfer(Ids.parse(id))
             : client.getTransfersNear(Ids.parse(account), List.of(Ids.parse(id))).get(0))
@@ -161,7 +211,8 @@ public class Driver {
       } else if (ca != null) {
         builder.tls(Path.of(ca));
       }
-      client = (token == null ? builder : builder.token(() -> token)).build();
+      builder = failFast ? builder.failFast() : builder;
+      connected = (token == null ? builder : builder.token(() -> Objects.requireNonNullElse(TOKEN.get(), token))).build();
       return object();
     }
 
@@ -172,6 +223,7 @@ public class Driver {
       settings = debitBlock == null ? settings : settings.withDebitBlock(debitBlock);
       settings = creditBlock == null ? settings : settings.withCreditBlock(creditBlock);
       settings = balanceMax == null ? settings : settings.withBalanceMax(new BigDecimal(balanceMax));
+      settings = dayMax == null ? settings : settings.withDebitLimits(parseLimits());
       return client.createAccount(noOverdraft ? settings.withFlag(rule) : settings);
     }
 
@@ -180,6 +232,7 @@ public class Driver {
       change = description == null ? change : change.description(description);
       change = metadata == null ? change : change.metadata(metadata);
       change = frozen == null ? change : change.frozen(frozen);
+      change = dayMax == null ? change : change.debitLimits(parseLimits());
       change = closed ? change.close() : change;
       change = redact ? change.redact() : change;
       change = noOverdraft ? change.addBalanceLimit(AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS) : change;
@@ -193,6 +246,40 @@ public class Driver {
         change = balanceMax.equals("none") ? change.removeBalanceMax() : change.balanceMax(new BigDecimal(balanceMax));
       }
       return client.updateAccount(client.getAccount(Ids.parse(account)).orElseThrow(), change);
+    }
+
+    VelocityLimits parseLimits() {
+      return new VelocityLimits(null, dayMax.equals("none") ? null : new BigDecimal(dayMax), null);
+    }
+
+    Map<String, Object> load(int caller) {
+      for (int round = 0; round < count; round++) {
+        int first = 2 * (round * callers + caller) % sources.size();
+        if (kind.equals("balance")) {
+          client.getBalance(sources.get(first)).orElseThrow();
+        } else {
+          client.post(Transfer.of(Ids.newId(), sources.get(first), sources.get(first + 1), "0.01", "EUR"));
+        }
+      }
+      return object();
+    }
+
+    Map<String, Object> page() {
+      if (list.equals("search")) {
+        ResultPage<StoredTransfer> page = client.findTransfersPage(new TransferQuery().account(Ids.parse(account)).pageSize(count), cursor);
+        return object("rows", page.rows().stream().map(Driver::formatStored).toList(), "cursor", page.nextCursor());
+      }
+      ResultPage<Entry> page = client.statementPage(new StatementQuery(Ids.parse(account)).pageSize(count), cursor);
+      return object("rows", page.rows().stream().map(Driver::formatEntry).toList(), "cursor", page.nextCursor());
+    }
+
+    Map<String, Object> entries() {
+      EventQuery query = new EventQuery();
+      sources.forEach(query::account);
+      try (EntryStream stream = client.entries(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
+        return object("entries", StreamSupport.stream(stream.spliterator(), false).limit(count).map(entry -> object("id", entry.event().id(),
+            "account", entry.account(), "side", entry.side(), "change", entry.change(), "cursor", entry.cursor())).toList());
+      }
     }
 
     List<Transfer> parseTransfers() {
@@ -288,6 +375,7 @@ public class Driver {
 
     Map<String, Object> events() {
       EventQuery query = new EventQuery().account(Ids.parse(account)).kind(EventKind.valueOf("EVENT_KIND_" + kind));
+      query = subscription == null ? query : query.subscription(subscription);
       try (EventStream stream = client.events(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
         return object("events",
             StreamSupport.stream(stream.spliterator(), false).limit(count).map(Driver::formatEvent).toList());
@@ -296,22 +384,35 @@ public class Driver {
   }
 
   public static void main(String[] arguments) throws IOException {
+    async = List.of(arguments).contains("futures");
     Gson json = new GsonBuilder().serializeNulls().create();
     BufferedReader commands = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     PrintStream responses = new PrintStream(System.out, true, UTF_8);
     for (String line; (line = commands.readLine()) != null; ) {
-      Map<String, Object> response;
-      try {
-        response = json.fromJson(line, Command.class).run();
-      } catch (PostingException error) {
-        response = formatError(error);
-      }
-      Thread.interrupted(); // An interruption applies to one command.
-      responses.println(json.toJson(response));
+      responses.println(json.toJson(json.fromJson(line, Command.class).respond()));
     }
-    if (client != null) {
-      client.close();
+    if (connected != null) {
+      connected.close();
     }
+  }
+
+  static <T> List<T> runInParallel(int count, Function<Integer, T> work) {
+    List<CompletableFuture<T>> results = IntStream.range(0, count)
+        .mapToObj(index -> CompletableFuture.supplyAsync(() -> work.apply(index), task -> new Thread(task).start())).toList();
+    return results.stream().map(Driver::await).toList();
+  }
+
+  static <T> T await(CompletableFuture<T> future) {
+    try {
+      return future.join();
+    } catch (CompletionException error) {
+      throw error.getCause() instanceof PostingException cause ? cause : error;
+    }
+  }
+
+  static Map<String, Object> formatBalance(AccountBalance balance) {
+    return object("posted", balance.posted(), "available", balance.available(), "missing", balance.missingGroups(),
+        "left_today", balance.debitAllowance() == null ? null : balance.debitAllowance().leftToday());
   }
 
   static Map<String, Object> formatCall(Supplier<Result> call) {
@@ -340,7 +441,7 @@ public class Driver {
   static Map<String, Object> formatError(PostingException error) {
     String name = error.getClass().getSimpleName().replace("Exception", "").replaceAll("(?<=.)([A-Z])", "_$1");
     Map<String, Object> response = object("class", name.toLowerCase(Locale.ROOT), "message", error.getMessage(),
-        "field", error.field(), "item", error.item().orElse(-1));
+        "reason", error.reason(), "field", error.field(), "item", error.item().orElse(-1));
     if (error instanceof OutcomeUnknownException unknown) {
       response.putAll(object("error", "unknown_outcome", "ids", unknown.ids()));
     } else if (!(error instanceof OutcomeException)) {

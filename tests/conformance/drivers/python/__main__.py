@@ -1,8 +1,10 @@
 """Runs conformance commands with the blocking Python client."""
 
+import asyncio
 import json
 import sys
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -16,12 +18,16 @@ from postingengine import (
     Account,
     AccountFlag,
     AccountStatus,
+    AsyncClient,
+    Basis,
     Client,
+    Consistency,
     ControlChanges,
     EventKind,
     Fault,
     InvalidRequest,
     Kind,
+    Limits,
     NotFound,
     Result,
     StoredTransfer,
@@ -47,6 +53,7 @@ def parse_transfer(fields: Json) -> Json:
     """Return the arguments that `post`, `reserve` and `Transfer` share."""
     parsers = {"id": parse_id, "debit": parse_id, "credit": parse_id, "amount": Decimal}
     parsers |= {"effective_at": datetime.fromisoformat, "metadata": dict, "balances": bool}
+    parsers |= {"code": int, "kind": Kind.__getitem__}
     return {name: parsers.get(name, str)(value) for name, value in fields.items()}
 
 
@@ -62,6 +69,8 @@ def parse_controls(fields: Json) -> Json:
     """Convert the controls of `create_account` and `update_account` to the client's arguments."""
     if "balance_max" in fields:
         fields["balance_max"] = NO_LIMIT if fields["balance_max"] == "none" else Decimal(fields["balance_max"])
+    if day_max := fields.pop("day_max", None):
+        fields["debit_limits"] = Limits(day_max=NO_LIMIT if day_max == "none" else Decimal(day_max))
     if fields.pop("no_overdraft", False):
         fields["add_balance_limit"] = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     return fields
@@ -109,13 +118,46 @@ class Commands:
 
     client: Client | None = None
 
+    def respond(self, command: Json) -> Json:
+        try:
+            return getattr(self, command.pop("op"))(**command)
+        except InvalidRequest as fault:
+            return {"error": "invalid", "message": str(fault)}
+        except Fault as fault:
+            error = "unknown_outcome" if fault.outcome_unknown else "failed"
+            return {"error": error, "message": str(fault), "ids": [str(id) for id in fault.ids]}
+
+    def together(self, commands: list[Json]) -> Json:
+        with ThreadPoolExecutor(len(commands)) as callers:
+            return {"responses": list(callers.map(self.respond, commands))}
+
     def close(self) -> None:
         if self.client is not None:
             self.client.close()
 
-    def connect(self, servers: list[str], timeout_ms: int) -> Json:
+    def connect(self, servers: list[str], timeout_ms: int, fail_fast: bool = False) -> Json:
         self.close()
-        self.client = Client(servers, timeout_s=timeout_ms / 1000)
+        self.client = Client(servers, timeout_s=timeout_ms / 1000, fail_fast=fail_fast)
+        self.servers = servers
+        return {}
+
+    def load(self, kind: str, callers: int, count: int, sources: list[str]) -> Json:
+        """Use the asyncio client, because it costs the servers least."""
+        ids = [uuid.UUID(source) for source in sources]
+
+        async def run_caller(client: AsyncClient, caller: int) -> None:
+            for number in range(caller, count * callers, callers):
+                debit, credit = ids[2 * number % len(ids)], ids[2 * number % len(ids) + 1]
+                if kind == "balance":
+                    await client.balance(debit)
+                else:
+                    assert (await client.post(debit, credit, 1, ledger="EUR")).posted
+
+        async def run_all() -> None:
+            async with AsyncClient(self.servers) as client:
+                await asyncio.gather(*(run_caller(client, caller) for caller in range(callers)))
+
+        asyncio.run(run_all())
         return {}
 
     def create_account(self, id: str, ledger: str, *, no_overdraft: bool, **fields: Any) -> Json:
@@ -134,8 +176,10 @@ class Commands:
     def reserve(self, transfer: Json) -> Json:
         return format_result(self.client.reserve(**parse_transfer(transfer)))
 
-    def batch(self, transfers: list[Json]) -> Json:
-        results = self.client.post_batch([Transfer(**parse_transfer(fields)) for fields in transfers]).results()
+    def batch(self, transfers: list[Json], **options: bool) -> Json:
+        results = self.client.post_batch(
+            [Transfer(**parse_transfer(fields)) for fields in transfers], **options
+        ).results()
         return format_results(results)
 
     def chain(self, transfers: list[Json]) -> Json:
@@ -186,8 +230,10 @@ class Commands:
     def _post_chain(self, legs: list[Transfer], **options: bool) -> Json:
         return format_results(self.client.post_chain(legs, **options))
 
-    def commit(self, id: str, original: Json, amount: str | None = None) -> Json:
-        return self._post_dependent(self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL)
+    def commit(self, id: str, original: Json, amount: str | None = None, **options: bool) -> Json:
+        return self._post_dependent(
+            self.client.commit, id, original, Decimal(amount) if amount else AMOUNT_ALL, **options
+        )
 
     def reverse(self, id: str, original: Json, amount: str | None = None) -> Json:
         part = Decimal(amount) if amount else AMOUNT_ALL
@@ -203,11 +249,37 @@ class Commands:
         ids = [parse_id(original[name]) for name in ("id", "debit", "credit")]
         return format_result(method(*ids, *amount, ledger=original["ledger"], id=parse_id(id), **options))
 
-    def balance(self, account: str) -> Json:
-        (balance,) = self.client.balances([parse_id(account)])
+    def balance(self, account: str, consistency: str = "linearizable") -> Json:
+        (balance,) = self.client.balances([parse_id(account)], consistency=Consistency(consistency))
         if balance is None:
             return {"balance": None}
-        return {"balance": {"posted": format_amount(balance.posted), "available": format_amount(balance.available)}}
+        amounts = {"posted": format_amount(balance.posted), "available": format_amount(balance.available)}
+        left_today = format_maximum(balance.debit_allowance and balance.debit_allowance.left_today)
+        return {"balance": amounts | {"missing": balance.missing_groups, "left_today": left_today}}
+
+    def balance_at(self, account: str, at: str, basis: str) -> Json:
+        past = self.client.balance_at(parse_id(account), datetime.fromisoformat(at), basis=Basis[basis])
+        return {"posted": format_amount(past.credits_posted - past.debits_posted)}
+
+    def page(self, account: str, count: int, cursor: str = "", **options: str) -> Json:
+        if options["list"] == "search":
+            page = next(self.client.transfer_pages(account=parse_id(account), page_transfers=count, cursor=cursor))
+            return {"rows": [format_stored(stored) for stored in page], "cursor": page.next_cursor}
+        page = next(self.client.statement_pages(parse_id(account), page_entries=count, cursor=cursor))
+        return {"rows": [{"id": str(entry.transfer_id)} for entry in page], "cursor": page.next_cursor}
+
+    def days(self) -> Json:
+        return {"closed": [day.date for day in self.client.days().closed]}
+
+    def close_day(self, date: str) -> Json:
+        return self.client.close_day(date)._asdict()
+
+    def day_report(self, date: str) -> Json:
+        report, names = self.client.day_report(date), ("debits", "credits", "closing")
+        lines = [
+            {"code": line.code} | {name: format_amount(getattr(line, name)) for name in names} for line in report.lines
+        ]
+        return {"balanced": report.is_balanced, "lines": lines}
 
     def lookup(self, id: str, account: str = "") -> Json:
         (stored,) = self.client.transfers([parse_id(id)], account=parse_id(account) if account else None)
@@ -272,8 +344,10 @@ class Commands:
         ]
         return {"entries": entries}
 
-    def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST") -> Json:
-        with closing(self.client.events(cursor or 0, accounts=[parse_id(account)], kinds=[EventKind[kind]])) as stream:
+    def events(self, account: str, count: int, cursor: str | None = None, kind: str = "POST", **options: str) -> Json:
+        with closing(
+            self.client.events(cursor or 0, accounts=[parse_id(account)], kinds=[EventKind[kind]], **options)
+        ) as stream:
             events = [
                 {
                     "id": str(event.id),
@@ -293,15 +367,7 @@ class Commands:
 def main() -> None:
     with closing(Commands()) as commands:
         for line in sys.stdin:
-            fields = json.loads(line)
-            try:
-                response = getattr(commands, fields.pop("op"))(**fields)
-            except InvalidRequest as fault:
-                response = {"error": "invalid", "message": str(fault)}
-            except Fault as fault:
-                error = "unknown_outcome" if fault.outcome_unknown else "failed"
-                response = {"error": error, "message": str(fault), "ids": [str(id) for id in fault.ids]}
-            print(json.dumps(response), flush=True)
+            print(json.dumps(commands.respond(json.loads(line))), flush=True)
 
 
 if __name__ == "__main__":

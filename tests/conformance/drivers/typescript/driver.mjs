@@ -1,6 +1,8 @@
 // Runs conformance commands with the TypeScript client.
 
+import assert from "node:assert";
 import { createInterface } from "node:readline";
+import { setTimeout as pause } from "node:timers/promises";
 
 import { status } from "@grpc/grpc-js";
 import { Fault, formatAmount, idOfKeyedName, idOfName, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
@@ -9,7 +11,7 @@ import { refundInProportion, splitByPercentages, splitByShares } from "posting-e
 const LEDGERS = { EUR: 1 };
 const SCALE = 2;
 
-let client;
+let connected;
 
 const parseId = (text) => {
   const keyed = /^key:([^~]*)~(.*)$/s.exec(text);
@@ -21,8 +23,9 @@ const formatTime = (date) => date?.toISOString().replace(/\.\d+/, "");
 const parseBalance = (text) => text && (text.startsWith("-") ? -minorUnits(text.slice(1), SCALE) : minorUnits(text, SCALE));
 const formatMaximum = (minor) => (minor === undefined ? null : minor === NO_LIMIT ? "none" : format(minor));
 
-function parseControls({ debit_block, credit_block, balance_max }) {
-  return { debitBlock: debit_block, creditBlock: credit_block, balanceMax: balance_max === "none" ? NO_LIMIT : parseBalance(balance_max) };
+function parseControls({ debit_block, credit_block, balance_max, day_max }) {
+  const parseLimit = (text) => (text === "none" ? NO_LIMIT : parseBalance(text));
+  return { debitBlock: debit_block, creditBlock: credit_block, balanceMax: parseLimit(balance_max), debitLimits: day_max && { dayMax: parseLimit(day_max) } };
 }
 
 function formatControls({ debitBlock = null, creditBlock = null, balanceMax, addedBalanceLimit, redacted = false } = {}) {
@@ -35,7 +38,7 @@ function formatRevision({ version, askedBy, created, change: { id, ...settings }
   return { version, caller: askedBy, changed, debit_block: (created ?? settings).debitBlock ?? null };
 }
 
-function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at, balances }) {
+function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at, balances, linked }) {
   return {
     id: parseId(id),
     debit: parseId(debit),
@@ -45,11 +48,12 @@ function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata,
     referenceText: reference,
     metadata,
     balances,
+    flags: linked ? ["LINKED"] : [],
     effectiveAt: effective_at && new Date(effective_at),
   };
 }
 
-function postDependent({ op, id, original, amount }) {
+function postDependent(client, { op, id, original, amount }) {
   return client[op](parseTransfer(original), { id: parseId(id), ...(amount && { amount: minorUnits(amount, SCALE) }) });
 }
 
@@ -74,10 +78,10 @@ function formatResults(_, value) {
 
 function formatError(error) {
   if (error instanceof Fault && error.outcomeUnknown) {
-    return { error: "unknown_outcome", message: error.message, ids: error.ids };
+    return { error: "unknown_outcome", message: error.message, ids: error.ids, reason: error.reason };
   }
   const isInvalid = error instanceof TypeError || error instanceof RangeError || error.code === status.INVALID_ARGUMENT;
-  return { error: isInvalid ? "invalid" : "failed", message: error.stack };
+  return { error: isInvalid ? "invalid" : "failed", message: error.stack, reason: error.reason };
 }
 
 async function collect(items, convert, count = Infinity) {
@@ -90,10 +94,10 @@ async function collect(items, convert, count = Infinity) {
   return collected;
 }
 
-const commands = {
-  connect({ servers, timeout_ms }) {
+const commandsFor = (client) => ({
+  connect({ servers, timeout_ms, fail_fast, ca, token }) {
     client?.close();
-    client = new PostingClient(servers, { timeoutMs: timeout_ms });
+    connected = new PostingClient(servers, { timeoutMs: timeout_ms, failFast: fail_fast, ca, token: token && (async () => token) });
     return {};
   },
   create_account({ id, ledger, no_overdraft, metadata, ...controls }) {
@@ -107,12 +111,12 @@ const commands = {
   },
   post: ({ transfer }) => client.post(parseTransfer(transfer)),
   reserve: ({ transfer }) => client.reserve(parseTransfer(transfer)),
-  commit: postDependent,
-  release: postDependent,
-  reverse: postDependent,
+  commit: (command) => postDependent(client, command),
+  release: (command) => postDependent(client, command),
+  reverse: (command) => postDependent(client, command),
   adjust: ({ id, original, amount, expires_after_s }) => client.adjust(parseTransfer(original), minorUnits(amount, SCALE), { id, timeoutS: expires_after_s }),
-  async batch({ transfers }) {
-    const results = await client.postAll(transfers.map(parseTransfer));
+  async batch({ transfers, strict_order }) {
+    const results = await client.postAll(transfers.map(parseTransfer), { strictOrder: strict_order });
     return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
   },
   chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
@@ -137,9 +141,34 @@ const commands = {
     const reversals = refundInProportion(chains.flat(), minorUnits(amount, SCALE), options);
     return { results: await client.postChain(reversals.map((reversal) => ({ ...reversal, metadata }))) };
   },
-  async balance({ account }) {
-    const [balance] = await client.balances([parseId(account)]);
-    return { balance: balance ? { posted: format(balance.posted), available: format(balance.available) } : null };
+  async balance({ account, consistency }) {
+    const [balance] = await client.balances([parseId(account)], { stale: consistency === "stale", partial: consistency === "partial" });
+    return { balance: balance ? { ...balance, left_today: balance.debitAllowance?.leftToday ?? null } : null };
+  },
+  balance_at: async ({ account, at, basis }) => ({ posted: await client.balanceAt(account, new Date(at), { basis }) }),
+  async page({ list, account, count, cursor }) {
+    const page = { cursor, size: count };
+    const { rows, nextCursor } = await (list === "search" ? client.findTransfersPage({ account }, page) : client.statementPage(account, {}, page));
+    return { rows, cursor: nextCursor };
+  },
+  async entries({ sources, count, cursor }) {
+    const entries = client.entries({ from: cursor ?? new Date(0), accounts: sources });
+    return { entries: await collect(entries, ({ event, ...entry }) => ({ ...entry, id: event.id }), count) };
+  },
+  days: async () => ({ closed: (await client.days()).closed.map(({ date }) => date) }),
+  close_day: ({ date }) => client.closeDay(date),
+  day_report: ({ date }) => client.dayReport(date).then(({ lines, isBalanced }) => ({ lines, balanced: isBalanced })),
+  together: async ({ commands }) => ({ responses: await Promise.all(commands.map(respond)) }),
+  async load({ kind, callers, count, sources }) {
+    const run = async (_, caller) => {
+      for (let round = 0; round < count; round++) {
+        const first = (2 * (round * callers + caller)) % sources.length;
+        const [debit, credit] = sources.slice(first, first + 2);
+        assert(kind === "balance" ? (await client.balances([debit]))[0] : (await client.post({ debit, credit, amount: 1n, ledger: 1 })).posted);
+      }
+    };
+    await Promise.all(Array.from({ length: callers }, run));
+    return {};
   },
   async lookup({ id, account }) {
     const [found] = await client.transfers([parseId(id)], { account });
@@ -174,21 +203,27 @@ const commands = {
   async statement({ account, newest_first }) {
     return { entries: await collect(client.statement(parseId(account), { newestFirst: newest_first }), formatEntry) };
   },
-  async events({ account, count, cursor, kind = "POST" }) {
-    const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind] });
+  async events({ account, count, cursor, kind = "POST", subscription }) {
+    const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind], subscription });
     const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, adjustedBy, controls, cursor }) => {
       return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, controls: formatControls(controls), cursor };
     };
     return { events: await collect(events, formatEvent, count) };
   },
-};
+});
 
-for await (const line of createInterface({ input: process.stdin })) {
-  const command = JSON.parse(line);
+async function respond({ delay_ms, ...command }) {
+  const { op, timeout_ms, cancel_after_ms, token } = command;
   try {
-    console.log(JSON.stringify(await commands[command.op](command), formatResults));
+    if (delay_ms) await pause(delay_ms);
+    const settings = { ...(timeout_ms && { timeoutMs: timeout_ms }), ...(cancel_after_ms && { signal: AbortSignal.timeout(cancel_after_ms) }) };
+    return await commandsFor(op === "connect" ? connected : connected.with({ ...settings, ...(token && { token }) }))[op](command);
   } catch (error) {
-    console.log(JSON.stringify(formatError(error)));
+    return formatError(error);
   }
 }
-client?.close();
+
+for await (const line of createInterface({ input: process.stdin })) {
+  console.log(JSON.stringify(await respond(JSON.parse(line)), formatResults));
+}
+connected?.close();

@@ -12,6 +12,7 @@ from tests.support.clients.builds import (
     JAVA_CLIENT,
     JAVA_PACKAGES,
     build_go,
+    java_command,
     require_packages,
     run_go,
     run_tool,
@@ -56,6 +57,11 @@ def test_go_sum_has_both_checksums_of_every_required_module() -> None:
 def test_the_go_unit_tests_pass() -> None:
     output = run_go(build_go(), "test", "-vet=off", "-v", "postingengine")
     assert "--- PASS" in output
+
+
+@pytest.mark.long
+def test_the_checks_of_java_fakes_interceptors_and_futures_pass() -> None:
+    assert run_tool(java_command("ClientChecks"), ROOT, {}) == "passed\n"
 
 
 def test_the_go_code_is_formatted() -> None:

@@ -1,0 +1,43 @@
+- name: a client uses the next router if the first is down
+  steps:
+    - connect: {servers: [$closed_port, $router]}
+    - post: {transfer: [$new, $bank, $shop, 1.00]}
+    - balances: {$shop: 1.00}
+
+- name: a lost response is retried with the same id
+  steps:
+    - connect: {servers: [$proxy]}
+    - proxy: {losses_left: 1}
+    - {post: {transfer: [$pay, $bank, $shop, 10.00]}, replayed: true}
+    - proxy: {losses_left: 1}
+    - {reverse: {id: $new, original: $pay, amount: 4.00}, replayed: true}
+    - proxy: {losses_left: 1}
+    - {chain: {transfers: [[$new, $bank, $alice, 1.00], [$new, $alice, $shop, 1.00]]}, replayed: true}
+    - proxy: {losses_left: 6}
+    - {copies: 20, together: [{post: {transfer: [$new, $bank, $shop, 1.00]}, cause: POSTED}]}
+    - balances: {$shop: 27.00}
+
+- name: an unknown outcome reports the id, with which a retry posts once
+  steps:
+    - connect: {servers: [$proxy], timeout_ms: 3000}
+    - proxy: {losses_left: 1000000}
+    - {post: {transfer: [$pay, $bank, $shop, 10.00]}, expect: {error: unknown_outcome, ids: [$pay]}}
+    - connect: {servers: [$router]}
+    - {post: {transfer: $pay}, replayed: true}
+    - balances: {$shop: 10.00}
+
+- name: a client reports an earlier release that ignored a field
+  steps:
+    - proxy: {is_older_release: true}
+    - connect: {servers: [$proxy]}
+    - {create_account: {id: $new, balance_max: 1.00}, expect: &ignored {error: "~", message: ~upgrade the server}}
+    - {update_account: {account: $shop, debit_block: Court order}, expect: *ignored}
+    - {update_account: {account: $shop, debit_block: ""}, expect: *ignored}
+    - {update_account: {account: $shop, no_overdraft: true}, expect: *ignored}
+    - {find_accounts: {overdrawn: true}, expect: *ignored}
+    - {search: {account: $shop, only_refusals: true}, expect: *ignored}
+    - {statement: {account: $shop, newest_first: true}, expect: *ignored}
+    - {totals: {name: $new, by_code: true}, expect: *ignored, except: [python, http]}
+    - {totals: {name: $new, by_code: true}, expect: {codes: []}, only: [python, http]} # They add up the accounts.
+    - update_account: {account: $shop, frozen: true}
+    - {copies: 12, together: [{statement: {account: $shop}, expect: {entries: []}}]}
