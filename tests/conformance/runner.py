@@ -26,7 +26,7 @@ class ExactLoader(yaml.SafeLoader):
     """Reads a number with a decimal point as text, because it is an amount."""
 
 
-ExactLoader.add_constructor("tag:yaml.org,2002:float", ExactLoader.construct_scalar)
+ExactLoader.add_constructor(yaml.compose("1.0", yaml.SafeLoader).tag, ExactLoader.construct_scalar)
 
 
 @cache

@@ -69,3 +69,21 @@
         - {account_history: {account: $shop}, expect: {revisions: [{version: 1}]}}
         - {balance_at: {account: $bank, at: "2021-03-01T00:00:00Z", basis: BOOKED}, expect: {posted: 0.00}}
         - {find_accounts: {metadata: {customer: $new}}, expect: {accounts: []}}
+
+- name: entries come per side and in order, and a cursor skips none
+  steps:
+    - reserve: {transfer: [$hold, $shop, $alice, 5.00]}
+    - commit: {id: $capture, original: $hold, amount: 3.00}
+    - post: {transfer: [$pay, $alice, $bank, 2.00]}
+    - reverse: {id: $refund, original: $pay, amount: 0.50}
+    - entries: {sources: [$alice, $bank], count: 5}
+      expect:
+        entries:
+          - {id: $hold, account: $alice, side: CREDIT, change: 0.00}
+          - {id: $capture, account: $alice, side: CREDIT, change: 3.00}
+          - {id: $pay, account: $alice, side: DEBIT, change: -2.00}
+          - {id: $pay, account: $bank, side: CREDIT, change: 2.00}
+          - &refund {id: $refund, account: $alice, side: CREDIT, change: 0.50}
+      save: {cursor: [entries, 4, cursor]}
+    - entries: {sources: [$alice, $bank], count: 2, cursor: $cursor}
+      expect: {entries: [*refund, {id: $refund, account: $bank, side: DEBIT, change: -0.50}]}

@@ -211,6 +211,12 @@ class Commands:
             "cursor": page["next_cursor"] or "",
         }
 
+    def entries(self, sources: list[str], count: int, cursor: str | None = None) -> Json:
+        query = urlencode({"account": sources, "entries": "true", "from": START_OF_JOURNAL}, doseq=True)
+        with self._open(f"/v1/events?{query}", headers={"Last-Event-ID": cursor} if cursor else None) as stream:
+            entries = [event | event["entry"] for event in islice(parse_events(stream), count)]
+        return {"entries": [entry | {"side": entry["side"].upper()} for entry in entries]}
+
     def days(self) -> Json:
         return {"closed": [day["date"] for day in self._call("/v1/days")["closed"]]}
 

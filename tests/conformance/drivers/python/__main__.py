@@ -268,6 +268,15 @@ class Commands:
         page = next(self.client.statement_pages(parse_id(account), page_entries=count, cursor=cursor))
         return {"rows": [{"id": str(entry.transfer_id)} for entry in page], "cursor": page.next_cursor}
 
+    def entries(self, sources: list[str], count: int, cursor: str | None = None) -> Json:
+        with closing(self.client.events(cursor or 0, accounts=[*map(parse_id, sources)], entries=True)) as stream:
+            entries = [
+                {"id": str(event.id), "cursor": event.cursor, "account": str(event.entry.account)}
+                | {"side": event.entry.side.name, "change": format_amount(event.entry.change)}
+                for event in islice(stream, count)
+            ]
+        return {"entries": entries}
+
     def days(self) -> Json:
         return {"closed": [day.date for day in self.client.days().closed]}
 
