@@ -108,7 +108,6 @@ def check_views(
                     f"the totals of the read models at position {carried_position} differ from the journal",
                 )
             advance(run.end_position - run.first_position)
-            store.resident.release_pages()
             resident.release_pages()
     return manifest.end_position
 

@@ -22,9 +22,9 @@ from engine.storage.ids.index import IdempotencyIndex, LaterSteps, select_later_
 from engine.storage.ids.later_legs import find_non_first_legs
 from engine.storage.ids.settlements import count_settled_rows
 from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import LATER_STEPS, read_row_steps
 from engine.storage.span_sections import decode_span_steps, find_payloads
-from engine.storage.store import Store
 from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.verify.scratch import list_word_pairs
 
@@ -59,16 +59,16 @@ class IdIndexChecker:
     It also checks the amounts committed, reversed and expired that the index keeps per transfer.
     """
 
-    def __init__(self, ids: IdempotencyIndex, store: Store, scratch: sqlite3.Connection) -> None:
+    def __init__(self, ids: IdempotencyIndex, journal: Journal, scratch: sqlite3.Connection) -> None:
         """Start checking the id index `ids`, which must hold only the data saved on disk.
 
         The rest of the journal is added to the index here.
         """
-        self._ids, self._journal, self._resident, self._scratch = ids, store.journal, store.resident, scratch
+        self._ids, self._journal, self._scratch = ids, journal, scratch
         self.covered_position = ids.covered_position
         """The journal position up to which the id index is saved on disk."""
         self._expected_run_entries = 0
-        ids.add_spans(store.journal.spans_from(self.covered_position))
+        ids.add_spans(journal.spans_from(self.covered_position))
         scratch.execute("CREATE TABLE dependents (original, kind, amount, timeout_position, is_optional)")
 
     def check(self, span: BlockSpan) -> None:
@@ -95,25 +95,19 @@ class IdIndexChecker:
 
         Also check that the saved index has no entries beyond those that the journal explains.
         """
-        stored_count = sum(map(len, self._read_saved_entries(EntryFamily.IDS)))
-        stored_count += sum(map(count_settled_rows, self._read_saved_entries(EntryFamily.SETTLED)))
+        stored_count = sum(map(len, self._ids.stored_runs.read_saved_entries(EntryFamily.IDS)))
+        stored_count += sum(map(count_settled_rows, self._ids.stored_runs.read_saved_entries(EntryFamily.SETTLED)))
         expect(
             stored_count == self._expected_run_entries,
             f"the segments of the id index hold {stored_count} ids, but the journal has {self._expected_run_entries} "
             "in that range",
         )
-        for entries in self._read_saved_entries(EntryFamily.FOLLOWED):
+        for entries in self._ids.stored_runs.read_saved_entries(EntryFamily.FOLLOWED):
             self._scratch.executemany("INSERT INTO dependents (original) VALUES (?)", zip(list_word_pairs(entries, 1)))
         dependents = self._scratch.execute("SELECT * FROM dependents ORDER BY original, rowid")
         totals = (_sum_dependents(original_id, rows) for original_id, rows in groupby(dependents, itemgetter(0)))
         while batch := list(islice(totals, _IDS_PER_LOOKUP)):
             self._check_totals(batch)
-            self._resident.enforce_limit()
-
-    def _read_saved_entries(self, family: EntryFamily) -> Iterable[Words]:
-        for entries in self._ids.stored_runs.read_saved_entries(family):
-            yield entries
-            self._resident.enforce_limit()
 
     def _check_cold_ids(self, span: BlockSpan, later_steps: LaterSteps | None) -> None:
         checks = compute_id_checks(span.rows[:, ID : ID + 2])

@@ -1,5 +1,6 @@
 """Verifies a data folder offline, by replaying the journal and comparing all other data with it."""
 
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -40,8 +41,7 @@ from engine.storage.verify.report import AuditedHead, VerificationReport, expect
 from engine.storage.verify.scratch import open_scratch
 from engine.storage.views.run_store import ViewStore
 
-RESIDENT_BYTES_MAX: Final = 192 << 20
-"""The most memory for mapped pages of the store."""
+RESIDENT_POLL_INTERVAL_S: Final = 0.01
 
 
 def _read_spans(store: Store, audited_head: AuditedHead | None, checkpoint_index: int) -> Iterator[BlockSpan]:
@@ -58,7 +58,6 @@ def _read_spans(store: Store, audited_head: AuditedHead | None, checkpoint_index
             header, count = span.last_header, int((span.log_indexes <= checkpoint_index).sum())
             previous_head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
             yield from filter(None, (span.slice(0, count), span.slice(count, len(span))))
-            store.resident.enforce_limit()
     if audited_head is not None:
         raise build_damaged_error(
             f"the journal has no block of log index {audited_head.log_index}, so the expected hash cannot be checked"
@@ -129,12 +128,12 @@ def verify(
         with Store(
             folder.store,
             map_bytes_max=_map_bytes(folder.store),
-            resident_bytes_max=RESIDENT_BYTES_MAX,
             readonly=True,
             cold_storage=cold_storage,
         ) as store:
             try:
-                report = _verify_store(store, folder, audited_head, outcomes, show_progress)
+                with _limit_mapped_pages(store):
+                    report = _verify_store(store, folder, audited_head, outcomes, show_progress)
             except ColdStorageFailed as error:
                 if cold_storage is None:
                     message = f"the older history of {path} is in cold storage: name its cluster.yml with --config"
@@ -142,6 +141,23 @@ def verify(
                 code = ExitCode.DATA_DAMAGED if cold_storage.damaged_chunks else ExitCode.UNREACHABLE
                 raise EngineStopped(code, str(error)) from error
     return report._replace(elapsed_s=time.monotonic() - started_s)
+
+
+@contextmanager
+def _limit_mapped_pages(store: Store) -> Iterator[None]:
+    """Release the store's mapped pages from another thread, because one check can look up ids or texts all over it."""
+    is_done = threading.Event()
+
+    def poll() -> None:
+        while not is_done.wait(RESIDENT_POLL_INTERVAL_S):
+            store.resident.enforce_limit()
+
+    (thread := threading.Thread(target=poll, name="release pages")).start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
 
 
 def _map_bytes(environment: Path) -> int:
@@ -163,7 +179,7 @@ def _verify_store(
         open_scratch() as scratch,
         closing(replay_and_check(ledger_state, role, read_spans, head.next_position, outcomes, show_progress)) as spans,
     ):
-        id_checker = IdIndexChecker(ids, store, scratch)
+        id_checker = IdIndexChecker(ids, store.journal, scratch)
         for span in spans:
             block_count += len(span)
             id_checker.check(span)
