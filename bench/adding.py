@@ -1,14 +1,14 @@
 """`python -m bench.adding`: measures post latency while a group is added, and prints one JSON line.
 
-Two groups of three replicas with existing history serve posts between random accounts at a steady rate. The operator
-commands then add a third group, which copies one group's journal and takes over half of its accounts. Any failed call
-invalidates the run.
+One group of three replicas with a generated history serves posts between random accounts at a steady rate. The operator
+commands then add a second group, which takes over half of the accounts. Any failed call invalidates the run.
 """
 
 import argparse
 import asyncio
 import json
 import random
+import tempfile
 import time
 from pathlib import Path
 from typing import Final
@@ -16,12 +16,18 @@ from typing import Final
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
 from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, LEDGER
-from bench.cluster import print_progress, run_benchmark, run_command
+from bench.cluster import (
+    print_progress,
+    run_benchmark,
+    run_command,
+    running_cluster,
+    wait_for_replicas,
+)
+from bench.history.clusters import add_payments_option, create_history
 from bench.live import latency_metrics, live_posts, take_completed
 from bench.options import at_least, create_parser
 from bench.uniform_load import UniformLoad
 from postingengine import AsyncClient
-from postingengine.testing import Engine
 
 SEED: Final = 1
 WAIT_S_MAX: Final = 300.0
@@ -34,25 +40,29 @@ def main() -> None:
     """Run the benchmark and print its JSON line."""
     parser = create_parser("bench.adding", __doc__)
     parser.add_argument("--accounts", type=at_least(2), default=20_000, help="number of accounts that pay each other")
-    parser.add_argument("--thousands", type=at_least(0), default=1000, help="thousands of transfers to post first")
+    add_payments_option(parser)
+    parser.add_argument("--thousands", type=at_least(0), default=0, help="thousands of further transfers in batches")
     parser.add_argument("--live", type=at_least(1), default=100, help="live posts per second")
     parser.add_argument("--for", type=at_least(1), default=15, dest="for_s", help="seconds to measure before and after")
     options, machine = parser.parse_args(), MachineConditions()
-    with Engine(replicas=3, groups=2) as engine:
-        report = asyncio.run(_run(engine, options))
+    with tempfile.TemporaryDirectory(prefix="bench-adding-") as name:
+        create_history(Path(name), options.payments, replicas=3)
+        with running_cluster(Path(name), replicas=3) as cluster:
+            wait_for_replicas(cluster)
+            report = asyncio.run(_run(cluster, options))
     print(json.dumps(machine.figures() | report))
 
 
-async def _run(engine: Engine, options: argparse.Namespace) -> dict[str, object]:
-    load = UniformLoad(BenchCluster(engine.folder, engine.address, (), ()), SEED, options.accounts)
+async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
+    load = UniformLoad(cluster, SEED, options.accounts)
     await load.create_accounts()
     batches = -(-options.thousands * 1000 // BATCH_TRANSFERS)
     print_progress(f"posting {batches * BATCH_TRANSFERS:,} transfers")
     for posted_batches in range(0, batches, BATCHES_PER_MILLION):
         await load.post(min(BATCHES_PER_MILLION, batches - posted_batches))
-    async with engine.async_client(timeout_s=CALL_S_MAX) as client:
-        figures = await _measure_adding_group(client, engine.folder, [row.tobytes() for row in load.ids], options)
-    return {"transfers_before": batches * BATCH_TRANSFERS, **figures}
+    async with AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
+        figures = await _measure_adding_group(client, cluster.folder, [row.tobytes() for row in load.ids], options)
+    return {"payments": options.payments, "transfers_before": batches * BATCH_TRANSFERS, **figures}
 
 
 async def _measure_adding_group(

@@ -1,6 +1,6 @@
 """`python -m bench.archive`: measures backup time, the effect of a backup on posting, and restore time.
 
-One group of three replicas receives millions of transfers and is backed up. It then receives more load, alternately
+One group of three replicas with a generated history is backed up. It then receives bulk load, alternately
 with and without `backup --follow` running. The restored cluster must have every balance right.
 """
 
@@ -20,7 +20,8 @@ from typing import Any, Final
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
 from bench.bulk import BATCHES_PER_MILLION
-from bench.cluster import print_progress, run_benchmark, running_cluster, stop
+from bench.cluster import measure_command, print_progress, run_benchmark, running_cluster, stop, wait_for_replicas
+from bench.history.clusters import add_payments_option, create_history
 from bench.options import at_least, create_parser
 from bench.uniform_load import UniformLoad
 from postingengine.testing import executable
@@ -33,7 +34,9 @@ def main() -> None:
     options, machine = _parse_options(), MachineConditions()
     with tempfile.TemporaryDirectory(prefix="bench-archive-") as temporary:
         folder = Path(temporary)
+        create_history(folder, options.payments, replicas=3)
         with running_cluster(folder, replicas=3) as cluster:
+            wait_for_replicas(cluster)
             report, load = asyncio.run(_back_up(cluster, folder, options))
         archive, restore_folder = folder / "archive", folder / "new" / "cluster"
         restore_folder.parent.mkdir()
@@ -89,16 +92,13 @@ def _continuous_backup(backup: tuple[str, ...], output: Path) -> Iterator[None]:
 
 def time_command(*arguments: str) -> float:
     """Run a `posting-engine` command and return its duration in seconds."""
-    began_s = time.monotonic()
-    subprocess.run([executable(), *arguments], check=True, stdout=subprocess.DEVNULL)
-    return round(time.monotonic() - began_s, 2)
+    return round(measure_command(*arguments).elapsed_s, 2)
 
 
 def _parse_options() -> argparse.Namespace:
     parser = create_parser("bench.archive", __doc__)
-    parser.add_argument(
-        "--millions", type=at_least(1), default=10, help="millions of transfers before the first backup"
-    )
+    add_payments_option(parser)
+    parser.add_argument("--millions", type=at_least(0), default=0, help="millions of further transfers in batches")
     parser.add_argument("--turns", type=at_least(0), default=3, help="rounds of posting without and with a backup")
     return parser.parse_args()
 

@@ -4,6 +4,8 @@ A cluster gets named accounts and random transfers between them, and is then res
 back while single payments arrive at a steady rate, timed from their scheduled start. The payments are also timed alone
 in each round. The past time follows the first batch of transfers, so that almost all transfers must be undone.
 Each figure is the median of the rounds, and `_worst` is their maximum. A wrong total invalidates the run.
+
+This benchmark is about many accounts. `bench.history` measures past totals over a history of single payments.
 """
 
 import argparse
@@ -67,7 +69,6 @@ def main() -> None:
                 books_file.write_text(json.dumps(asyncio.run(_prepare(cluster, options.accounts, options.transfers))))
         if options.prepare_only:
             return
-        (folder / "ready.json").unlink(missing_ok=True)
         books, started_s = Books(*json.loads(books_file.read_text())), time.monotonic()
         with start() as cluster:
             report = {"start_s": round(time.monotonic() - started_s, 1)} | asyncio.run(

@@ -23,7 +23,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_blocking_channel
 from postingengine import Fault
 from postingengine.testing import executable
-from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 
 # Running operator commands concurrently with a benchmark.
@@ -72,18 +72,22 @@ def measure_command(*words: str) -> CommandCost:
 def wait_for_replicas(cluster: BenchCluster, *, needs_views: bool = True) -> float:
     """Wait until all replicas of an idle cluster have their group's journal and read models. Return the seconds."""
     began_s = time.monotonic()
-    with open_blocking_channel(cluster.router, cluster.credentials) as channel:
-        describe = AdminServiceStub(channel).DescribeCluster
-        while not all(
-            replica.next_position == max(1, *(other.next_position for other in group.replicas))
-            and not (needs_views and replica.read_model_lag)
-            for group in describe(DescribeClusterRequest(), timeout=COMMAND_S_MAX).groups
-            for replica in group.replicas
-        ):
-            if time.monotonic() - began_s > HISTORY_S_MAX:
-                raise RuntimeError(f"the replicas still lag after {HISTORY_S_MAX} s: see their logs")
-            time.sleep(5 * POLL_INTERVAL_S)
+    while not all(
+        replica.next_position == max(1, *(other.next_position for other in group.replicas))
+        and not (needs_views and replica.read_model_lag)
+        for group in describe_groups(cluster)
+        for replica in group.replicas
+    ):
+        if time.monotonic() - began_s > HISTORY_S_MAX:
+            raise RuntimeError(f"the replicas still lag after {HISTORY_S_MAX} s: see their logs")
+        time.sleep(5 * POLL_INTERVAL_S)
     return time.monotonic() - began_s
+
+
+def describe_groups(cluster: BenchCluster) -> list[GroupDescription]:
+    """Return the status of each group and its replicas."""
+    with open_blocking_channel(cluster.router, cluster.credentials) as channel:
+        return list(AdminServiceStub(channel).DescribeCluster(DescribeClusterRequest(), timeout=COMMAND_S_MAX).groups)
 
 
 # Progress messages.

@@ -16,8 +16,9 @@ from urllib.request import urlopen
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.usage import resident_mb
 from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, CALL_S_MAX, LEDGER, create_accounts, open_stub
-from bench.cluster import run_benchmark, running_cluster
+from bench.cluster import describe_groups, run_benchmark, running_cluster
 from bench.growth import EXPECTED_BALANCES_FILE, GrowthLoad, retry_first_transfer
+from bench.history.clusters import add_payments_option, create_history
 from bench.options import at_least, create_parser
 from cli.cluster.kernels import compile_with_progress
 from engine.config import ReplicaConfig, load_config
@@ -32,15 +33,16 @@ MEMORY_SAMPLE_INTERVAL_S: Final = 0.2
 def main() -> None:
     """Run the benchmark and print its JSON line."""
     parser = create_parser("bench.cold", __doc__)
+    add_payments_option(parser)
     parser.add_argument("--folder", type=Path, required=True, help="folder that keeps the ledger between runs")
     parser.add_argument("--millions", type=at_least(1), default=10, help="millions of transfers to post")
     options = parser.parse_args()
     config_path = options.folder / "cluster" / "cluster.yml"
     if not config_path.exists():
         (options.folder / "cold").mkdir(parents=True, exist_ok=True)
+        create_history(options.folder, options.payments, replicas=1)
         with running_cluster(options.folder, replicas=1), config_path.open("a") as file:
             file.write(f"\ncold_history: {{location: ../cold, hot_rows_max: {HOT_ROWS}}}\n")
-    (options.folder / "ready.json").unlink(missing_ok=True)
     compile_with_progress()  # Loading the kernels into this process must not count as start time.
     replica, began_s = load_config(config_path).groups[0].replicas[0], time.monotonic()
     with running_cluster(options.folder, replicas=1) as cluster:
@@ -61,7 +63,8 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
         for _ in range(millions):
             rates.append(await load.post(stub, BATCHES_PER_MILLION))
             load.save_progress(expected_file)
-            wanted_rows = load.batches * BATCH_TRANSFERS - HOT_ROWS - UNMOVED_ROWS_MAX
+            journal_rows = max(member.next_position for member in describe_groups(cluster)[0].replicas)
+            wanted_rows = journal_rows - HOT_ROWS - UNMOVED_ROWS_MAX
             metrics = await asyncio.to_thread(_wait_until_dropped, replica, wanted_rows)
         elapsed_s = time.monotonic() - began_s
         sampler.cancel()

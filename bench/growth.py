@@ -1,6 +1,6 @@
 """`python -m bench.growth`: measures rate, memory, disk and startup time as a ledger grows by millions.
 
-Bulk batches go to one group, as in `bench uniform`. With `--folder` the data is kept, and the next run continues where
+Bulk batches go to one group with a generated history. `--folder` keeps the data, and the next run continues where
 this one stopped, so its start time is that of the grown ledger. At the end, the very first transfer is retried, and
 every balance is compared with the sum of all batches, including those of earlier runs.
 
@@ -34,7 +34,8 @@ from bench.bulk import (
     create_accounts,
     open_stub,
 )
-from bench.cluster import run_benchmark, running_cluster
+from bench.cluster import run_benchmark, running_cluster, wait_for_replicas
+from bench.history.clusters import add_payments_option, create_history
 from bench.options import at_least, create_parser, parse_fraction, parse_seconds
 from cli.cluster.kernels import compile_with_progress
 from engine.core.batch_io import RESULT_DTYPE
@@ -110,11 +111,12 @@ def main() -> None:
         else:
             folder = options.folder
             folder.mkdir(parents=True, exist_ok=True)
-        (folder / "ready.json").unlink(missing_ok=True)
+        create_history(folder, options.payments, options.replicas)
         compile_with_progress()  # Compiling must not count as start time.
         began_s = time.monotonic()
         cluster = stack.enter_context(running_cluster(folder, replicas=options.replicas))
         started_s = time.monotonic() - began_s
+        wait_for_replicas(cluster)
         report = asyncio.run(grow(cluster, folder / EXPECTED_BALANCES_FILE, options))
     print(json.dumps({**machine.figures(), "start_s": round(started_s, 2), **report}))
     if report["differences"]:
@@ -174,6 +176,7 @@ def _take_sample(cluster: BenchCluster, per_s: int, cpu_s: float, batches: int) 
 
 def _parse_options() -> argparse.Namespace:
     parser = create_parser("bench.growth", __doc__)
+    add_payments_option(parser)
     parser.add_argument(
         "--folder", type=Path, help="folder that keeps the ledger between runs; default: a temporary one"
     )

@@ -11,10 +11,10 @@ from bench.options import at_least
 from cli.cluster.kernels import compile_with_progress
 
 
-def add_payments_option(parser: argparse.ArgumentParser) -> None:
+def add_payments_option(parser: argparse.ArgumentParser, minimum: int = 0) -> None:
     """Add `--payments`, the length of the generated history."""
     parser.add_argument(
-        "--payments", type=at_least(0), default=1_000_000, help="earlier wallet payments, one per log record"
+        "--payments", type=at_least(minimum), default=1_000_000, help="earlier wallet payments, one per log record"
     )
 
 
