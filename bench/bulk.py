@@ -3,16 +3,16 @@
 Use `bench.uniform_load` for bulk load, unless a benchmark chooses the rows itself or must not pause between two series.
 """
 
-import asyncio
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 import grpc
 import numpy as np
 import numpy.typing as npt
 
 from apps.bench.batches import account_ids, expected_balances, uniform_batch
+from apps.bench.scheduler import Scheduler, Start
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.rpc.sockets import open_channel
@@ -27,15 +27,6 @@ CALLS_IN_FLIGHT: Final = 4
 LEDGER: Final = 1
 
 Stub: TypeAlias = "posting_service_pb2_grpc.PostingServiceAsyncStub"
-
-
-class BulkRun(NamedTuple):
-    """Transfer count, duration and call latencies from posting one series of packed batches."""
-
-    posted: int
-    seconds: float
-    latencies_ms: tuple[float, ...]
-    """Latency of each call, in ascending order."""
 
 
 def open_stub(address: str, credentials: grpc.ChannelCredentials | None = None) -> tuple[grpc.aio.Channel, Stub]:
@@ -64,31 +55,18 @@ async def create_accounts(
             raise RuntimeError(f"an account was not created: {response.results[0]}")
 
 
-async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int = CALLS_IN_FLIGHT) -> BulkRun:
-    """Send packed batches with `in_flight` calls at a time; raise RuntimeError unless every transfer is POSTED."""
-    remaining_batches = iter(batches)
-    latencies: list[float] = []
-    posted_count = 0
+async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int = CALLS_IN_FLIGHT) -> float:
+    """Send packed batches, and return the seconds taken. Raise RuntimeError unless every transfer is POSTED."""
 
-    async def caller() -> None:
-        nonlocal posted_count
-        for packed_batch in remaining_batches:
-            sent_s = time.perf_counter()
-            request = posting_service_pb2.PostTransfersRequest(packed=packed_batch)
-            response = await stub.PostTransfers(request, timeout=CALL_S_MAX)
-            latencies.append((time.perf_counter() - sent_s) * 1e3)
-            posted_count += _count_posted(response)
+    async def post(packed: bytes, _: Start) -> None:
+        response = await stub.PostTransfers(posting_service_pb2.PostTransfersRequest(packed=packed), timeout=CALL_S_MAX)
+        outcomes = np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"]
+        if response.faults or (outcomes != Outcome.POSTED).any():
+            raise RuntimeError(f"{len(response.faults)} faults; outcomes {np.unique(outcomes).tolist()}")
 
-    started_s = time.perf_counter()
-    await asyncio.gather(*(caller() for _ in range(in_flight)))
-    return BulkRun(posted_count, time.perf_counter() - started_s, tuple(sorted(latencies)))
-
-
-def _count_posted(response: posting_service_pb2.PostTransfersResponse) -> int:
-    outcomes = np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"]
-    if response.faults or (outcomes != Outcome.POSTED).any():
-        raise RuntimeError(f"{len(response.faults)} faults; outcomes {np.unique(outcomes).tolist()}")
-    return len(outcomes)
+    started_s = time.monotonic()
+    await Scheduler(in_flight).run(batches, post)
+    return time.monotonic() - started_s
 
 
 async def read_balances(stub: Stub, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
@@ -130,8 +108,7 @@ class BulkLoad:
 
     async def post(self, stub: Stub, count: int) -> float:
         """Post the next `count` batches and return the rate in transfers per second."""
-        run = await post_batches(stub, self.take(count))
-        return run.posted / run.seconds
+        return count * BATCH_TRANSFERS / await post_batches(stub, self.take(count))
 
     async def count_wrong_balances(self, stub: Stub) -> int:
         """Count the accounts with a wrong balance."""

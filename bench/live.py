@@ -1,12 +1,17 @@
 """Generates live posts at a steady rate during a benchmark, timing each from its scheduled start."""
 
 import asyncio
+import itertools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
+
+from apps.bench.scheduler import Scheduler, Start
+
+POSTS_IN_FLIGHT_MAX: Final = 10_000
 
 
 class LivePost(NamedTuple):
@@ -23,24 +28,17 @@ async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIt
     """Call `pay` `rate` times per second during the block, and yield a list that gains an entry per response."""
     posts: list[LivePost] = []
 
-    async def post(due_s: float) -> None:
+    async def post(_: None, start: Start) -> None:
         await pay()
-        posts.append(LivePost(due_s, (time.monotonic() - due_s) * 1e3))
+        posts.append(LivePost(start.due_s, (time.monotonic() - start.due_s) * 1e3))
 
-    async def go_on(calls: asyncio.TaskGroup) -> None:
-        due_s = time.monotonic()
-        while not stop_event.is_set():
-            calls.create_task(post(due_s))
-            due_s += 1 / rate
-            await asyncio.sleep(max(0.0, due_s - time.monotonic()))
-
-    stop_event = asyncio.Event()
-    async with asyncio.TaskGroup() as calls:
-        calls.create_task(go_on(calls))
+    scheduler = Scheduler(POSTS_IN_FLIGHT_MAX)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(scheduler.run(itertools.repeat(None), post, itertools.count(time.monotonic(), 1 / rate)))
         try:
             yield posts
         finally:
-            stop_event.set()
+            scheduler.stop()
 
 
 def take_completed(posts: list[LivePost]) -> list[LivePost]:

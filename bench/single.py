@@ -1,6 +1,5 @@
 """Posts single transfers through the asyncio client, either concurrently or one at a time."""
 
-import asyncio
 import time
 from typing import NamedTuple
 
@@ -8,6 +7,7 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.scheduler import Scheduler, Start
 from postingengine import AsyncClient
 from postingengine.certificates import Shown
 
@@ -45,22 +45,18 @@ async def post_singles(
     Raises RuntimeError unless every transfer is POSTED.
     """
     accounts = [row.tobytes() for row in ids]
-    remaining_pairs = iter(pairs.tolist())
-    latencies: list[float] = []
+    calls, latencies = pairs.tolist(), list[float]()
 
-    async def caller(client: AsyncClient) -> None:
-        for debit_number, credit_number in remaining_pairs:
-            debit, credit = accounts[debit_number], accounts[credit_number]
-            sent_s = time.perf_counter()
-            result = await client.post(debit, credit, 1, ledger=ledger)
-            latencies.append((time.perf_counter() - sent_s) * 1e3)
-            if not result.posted:
-                raise RuntimeError(f"a single post ended as {result.outcome.name}")
+    async def post(pair: list[int], start: Start) -> None:
+        result = await client.post(accounts[pair[0]], accounts[pair[1]], 1, ledger=ledger)
+        latencies.append((time.monotonic() - start.due_s) * 1e3)
+        if not result.posted:
+            raise RuntimeError(f"a single post ended as {result.outcome.name}")
 
     async with AsyncClient(address, credentials=credentials) as client:
-        started_s = time.perf_counter()
-        await asyncio.gather(*(caller(client) for _ in range(in_flight)))
-        seconds = time.perf_counter() - started_s
+        started_s = time.monotonic()
+        await Scheduler(in_flight).run(calls, post)
+        seconds = time.monotonic() - started_s
     return SingleRun(len(latencies), seconds, tuple(sorted(latencies)), _balance_changes(len(ids), pairs))
 
 

@@ -12,10 +12,10 @@ one call may be in flight.
 """
 
 import asyncio
-import contextlib
 import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -26,6 +26,7 @@ from apps.bench.plan import Plan, Stream
 from apps.bench.recorder import Recorder
 from apps.bench.results import ProcessResult
 from apps.bench.schedule import Schedule
+from apps.bench.scheduler import Scheduler, Start
 from apps.bench.traffic import Call, generate_calls
 from postingengine import Fault, Outcome
 from postingengine.results import PACKED_RESULT, BatchResults
@@ -79,7 +80,7 @@ class _StreamState(NamedTuple):
     calls: Iterator[Call]
     schedule: Schedule | None
     arrivals_rng: np.random.Generator
-    slots: asyncio.Semaphore
+    scheduler: Scheduler
 
 
 class Load:
@@ -110,10 +111,11 @@ class Load:
             calls = generate_calls(stream, accounts, traffic_rng, derive_seed(plan.run, "transfers", *identity))
             if calls_max is not None:
                 calls = iter(list(itertools.islice(calls, calls_max)))
-            schedule, slots = share.build_schedule(plan, stream), asyncio.Semaphore(stream.concurrency)
-            self._streams.append(_StreamState(stream, Recorder(plan), calls, schedule, arrivals_rng, slots))
+            schedule = share.build_schedule(plan, stream)
+            end_s, grace_s = (stream.end_s, 0.0) if schedule is None else (plan.duration_s, SEND_GRACE_S)
+            scheduler = Scheduler(stream.concurrency, min(end_s, plan.duration_s), grace_s, self._now_s)
+            self._streams.append(_StreamState(stream, Recorder(plan), calls, schedule, arrivals_rng, scheduler))
         self._origin_s, self._end_s = 0.0, plan.duration_s
-        self._send_timeouts: set[asyncio.Timeout] = set()
         self._unknown_calls: list[Call] = []
         self._unknown_transfers = 0
 
@@ -128,7 +130,7 @@ class Load:
         cpu_before_s = time.process_time()
         async with asyncio.TaskGroup() as tasks:
             for state in self._streams:
-                tasks.create_task(self._dispatch(state, tasks))
+                tasks.create_task(self._run_stream(state))
         cpu_share = (time.process_time() - cpu_before_s) / max(self._now_s() + self._plan.warm_up_s, SEND_GRACE_S)
         await self._retry_unknown_calls()
         streams = [state.recorder.result() for state in self._streams]
@@ -136,70 +138,37 @@ class Load:
 
     def stop(self) -> None:
         """End the load now. Calls in flight still finish. Use this only after `run` has begun."""
-        if (now_s := self._now_s()) < self._end_s:
-            self._end_s = now_s
-            for timeout in self._send_timeouts:
-                if not timeout.expired():
-                    timeout.reschedule(self._origin_s + now_s + SEND_GRACE_S)
+        self._end_s = min(self._end_s, self._now_s())
+        for state in self._streams:
+            state.scheduler.stop()
 
     def _now_s(self) -> float:
         return asyncio.get_running_loop().time() - self._origin_s
 
-    async def _dispatch(self, state: _StreamState, tasks: asyncio.TaskGroup) -> None:
-        """Start the calls of one stream until the stream or the load ends."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(self._origin_s + self._end_s + SEND_GRACE_S) as timeout:
-                self._send_timeouts.add(timeout)
-                try:
-                    if state.schedule is None:
-                        await self._dispatch_at_full_speed(state, tasks)
-                    else:
-                        await self._dispatch_on_schedule(state, state.schedule, tasks)
-                finally:
-                    self._send_timeouts.discard(timeout)
-
-    async def _dispatch_at_full_speed(self, state: _StreamState, tasks: asyncio.TaskGroup) -> None:
-        await asyncio.sleep(state.stream.begin_s - self._now_s())
-        for call in state.calls:
-            await state.slots.acquire()
-            if (now_s := self._now_s()) >= min(state.stream.end_s, self._end_s):
-                return
-            tasks.create_task(self._send(state, call, now_s, now_s))
-
-    async def _dispatch_on_schedule(self, state: _StreamState, schedule: Schedule, tasks: asyncio.TaskGroup) -> None:
+    async def _run_stream(self, state: _StreamState) -> None:
+        """Send the calls of one stream until the stream or the load ends."""
+        schedule, send = state.schedule, partial(self._send, state)
+        if schedule is None:  # With due times, the next batch is generated while all callers are still busy.
+            await state.scheduler.run(state.calls, send, itertools.repeat(state.stream.begin_s))
+            return
         is_even = self._plan.arrivals == "even"
         due_times_s = schedule.even_times() if is_even else schedule.poisson_times(state.arrivals_rng)
-        unblocked_s = schedule.begin_s
-        for sent_count, (due_s, call) in enumerate(zip(due_times_s, state.calls, strict=False)):
-            try:
-                if (wait_s := due_s - self._now_s()) > 0:
-                    await asyncio.sleep(wait_s)
-                if due_s >= self._end_s:
-                    return
-                is_blocked = state.slots.locked()
-                await state.slots.acquire()
-            except asyncio.CancelledError:
-                self._record_unsent(state, schedule, sent_count, due_s)
-                raise
-            if is_blocked:
-                unblocked_s = self._now_s()
-            tasks.create_task(self._send(state, call, due_s, max(due_s, unblocked_s)))
+        if backlog := await state.scheduler.run(state.calls, send, due_times_s):
+            self._record_unsent(state, schedule, *backlog)
 
     def _record_unsent(self, state: _StreamState, schedule: Schedule, sent_count: int, first_due_s: float) -> None:
-        end_s, now_s = min(schedule.end_s, self._end_s), self._now_s()
-        if first_due_s >= end_s:
-            return
+        end_s, now_s = min(schedule.end_s, self._end_s), self._end_s + SEND_GRACE_S
         count = max(1, schedule._replace(end_s=end_s).count_calls() - sent_count)
         state.recorder.counts.unsent += count * state.stream.batch
         samples = min(count, UNSENT_SAMPLES_MAX)
         for first, last in itertools.pairwise(count * sample // samples for sample in range(samples + 1)):
             state.recorder.record_latency(first_due_s + (end_s - first_due_s) * first / count, now_s, last - first)
 
-    async def _send(self, state: _StreamState, call: Call, due_s: float, ready_s: float) -> None:
+    async def _send(self, state: _StreamState, call: Call, start: Start) -> None:
         sent_s = self._now_s()
+        due_s, ready_s = (sent_s, sent_s) if state.schedule is None else (start.due_s, start.ready_s)
         outcomes, faults = await self._request(call)
         ended_s, recorder, counts = self._now_s(), state.recorder, state.recorder.counts
-        state.slots.release()
         is_posted = outcomes == POSTED
         posted = int(np.count_nonzero(is_posted))
         recorder.record_latency(due_s, ended_s)

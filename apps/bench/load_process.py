@@ -11,7 +11,6 @@ The load runs in processes of its own, so that it can use several cores and the 
 import asyncio
 import contextlib
 import gc
-import selectors
 import sys
 import time
 from multiprocessing.connection import Connection
@@ -21,6 +20,7 @@ from apps.bench.accounts import HOT, IntArray, RunAccounts
 from apps.bench.load import Load, Share
 from apps.bench.plan import Plan
 from apps.bench.results import ProcessResult
+from apps.bench.scheduler import create_precise_runner
 from apps.common.child_process import exit_with_parent
 from apps.common.target import ClusterTarget
 from postingengine import AsyncClient, Fault
@@ -57,8 +57,7 @@ def main() -> None:
     """Run one job. The arguments are the parent's process id and the file descriptor of the socket."""
     parent_pid, descriptor = map(int, sys.argv[1:])
     exit_with_parent(parent_pid)
-    # The timers of epoll and uvloop round up to a millisecond, which would count as latency. Those of select do not.
-    runner = asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.SelectSelector()))
+    runner = create_precise_runner()  # A rounded timer would count as latency.
     with Connection(descriptor) as parent, runner, contextlib.suppress(EOFError, ConnectionError):
         runner.run(_run_job(parent.recv(), parent))
 

@@ -3,12 +3,14 @@
 import asyncio
 import time
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
 import grpc
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.scheduler import Scheduler, Start
 from bench.bulk import CALL_S_MAX
 from engine.core.batch_io import RESULT_DTYPE
 from engine.core.formats.records import Words
@@ -82,22 +84,11 @@ async def post_all(
     # A paced load packs each batch when it is due, because packing all of them would stall concurrent workloads.
     packed_batches = [] if rate > 0 else [batch.tobytes() for batch in batches]
     outcomes: list[Outcomes] = [np.empty(0, np.uint16)] * len(batches)
-    due_s = _schedule_batches(batches, rate)
-    remaining_numbers = iter(range(len(batches)))
-    started_s = time.perf_counter()
 
-    async def caller() -> None:
-        for batch_index in remaining_numbers:
-            await asyncio.sleep(max(0.0, due_s[batch_index] - (time.perf_counter() - started_s)))
-            packed = packed_batches[batch_index] if packed_batches else batches[batch_index].tobytes()
-            outcomes[batch_index] = await sender.post(packed)
+    async def post(index: int, _: Start) -> None:
+        outcomes[index] = await sender.post(packed_batches[index] if packed_batches else batches[index].tobytes())
 
-    await asyncio.gather(*(caller() for _ in range(in_flight)))
-    return SliceResult(sum(map(len, batches)), time.perf_counter() - started_s, outcomes)
-
-
-def _schedule_batches(batches: Sequence[Words], rate: float) -> list[float]:
-    """Return the scheduled start of each batch, in seconds from the start of the run."""
-    if rate <= 0:
-        return [0.0] * len(batches)
-    return [float(rows / rate) for rows in np.cumsum([0, *map(len, batches[:-1])])]
+    started_s = time.monotonic()
+    due_times_s = accumulate((len(batch) / rate for batch in batches), initial=started_s) if rate > 0 else None
+    await Scheduler(in_flight).run(range(len(batches)), post, due_times_s)
+    return SliceResult(sum(map(len, batches)), time.monotonic() - started_s, outcomes)

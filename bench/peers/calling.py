@@ -9,10 +9,12 @@ from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
 from apps.bench.histograms import build_histogram
+from apps.bench.scheduler import create_precise_runner
 from bench.cluster import exit_quietly_on_interrupt
 from bench.peers.mixes import PeerWorkload
 from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import DEADLINE_S, Peer
+from bench.peers.sending import send_steps
 from engine.core.formats.records import Words
 
 START_DELAY_S: Final = 0.1
@@ -41,7 +43,7 @@ class _CallerReport(NamedTuple):
     """The measurements that a caller process sends back."""
 
     steps: int
-    ended_s: float
+    seconds: float
     latencies: bytes
     """The caller's call latencies, as an encoded HDR histogram of microseconds."""
     cpu_s: float
@@ -93,7 +95,7 @@ def run_blocking_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace
     try:
         for caller in callers:
             caller.receive(DEADLINE_S)
-        started_s = time.perf_counter() + START_DELAY_S
+        started_s = time.monotonic() + START_DELAY_S
         for caller in callers:
             caller.send(started_s)
         reports = [caller.receive(pace.seconds + DEADLINE_S) for caller in callers]
@@ -105,7 +107,7 @@ def run_blocking_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace
         latencies.decode_and_add(report.latencies)
     return LoadResult(
         tuple(report.steps for report in reports),
-        max(report.ended_s for report in reports) - started_s,
+        max(report.seconds for report in reports),
         latencies,
         sum(report.cpu_s for report in reports),
     )
@@ -116,33 +118,17 @@ def _run_caller(pipe: Connection, share: _CallerWork) -> None:
     exit_quietly_on_interrupt()
     try:
         calls = [share.peer.prepare_call(share.rows[row : row + 1]) for row in range(len(share.rows))]
-        with share.peer.blocking_caller() as post:
-            for request in calls[: share.warm_up_posts]:
-                post(request)
+        warm_up_calls, steps = calls[: share.warm_up_posts], [(call,) for call in calls[share.warm_up_posts :]]
+
+        async def post_and_block(call: Any) -> None:
+            post(call)
+
+        with share.peer.blocking_caller() as post, create_precise_runner() as runner:
+            for call in warm_up_calls:
+                post(call)
             pipe.send("ready")
-            started_s = pipe.recv()
-            _sleep_until(started_s)
-            cpu_s, latencies_s = time.process_time(), []
-            for begins_s, request in share.pace.schedule(
-                started_s, calls[share.warm_up_posts :], share.number, share.callers
-            ):
-                _sleep_until(begins_s)
-                post(request)
-                latencies_s.append(time.perf_counter() - begins_s)
-            ended_s, cpu_s = time.perf_counter(), time.process_time() - cpu_s
-        pipe.send(
-            _CallerReport(
-                min(len(calls), share.warm_up_posts) + len(latencies_s),
-                ended_s,
-                build_histogram(latencies_s).encode(),
-                cpu_s,
-            )
-        )
+            time.sleep(max(0.0, (started_s := pipe.recv()) - time.monotonic()))
+            load = runner.run(send_steps([post_and_block], steps, share.pace, started_s, share.number, share.callers))
+        pipe.send(_CallerReport(len(warm_up_calls) + load.steps[0], load.seconds, load.latencies.encode(), load.cpu_s))
     except Exception as error:
         pipe.send(RuntimeError(f"a caller failed: {type(error).__name__}: {error}"))
-
-
-def _sleep_until(wake_s: float) -> None:
-    wait_s = wake_s - time.perf_counter()
-    if wait_s > 0:
-        time.sleep(wait_s)

@@ -59,7 +59,7 @@ ENGINE_CLIENTS: Final = {ENGINE_NAME: EnginePeer, STANDARD_GRPC: StandardGrpcPee
 SYSTEMS: Final = (*ENGINE_CLIENTS, POSTGRESQL)
 WRONG_BALANCES: Final = "the balances do not match the posted transfers, so the results above are invalid"
 SECURITY_MODES: Final = ("plain", "tls")
-SHARED_OPTIONS: Final = frozenset({"rounds", "seconds", "accounts", "seed", "report"})
+SHARED_OPTIONS: Final = frozenset({"rounds", "seconds", "accounts", "seed", "report", "rates"})
 SECONDS: Final = 6.0
 SINGLE_POST_SECONDS: Final = 1.5
 
@@ -218,7 +218,8 @@ def _parse_options() -> argparse.Namespace:
         "--rates",
         type=parse_rates,
         default="",
-        help="ramp rates per second, such as 500,1000; default: fractions of the peak rate",
+        help="ramp rates per second, such as 500,1000; default: fractions of the peak rate; "
+        "with --flows, further rates for each mix, with random arrivals",
     )
     parser.add_argument("--accounts", type=at_least(2), default=10_000, help="accounts, or customers of the flows")
     parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for accounts and amounts")

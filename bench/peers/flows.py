@@ -166,6 +166,9 @@ def _measure_system(
             for mix in mixes:
                 for client in options.clients if mix.has_writes == with_writes else ():
                     yield (client, mix.name), measure([loads[client](mix)])[0]
+                    for rate in options.rates:
+                        load = loads[client](mix, rate=rate, arrivals="poisson")
+                        yield (client, f"{mix.name} at {rate:g}/s"), measure([load])[0]
 
         os.sync()  # Otherwise the preloaded data would be written back during the measurement.
         yield from measure_mixes(with_writes=False)

@@ -1,19 +1,10 @@
-"""Schedules calls, either at full speed or at a fixed rate, and collects their latencies."""
+"""The duration and rate of a load phase, and its measurements."""
 
-import time
-from collections.abc import Iterable, Iterator
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from apps.bench.histograms import Histogram
-
-Work = TypeVar("Work")
-
-
-class ScheduledWork(NamedTuple, Generic[Work]):
-    """A benchmark request and the time at which it is scheduled to be sent."""
-
-    begins_s: float
-    work: Work
+from apps.bench.schedule import Schedule
 
 
 class Pace(NamedTuple):
@@ -27,21 +18,11 @@ class Pace(NamedTuple):
     Latency counts from each step's scheduled start, so a stalled server cannot hide the stall by slowing down the load.
     """
 
-    def schedule(
-        self, started_s: float, work: Iterable[Work], first: int = 0, every: int = 1
-    ) -> Iterator[ScheduledWork[Work]]:
-        """Yield each request in `work` with its scheduled start time, until the load phase ends. The caller must wait
-        for that time before sending.
-
-        Times use `time.perf_counter`, which all processes share. Several callers can share one schedule: this caller
-        takes every `every`-th start time, beginning with number `first`.
-        """
-        for index, item in enumerate(work):
-            now_s = time.perf_counter()
-            begins_s = started_s + (first + index * every) / self.steps_per_s if self.steps_per_s else now_s
-            if max(now_s, begins_s) >= started_s + self.seconds:
-                return
-            yield ScheduledWork(begins_s, item)
+    def list_due_times(self, started_s: float, first: int = 0, every: int = 1) -> Iterator[float] | None:
+        """Return every `every`-th due time, beginning with number `first`, or None at full speed."""
+        if not self.steps_per_s:
+            return None
+        return Schedule(self.steps_per_s / every, started_s, started_s + self.seconds, first / every).even_times()
 
 
 class LoadResult(NamedTuple):

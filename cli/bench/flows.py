@@ -23,6 +23,7 @@ from apps.bench.flows.wallet import CUSTOMERS_MAX, HISTORY_DEFAULT, HISTORY_MAX,
 from apps.bench.generator import TargetCluster, stop_on_first_signal
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions
+from apps.bench.plan import Arrivals
 from apps.common.cluster_file import ClusterShape, find_free_ports
 from apps.common.target import ClusterTarget
 from cli.bench import options
@@ -35,7 +36,17 @@ from engine.exit_codes import EngineStopped
 
 CLIENTS: Final = ("asyncio", "blocking", "http")
 CALLERS_DEFAULT: Final = 64
-REPORTED_OPTIONS: Final = ("client", "processes", "callers", "warm_up_s", "duration_s", "customers", "history", "seed")
+REPORTED_OPTIONS: Final = (
+    "client",
+    "processes",
+    "callers",
+    "warm_up_s",
+    "duration_s",
+    "customers",
+    "history",
+    "seed",
+    "arrivals",
+)
 
 
 class FlowOptions(NamedTuple):
@@ -46,6 +57,7 @@ class FlowOptions(NamedTuple):
     concurrency: int | None
     processes: int
     rate: float | None
+    arrivals: Arrivals
     payer: bool
     duration_s: float
     warm_up_s: float
@@ -97,6 +109,7 @@ class FlowOptions(NamedTuple):
 )
 @options.processes_option
 @option("--rate", type=options.RATE, help="Flows per second of all processes together. The default is full speed.")
+@options.arrivals_option
 @option(
     "--payer",
     is_flag=True,
@@ -120,6 +133,9 @@ def flows(**values: Any) -> None:
 
     A flow is the sequence of requests for one action of a user, such as reading a balance, or a card's authorization
     and capture. The report gives each flow's rate and latency. Every balance is checked at the end.
+
+    For many services that each send one request at a time, use `--client blocking --processes 32 --rate 200 --arrivals
+    poisson`.
 
     Example: `posting-engine bench flows --mix balance=8,recent=1,card=1 --client http`
     """
@@ -205,7 +221,7 @@ def _run(load: FlowOptions, wallet: Wallet, cluster: TargetCluster, local_cluste
                 if session.is_stopped:
                     break
                 announce(f"Measuring {mix.name}.")
-                loads = [Load(mix, processes[: load.processes], load.callers, load.rate), *payer_loads]
+                loads = [Load(mix, processes[: load.processes], load.callers, load.rate, load.arrivals), *payer_loads]
                 measurements = session.measure(loads, load.warm_up_s, load.duration_s)
                 mixes += measurements[:1]
                 payer += measurements[1:]

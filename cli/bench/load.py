@@ -104,12 +104,7 @@ def load_options(rate: float | None = None) -> options.Decorator:
             help=f"Most calls in flight per load process. Defaults to {FIXED_RATE_CONCURRENCY} at a fixed rate, and to "
             f"{FULL_SPEED_CONCURRENCY} at full speed.",
         ),
-        option(
-            "--arrivals",
-            type=click.Choice(get_args(Arrivals)),
-            default="even",
-            help="Space the calls of a fixed rate evenly, or randomly like independent callers.",
-        ),
+        options.arrivals_option,
         options.timing_options(30.0, 3.0),
         options.cross_share_option,
         options.traffic_options,

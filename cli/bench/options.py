@@ -6,11 +6,11 @@ import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import click
 
-from apps.bench.plan import DURATION_S_MAX, GENERATORS_MAX
+from apps.bench.plan import DURATION_S_MAX, GENERATORS_MAX, Arrivals
 from cli.options import PORT_MAX, ParsedParamType
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 
@@ -99,6 +99,12 @@ def timing_options(duration_s: float, warm_up_s: float) -> Decorator:
     )
 
 
+arrivals_option = option(
+    "--arrivals",
+    type=click.Choice(get_args(Arrivals)),
+    default="even",
+    help="Space the calls of a fixed rate evenly, or randomly like independent callers.",
+)
 cross_share_option = option(
     "--cross-share",
     type=SHARE,

@@ -1,23 +1,26 @@
 """Runs a mix from the concurrent callers of one process, and counts the flows and their latencies."""
 
-import asyncio
 import itertools
 import time
 from bisect import bisect
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
+
+import numpy as np
 
 from apps.bench.flows.catalog import FLOWS, Flows, WrongResponse
 from apps.bench.flows.ledger import RequestFailed
 from apps.bench.flows.mix import Mix
+from apps.bench.plan import Arrivals
 from apps.bench.schedule import Schedule
+from apps.bench.scheduler import Scheduler, Start
 from postingengine import Fault
 
 UNRESOLVED_WRITES_MAX: Final = 10_000
 """A process stops its load after this many failed writes, because it must keep each for a retry."""
-STOP_POLL_S: Final = 0.5
 
 
 class Turn(NamedTuple):
@@ -30,6 +33,7 @@ class Turn(NamedTuple):
     end_s: float
     schedule: Schedule | None = None
     """The due times of a fixed rate, or None for full speed."""
+    arrivals: Arrivals = "even"
 
 
 @dataclass
@@ -57,44 +61,45 @@ class Callers:
 
     def __init__(self, flows: Flows) -> None:
         self._flows, self._is_stopped = flows, False
+        self._scheduler = Scheduler(0)
 
     def stop(self) -> None:
         """Start no more flows. A signal handler may call this method."""
         self._is_stopped = True
+        self._scheduler.stop()
 
     async def run(self, turn: Turn) -> Tally:
         """Run flows until the end of the turn, and wait for the flows in progress."""
-        tally, due_times = Tally(), None if turn.schedule is None else turn.schedule.even_times()
-        await asyncio.gather(*(self._call(turn, due_times, tally) for _ in range(turn.callers)))
+        tally, self._scheduler = Tally(), Scheduler(turn.callers, turn.end_s)
+        await self._scheduler.run(self._draw_flows(turn.mix), partial(self._call, turn, tally), self._draw_times(turn))
         return tally
 
-    async def _call(self, turn: Turn, due_times: Iterator[float] | None, tally: Tally) -> None:
-        flows, names = self._flows, list(turn.mix.shares)
-        thresholds = list(itertools.accumulate(turn.mix.shares.values()))[:-1]
-        while (began_s := time.monotonic()) < turn.end_s and len(flows.unresolved_writes) < UNRESOLVED_WRITES_MAX:
-            if due_times is not None:
-                if (due_s := next(due_times, None)) is None:
-                    return
-                # A wait for a free caller counts as latency. A timer's rounding to milliseconds does not.
-                began_s = due_s if due_s <= began_s else await self._sleep_until(due_s)
-            if self._is_stopped:
-                return
-            name, has_succeeded = names[bisect(thresholds, flows.random.random())], False
-            try:
-                began_s, has_succeeded = await FLOWS[name](flows) or began_s, True
-            except WrongResponse as error:
-                tally.wrong_responses[f"{name}: {error}"] += 1
-            except RequestFailed as error:
-                tally.failures[f"{name}: {error}"] += 1
-            except Fault as fault:
-                tally.failures[f"{name}: {fault.reason or fault.told.code.name}"] += 1
-            if (ended_s := time.monotonic()) >= turn.begin_s:
-                tally.latencies_us[name][int((ended_s - began_s) * 1e6)] += 1
-                tally.completed[name] += has_succeeded and ended_s <= turn.end_s
+    def _draw_flows(self, mix: Mix) -> Iterator[str]:
+        names, thresholds = list(mix.shares), list(itertools.accumulate(mix.shares.values()))[:-1]
+        while not self._is_stopped and len(self._flows.unresolved_writes) < UNRESOLVED_WRITES_MAX:
+            yield names[bisect(thresholds, self._flows.random.random())]
 
-    async def _sleep_until(self, due_s: float) -> float:
-        """Sleep until the due time or a stop, and return the current time."""
-        while (wait_s := due_s - time.monotonic()) > STOP_POLL_S and not self._is_stopped:
-            await asyncio.sleep(STOP_POLL_S)
-        await asyncio.sleep(0 if self._is_stopped else wait_s)
-        return time.monotonic()
+    def _draw_times(self, turn: Turn) -> Iterator[float] | None:
+        if turn.schedule is None:
+            return None
+        if turn.arrivals == "even":
+            return turn.schedule.even_times()
+        # The warm-up is drawn separately, so that the measured time gets exactly the requested number of flows.
+        rng = np.random.default_rng(self._flows.random.getrandbits(64))
+        parts = turn.schedule._replace(end_s=turn.begin_s), turn.schedule._replace(begin_s=turn.begin_s)
+        return itertools.chain.from_iterable(part.poisson_times(rng) for part in parts)
+
+    async def _call(self, turn: Turn, tally: Tally, name: str, start: Start) -> None:
+        # A wait for a free caller counts as latency. A timer's rounding to milliseconds, up or down, does not.
+        began_s, has_succeeded = min(start.awake_s, time.monotonic()), False
+        try:
+            began_s, has_succeeded = await FLOWS[name](self._flows) or began_s, True
+        except WrongResponse as error:
+            tally.wrong_responses[f"{name}: {error}"] += 1
+        except RequestFailed as error:
+            tally.failures[f"{name}: {error}"] += 1
+        except Fault as fault:
+            tally.failures[f"{name}: {fault.reason or fault.told.code.name}"] += 1
+        if (ended_s := time.monotonic()) >= turn.begin_s:
+            tally.latencies_us[name][int((ended_s - began_s) * 1e6)] += 1
+            tally.completed[name] += has_succeeded and ended_s <= turn.end_s

@@ -16,6 +16,7 @@ from apps.bench.flows.ledger import Connector, RequestFailed
 from apps.bench.flows.measurement import Measurement, summarize_tally
 from apps.bench.flows.mix import Mix, parse_mix
 from apps.bench.flows.wallet import BalanceChanges, Wallet
+from apps.bench.plan import Arrivals
 from apps.bench.process_pool import SILENCE_S_MAX, LoadProcess, receive_message, spawn_load_process
 from apps.bench.schedule import Schedule
 from apps.bench.summary import MoneyCheck
@@ -50,6 +51,7 @@ class Load(NamedTuple):
     """Concurrent callers per process."""
     rate: float | None = None
     """Flows per second of all processes together, or None for full speed."""
+    arrivals: Arrivals = "even"
 
 
 class Session:
@@ -105,7 +107,7 @@ class Session:
             count = len(load.processes)
             for index, process in enumerate(load.processes):
                 schedule = Schedule(load.rate / count, begin_s - warm_up_s, end_s, index / count) if load.rate else None
-                _send(process, Turn(load.mix, load.callers, begin_s, end_s, schedule))
+                _send(process, Turn(load.mix, load.callers, begin_s, end_s, schedule, load.arrivals))
         self._sleep_until(begin_s)
         cpu_before_s = self._read_cpu_s(loads)
         self._sleep_until(end_s)

@@ -108,9 +108,8 @@ async def test_closed_loop_load_records_one_latency_per_call_despite_a_stall() -
 def test_pacer_schedules_no_call_after_the_end_of_the_run() -> None:
     # Two callers of five steps a second each: the second one sends every other of ten.
     began_s = 1e9
-    timely = list(Pace(1.0, steps_per_s=10).schedule(began_s, range(100), first=1, every=2))
-    assert [one.work for one in timely] == [0, 1, 2, 3, 4]
-    assert [round(one.begins_s - began_s, 3) for one in timely] == [0.1, 0.3, 0.5, 0.7, 0.9]
+    due_times_s = Pace(1.0, steps_per_s=10).list_due_times(began_s, first=1, every=2)
+    assert [round(due_s - began_s, 3) for due_s in due_times_s] == [0.1, 0.3, 0.5, 0.7, 0.9]
 
 
 def run(per_s: float, kept: Sequence[bool] = (), differences: int = 0) -> MeasurementResult:
