@@ -163,7 +163,7 @@ def _recover(
     checkpoints, ledger_state = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
     head, manifest = _read_verified_head(store), checkpoints.manifest
     ids = _load_or_rebuild(store, list_ids, store.runs.delete_all)
-    replayer = _JournalReplayer(ledger_state, store.journal, checkpoints, advance)
+    replayer = _JournalReplayer(ledger_state, store, checkpoints, advance)
     with closing(replayer.roll_forward(head, ids.covered_position)) as unindexed_spans:
         ids.add_spans(unindexed_spans)
     store.resident.release_pages()
@@ -236,14 +236,10 @@ class _JournalReplayer:
     """Reads the journal once for both the ledger state and the id index, which were saved at different positions."""
 
     def __init__(
-        self, ledger_state: LedgerState, journal: Journal, checkpoints: Checkpoints, advance: Advance | None
+        self, ledger_state: LedgerState, store: Store, checkpoints: Checkpoints, advance: Advance | None
     ) -> None:
-        self._ledger_state, self._journal, self._checkpoints, self._advance = (
-            ledger_state,
-            journal,
-            checkpoints,
-            advance,
-        )
+        self._ledger_state, self._checkpoints, self._advance = ledger_state, checkpoints, advance
+        self._journal, self._resident = store.journal, store.resident
         self.block_count = 0
         """The number of blocks replayed so far."""
 
@@ -266,6 +262,7 @@ class _JournalReplayer:
                 previous_hash, self.block_count = span.last_header.hash, self.block_count + len(span)
                 if unindexed := span.slice(int(span.first_positions.searchsorted(ids_position)), len(span)):
                     yield unindexed
+                self._resident.enforce_limit()
                 if self._advance is not None:
                     self._advance(span.end_position - span.first_position)
         if (previous_hash, self._ledger_state.next_position) != (head.hash, head.next_position):
@@ -280,5 +277,6 @@ class _JournalReplayer:
             for span in spans:
                 if earlier := span.slice(0, int(span.log_indexes.searchsorted(log_index, "right"))):
                     yield earlier
+                self._resident.enforce_limit()
                 if span.log_indexes[-1] >= log_index:
                     return
