@@ -2,6 +2,8 @@
 
 import os
 import random
+import re
+import resource
 import sys
 import tempfile
 import time
@@ -34,6 +36,19 @@ def write_files(folder: Path, rows: int, *, has_times: bool) -> None:
     (folder / "balances.csv").write_text("account,balance_minor\n" + "".join(lines))
 
 
+def measure(command: list[str]) -> tuple[float, resource.struct_rusage, int]:
+    """Run a command, and return its seconds, its usage, and its sampled peak memory without mapped files in KiB."""
+    started_s, heap_kib = time.monotonic(), 0
+    pid = os.posix_spawn(command[0], command, os.environ, file_actions=[(os.POSIX_SPAWN_DUP2, 2, 1)])
+    while not (result := os.wait4(pid, os.WNOHANG))[0]:
+        sizes = re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+        heap_kib = max([heap_kib, *map(int, sizes)])
+        time.sleep(0.05)
+    if result[1]:
+        raise click.ClickException("the import failed: see its output above")
+    return time.monotonic() - started_s, result[2], heap_kib
+
+
 @click.command()
 @click.option("--rows", "sizes", type=click.IntRange(1), multiple=True, default=(1_000_000, 10_000_000))
 @click.option("--groups", type=click.IntRange(1), default=1)
@@ -48,20 +63,15 @@ def main(sizes: tuple[int, ...], groups: int, replicas: int, has_times: bool) ->
             command = [sys.executable, "-m", "cli", "import", "history", f"--to={folder}/data", "--ledger=EUR:2"]
             command += [f"--{kind}={folder}/{kind}.csv" for kind in ("accounts", "transfers", "balances")]
             command += [f"--groups={groups}", f"--replicas={replicas}"]
-            started_s, output_to_stderr = time.monotonic(), [(os.POSIX_SPAWN_DUP2, 2, 1)]
-            _, status, usage = os.wait4(
-                os.posix_spawn(command[0], command, os.environ, file_actions=output_to_stderr), 0
-            )
-            elapsed_s = time.monotonic() - started_s
-            if status:
-                raise click.ClickException(f"the import of {rows} rows failed: see its output above")
+            elapsed_s, usage, heap_kib = measure(command)
             replica_bytes, work_bytes = (
                 sum(file.stat().st_size for file in folder.glob(f"data/{part}/**/*"))
                 for part in ("group-*/a", ".import")
             )
             click.echo(
                 f"{rows} rows, {groups} groups: {elapsed_s:.1f} s, {usage.ru_utime + usage.ru_stime:.1f} CPU s, "
-                f"{usage.ru_maxrss * 1024 // 10**6} MB of memory; bytes per row: {replica_bytes // rows} in one copy "
+                f"{heap_kib * 1024 // 10**6} MB of memory, {usage.ru_maxrss * 1024 // 10**6} MB with mapped files; "
+                f"bytes per row: {replica_bytes // rows} in one copy "
                 f"of the data, {work_bytes // rows} in working files"
             )
 

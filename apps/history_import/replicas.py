@@ -1,5 +1,6 @@
 """Writes a checked batch to the data folders of one group. Every step can be repeated after a crash."""
 
+import gc
 import shutil
 import time
 from collections.abc import Iterator, Sequence
@@ -15,18 +16,19 @@ from engine.core.formats.records import as_words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
 from engine.progress import Advance
-from engine.storage.archive.rebuild import rebuild_store
-from engine.storage.environment import DATA_FILE
+from engine.storage.environment import DATA_FILE, address_space_bytes_max
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import DataFolder
 from engine.storage.imported_blocks import ImportedJournal
 from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.journal import JournalHead
-from engine.storage.recovery import open_state_machine
+from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits, open_state_machine
 from engine.storage.store import Store
 from engine.storage.views.views import Views
 
 INDEX_POLL_S: Final = 1.0
+SPANS_PER_TRANSACTION: Final = 16
+"""Transactions are small, because unsaved texts need several times their size in memory."""
 
 
 class GroupWriter:
@@ -48,6 +50,7 @@ class GroupWriter:
                 self._append(folder)
             return head
         self._build_views(folders[0], head)
+        gc.collect()
         with report_progress(f"Copying group {self._group}", len(folders) - 1, "replicas") as advance:
             for folder in folders[1:]:
                 _copy_environment(folders[0].store, folder.store)
@@ -56,11 +59,12 @@ class GroupWriter:
         return head
 
     def _append(self, folder: DataFolder) -> JournalHead:
-        with Store(folder.store) as store:
-            stored = store.head()
         journal, row_count = ImportedJournal(self._group, self._settings, self._start), self._summary.row_count
-        with report_progress(f"Writing group {self._group}", row_count + self._summary.merged_rows, "rows") as advance:
-            blocks = self._encode_blocks(journal, advance)
+        with (
+            Store(folder.store, map_bytes_max=_choose_limits().map_bytes_max) as store,
+            report_progress(f"Writing group {self._group}", row_count + self._summary.merged_rows, "rows") as advance,
+        ):
+            blocks, stored = self._encode_blocks(journal, advance), store.head()
             for _ in islice(blocks, max(0, stored.log_index - self._start.log_index)):
                 pass  # An interrupted run has stored this block.
             require(
@@ -68,7 +72,14 @@ class GroupWriter:
                 ExitCode.DATA_DAMAGED,
                 f"{folder.path} does not hold the history that was imported: import all files again into a new folder",
             )
-            rebuild_store(folder, self._group, join_blocks(blocks))
+            spans = join_blocks(blocks)
+            while batch := list(islice(spans, SPANS_PER_TRANSACTION)):
+                store.append_spans(batch)
+                store.resident.release_pages()
+        row_count = journal.head.next_position - self._start.next_position
+        with report_progress(f"Replaying group {self._group}", row_count, "rows") as advance:
+            open_state_machine(folder, self._group, _choose_limits(), advance=advance)[0].close()
+        gc.collect()  # The state machine's arrays are in reference cycles.
         return journal.head
 
     def _encode_blocks(self, journal: ImportedJournal, advance: Advance) -> Iterator[bytes]:
@@ -84,10 +95,13 @@ class GroupWriter:
     def _build_views(self, folder: DataFolder, head: JournalHead) -> None:
         """Index the journal now, because statements would otherwise wait for that after the cutover."""
         with (
-            closing(open_state_machine(folder, self._group)[0]) as machine,
+            closing(open_state_machine(folder, self._group, _choose_limits())[0]) as machine,
             report_progress(f"Indexing group {self._group}", head.next_position, "rows") as advance,
         ):
-            views, position = Views(folder.views, machine.store, machine.ledger_state), 0
+            views, position = (
+                Views(folder.views, machine.store, machine.ledger_state, map_bytes_max=machine.store.map_bytes_max),
+                0,
+            )
             views.start()
             try:
                 while not views.wait(head.log_index, time.monotonic() + INDEX_POLL_S):
@@ -96,6 +110,12 @@ class GroupWriter:
                     advance(position - previous_position)
             finally:
                 views.stop()
+
+
+def _choose_limits() -> StoreLimits:
+    """Return limits under which the store and the views both fit into any limit of the address space."""
+    limit = address_space_bytes_max()
+    return DEFAULT_LIMITS if limit is None else StoreLimits(map_bytes_max=min(DEFAULT_LIMITS.map_bytes_max, limit // 3))
 
 
 def _copy_environment(source: Path, target: Path) -> None:

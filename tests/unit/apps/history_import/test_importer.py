@@ -23,7 +23,6 @@ from engine.config import load_config
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped
-from engine.storage.archive import rebuild
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
 from postingengine import id_of_name
@@ -154,7 +153,11 @@ def test_refused_further_run_leaves_the_cluster_unchanged(tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("late_account", ["", "late,1999-01-01,\n"], ids=["appended", "written again"])
+@pytest.mark.parametrize(
+    "late_account",
+    ["", pytest.param("late,1999-01-01,\n", marks=pytest.mark.extra_seed)],
+    ids=["appended", "written again"],
+)
 def test_run_that_stops_after_any_write_resumes_to_the_same_journals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, late_account: str
 ) -> None:
@@ -172,7 +175,7 @@ def test_run_that_stops_after_any_write_resumes_to_the_same_journals(
     def run(name: str, count: int) -> None:
         import_books(tmp_path / name, 2, accounts=ACCOUNTS + late_account, transfers=format_payments(PAYMENTS[:count]))
 
-    monkeypatch.setattr(rebuild, "TRANSACTION_BYTES", 1)
+    monkeypatch.setattr(replicas, "SPANS_PER_TRANSACTION", 1)
     monkeypatch.setattr(replicas, "join_blocks", partial(replicas.join_blocks, bytes_max=10_000))
     for owner, name in ((importer, "write_durably"), (importer, "create_logs"), (Store, "append_spans")):
         monkeypatch.setattr(owner, name, interrupt_after(getattr(owner, name)))
