@@ -66,7 +66,7 @@ def main(sizes: tuple[int, ...], groups: int, replicas: int, has_times: bool) ->
             elapsed_s, usage, heap_kib = measure(command)
             replica_bytes, work_bytes = (
                 sum(file.stat().st_size for file in folder.glob(f"data/{part}/**/*"))
-                for part in ("group-*/a", ".import")
+                for part in ("group-*/a/[sv]*", ".import")
             )
             click.echo(
                 f"{rows} rows, {groups} groups: {elapsed_s:.1f} s, {usage.ru_utime + usage.ru_stime:.1f} CPU s, "
