@@ -37,9 +37,9 @@ def _files_option(name: str, contents: str) -> Callable[[Command], Command]:
     )
 
 
-def _parse_zone(_: click.Context, __: click.Parameter, name: str) -> ZoneInfo:
+def _parse_zone(_: click.Context, __: click.Parameter, name: str | None) -> ZoneInfo | None:
     try:
-        return ZoneInfo(name)
+        return None if name is None else ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError) as error:
         raise click.BadParameter(f"{name!r} is not a time zone: pass a name such as Europe/Berlin") from error
 
@@ -67,7 +67,9 @@ def _report(message: str) -> None:
 @_files_option("--holds", "open reservations, with the columns of transfers and optionally expires_at")
 @_files_option("--balances", "the old system's final balances, which must match: account and balance")
 @click.option("--mapping", type=click.Path(dir_okay=False, path_type=Path), help="TOML file that maps other columns.")
-@click.option("--zone", default="UTC", callback=_parse_zone, show_default=True, help="Zone of times without an offset.")
+@click.option(
+    "--zone", callback=_parse_zone, help="Zone of times without an offset.  [default: as in the previous run, or UTC]"
+)
 @click.option(
     "--dates", callback=_check_dates, help="Format of ambiguous dates: dmy, mdy, or a pattern such as %y%m%d."
 )

@@ -2,8 +2,9 @@
 
 import re
 from contextlib import suppress
-from datetime import UTC, datetime, time, timedelta, tzinfo
+from datetime import UTC, datetime, time, timedelta
 from typing import Final, NamedTuple
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import numpy.typing as npt
@@ -40,8 +41,8 @@ class FileFormats(NamedTuple):
     decimal: str | None = None
     dates: str | None = None
     """The order `dmy` or `mdy`, or a pattern for `datetime.strptime`."""
-    zone: tzinfo = UTC
-    """The zone of dates, and of times without an offset."""
+    zone: ZoneInfo | None = None
+    """The zone of dates, and of times without an offset. None means the previous run's zone, or UTC."""
 
 
 def parse_identity(text: str, field: str) -> tuple[bytes, str]:
@@ -103,15 +104,26 @@ class TimeColumn:
 
     def __init__(self, table: Table, field: str, formats: FileFormats, date_offset_ns: int = 0) -> None:
         """Parse `field`. `date_offset_ns` is added to a date without a time."""
-        self._table, self._field, self._zone, self._dates = table, field, formats.zone, formats.dates
-        self._date_offset_ns = date_offset_ns
+        self._table, self._field, self._zone, self._dates = table, field, formats.zone or UTC, formats.dates
+        self._date_offset_ns, self._last_ns = date_offset_ns, 0
 
     def parse(self, cells: Column) -> npt.NDArray[np.int64]:
         """Return the times, with 0 for an empty cell. Raises `MatchingError` if the order of dates is ambiguous."""
         times = {cell: self._parse(cell) if cell else 0 for cell in set(cells)}
         return np.fromiter(map(times.__getitem__, cells), np.int64, len(cells))
 
-    def _parse(self, text: str) -> int:
+    def parse_ascending(self, cells: Column) -> npt.NDArray[np.int64]:
+        """Parse the file's next times, and use their order to place the local times of an hour that occurs twice."""
+        times = self.parse(cells)
+        if (np.diff(times, prepend=self._last_ns) < 0).any():
+            for index, time_ns in enumerate(times.tolist()):
+                if 0 < time_ns < self._last_ns <= (second_ns := self._parse(cells[index], fold=1)):
+                    times[index] = second_ns
+                self._last_ns = times.item(index)
+        self._last_ns = times.item(-1)
+        return times
+
+    def _parse(self, text: str, fold: int = 0) -> int:
         try:
             parsed = datetime.fromisoformat(text) if text[4:8:3] == "--" else None
         except ValueError:
@@ -119,7 +131,7 @@ class TimeColumn:
         parsed = parsed or self._parse_local_format(text)
         if parsed.year not in _YEARS:
             raise ValueError(f"{self._field} {text!r} is not within the years {_YEARS[0]} to {_YEARS[-1]}: correct it")
-        time_of_day = parsed.time()
+        time_of_day = parsed.time().replace(fold=1) if fold else parsed.time()
         time_ns = (datetime.combine(parsed, time_of_day, parsed.tzinfo or self._zone) - _EPOCH) // _MICROSECOND * 1000
         return time_ns + self._date_offset_ns if ":" not in text and time_of_day == time.min else time_ns
 

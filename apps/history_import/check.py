@@ -5,6 +5,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import compress, islice
 from operator import itemgetter
 from pathlib import Path
@@ -214,7 +215,9 @@ class BatchCheck:
         with self._report_malformed(path), report_progress(f"Reading {kind}", None, "rows") as advance:
             table, encoder = self._open(path, kind)
             encode, previous_ns = encoder.encode_accounts if is_account else encoder.encode_transfers, 0
-            for lines, encoded in self._parse_chunks(path, table.read_chunks(), encode):
+            for lines, encoded in self._parse_chunks(
+                path, table.read_chunks(partial(self._problems.add, str(path))), encode
+            ):
                 times = encoded.rows[:, TIMESTAMP].astype(np.int64)
                 for index in np.flatnonzero(np.diff(times, prepend=previous_ns) < 0).tolist() if must_ascend else ():
                     message = "the row is booked before the previous row: put the oldest row first, or pass --sort"
@@ -261,7 +264,8 @@ class BatchCheck:
     def _report_conflict(self, number: int, previous_number: int) -> None:
         self._problems.add(
             self._locate(number),
-            "an earlier run imported this id with other fields: restore them, or import everything into a new folder"
+            "an earlier run imported this id with other fields: use the same cells, --mapping, --dates and --zone, "
+            "or import everything into a new folder"
             if previous_number == EARLIER_RUN
             else f"the id is also used by {self._locate(previous_number)}: give each row its own id",
         )
@@ -295,7 +299,9 @@ class BatchCheck:
     def _compare_balances(self, path: Path) -> None:
         with self._report_malformed(path):
             table, encoder = self._open(path, FileKind.BALANCES)
-            for lines, (accounts, balances) in self._parse_chunks(path, table.read_chunks(), encoder.read_amounts):
+            for lines, (accounts, balances) in self._parse_chunks(
+                path, table.read_chunks(partial(self._problems.add, str(path))), encoder.read_amounts
+            ):
                 self._summary.compared_balances += len(lines)
                 for line, account_id, expected in zip(lines, accounts["id"].tolist(), balances, strict=True):
                     if (actual := self._rehearsal.read_balance(account_id)) != expected:

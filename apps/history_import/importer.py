@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
+from zoneinfo import ZoneInfo
 
 import msgspec
 from blake3 import blake3
@@ -42,7 +43,9 @@ from engine.storage.journal.journal import JournalHead
 
 WORK_FOLDER: Final = ".import"
 STATE_FILE: Final = "state.json"
-PLACEHOLDER: Final = b"the_import_is_unfinished_so_run_it_again: true\n"
+PLACEHOLDER: Final = (
+    b"# Run `posting-engine import history` again, which restores this file.\nunfinished_import: true\n"
+)
 
 
 class _State(msgspec.Struct, forbid_unknown_fields=True):
@@ -60,6 +63,7 @@ class _State(msgspec.Struct, forbid_unknown_fields=True):
     """Whether the stores hold batches that the pending batch replaces."""
     heads: dict[int, JournalHead] = {}
     """The end of each group's journal, without the pending batch."""
+    zone: str = "UTC"
     input_digest: str = ""
     logs_digest: str = ""
     """A hash of the replicas' empty logs. A write can be acknowledged while it is only in a log."""
@@ -132,6 +136,8 @@ class HistoryImport:
         """Finish an interrupted run, and then check and import `files`. Raises `BadRows`."""
         state = self._state
         self._require_unstarted()
+        zone = files.formats.zone or ZoneInfo(state.zone)
+        files = files._replace(formats=files.formats._replace(zone=zone))
         digest = _hash_files([path for paths in files.paths.values() for path in paths], _describe_options(files))
         if state.batches and (state.is_pending or not self._can_start()) and not is_dry_run:
             self._report("Continuing the interrupted import.")
@@ -152,6 +158,7 @@ class HistoryImport:
                     sync_parent(path)
                 self._require_unstarted()
                 state.batches.append(summary)
+                state.zone = zone.key
                 state.is_pending, state.must_clear, state.input_digest = True, bool(summary.merged_rows), digest
                 self._save_state()
                 self._write_last_batch()

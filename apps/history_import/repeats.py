@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 from xxhash import xxh3_64_intdigest
 
+from apps.history_import.problems import PROBLEMS_MAX
 from apps.history_import.spool import BatchFiles, Partitions, read_sections, write_sections
 from engine.core.formats.records import RECORD_BYTES, Words, as_records
 
@@ -40,7 +41,7 @@ class RepeatFinder:
         `report_conflict` receives the numbers of a row and of the previous row with its id, unless an earlier run
         imported the same row.
         """
-        is_new = np.zeros(self._count, np.bool_)
+        is_new, conflicts = np.zeros(self._count, np.bool_), list[tuple[int, int]]()
 
         def compare_partitions() -> Iterator[bytes]:
             earlier_ids = [read_sections(batch.ids) for batch in self._earlier_batches]
@@ -53,8 +54,10 @@ class RepeatFinder:
                 repeats = np.flatnonzero(entries["key"][1:] == entries["key"][:-1]) + 1
                 later, previous = entries[repeats], entries[repeats - 1]
                 is_conflict = (previous["number"] != EARLIER_RUN) | (previous["digest"] != later["digest"])
-                for index in np.flatnonzero(is_conflict):
-                    report_conflict(int(later["number"][index]), int(previous["number"][index]))
+                pairs = zip(
+                    later["number"][is_conflict].tolist(), previous["number"][is_conflict].tolist(), strict=True
+                )
+                conflicts[:] = sorted([*conflicts, *pairs])[:PROBLEMS_MAX]
                 entries = np.delete(entries, repeats)
                 entries = entries[entries["number"] != EARLIER_RUN]
                 is_new[entries["number"]] = True
@@ -62,4 +65,6 @@ class RepeatFinder:
                 yield entries.tobytes()
 
         write_sections(self._batch.ids, compare_partitions())
+        for conflict in conflicts:
+            report_conflict(*conflict)
         return is_new

@@ -164,10 +164,9 @@ class RowEncoder:
         return np.where(is_debit, accounts, others), np.where(is_debit, others, accounts), list(map(abs, amounts))
 
     def _encode_shared_fields(self, chunk: Chunk, ids: bytes, amounts: Sequence[int], time_field: str) -> EncodedRows:
-        rows, times_ns = (
-            np.zeros((len(amounts), RECORD_WORDS), np.uint64),
-            self._times[time_field].parse(chunk.read(time_field)),
-        )
+        column, rows = self._times[time_field], np.zeros((len(amounts), RECORD_WORDS), np.uint64)
+        parse = column.parse_ascending if chunk.layout.kind is FileKind.TRANSFERS else column.parse
+        times_ns = parse(chunk.read(time_field))
         if times_ns.max() > self._now_ns:
             raise ValueError(
                 f"{chunk.read(time_field)[0]!r} is in the future: correct it, or pass --zone or a pattern as --dates"

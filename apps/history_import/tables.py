@@ -1,6 +1,7 @@
 """Reads a CSV or Parquet file of any size as columns of text, with bounded memory."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from decimal import Decimal
 from itertools import compress, islice
 from pathlib import Path
@@ -89,9 +90,9 @@ class Table:
         """Return whether a field comes from a numeric Parquet column, whose text always has a decimal point."""
         return field in self.layout.sources and not self._number_titles.isdisjoint(self.layout.sources[field].titles)
 
-    def read_chunks(self) -> Iterator[Chunk]:
-        """Yield all rows that are not blank and that the mapping does not skip."""
-        for chunk in self._read_parquet() if self._is_parquet else self._read_csv():
+    def read_chunks(self, report: Callable[[str], None]) -> Iterator[Chunk]:
+        """Yield all rows except blank and skipped rows. `report` receives a message per row with too many cells."""
+        for chunk in self._read_parquet() if self._is_parquet else self._read_csv(report):
             kept = chunk
             if not any(map(all, chunk.columns.values())):
                 kept = kept.select(list(map(any, zip(*chunk.columns.values(), strict=True))))
@@ -102,7 +103,7 @@ class Table:
 
     def read_column(self, field: str) -> Iterator[tuple[int, str]]:
         """Yield the line number and one field of each row."""
-        for chunk in self.read_chunks():
+        for chunk in self.read_chunks(lambda _: None):
             yield from zip(chunk.lines, chunk.read(field), strict=True)
 
     def _open_csv(self, layout: Layout, encoding: str | None) -> list[str]:
@@ -121,17 +122,18 @@ class Table:
         sources = self.layout.sources
         return next((title for field in fields if field in sources for title in sources[field].titles), None)
 
-    def _read_csv(self) -> Iterator[Chunk]:
+    def _read_csv(self, report: Callable[[str], None]) -> Iterator[Chunk]:
         titles, amount_title = self._all_titles, self._find_title("amount", "balance", "overdraft")
         if self._header.separator == "," and amount_title and amount_title != titles[-1]:
             is_text_next = titles[titles.index(amount_title) + 1] == self._find_title("description")
             detector = SplitAmountDetector(titles, amount_title, has_numbers=not is_text_next)
-            for row in islice(read_data_rows(self._text, self._header, titles), SPLIT_AMOUNT_SAMPLE_ROWS):
-                detector.observe(row)
+            with suppress(MatchingError):  # The pass below reports malformed rows.
+                for row in islice(read_data_rows(self._text, self._header, titles), SPLIT_AMOUNT_SAMPLE_ROWS):
+                    detector.observe(row)
             detector.require_no_split_amount()
         date_title = self._find_title("booked_at", "opened_at")
         date_index = titles.index(date_title) if date_title else None
-        for lines, rows in read_row_chunks(self._text, self._header, date_index, CHUNK_ROWS):
+        for lines, rows in read_row_chunks(self._text, self._header, date_index, CHUNK_ROWS, report):
             columns = dict(zip(titles, zip(*rows, strict=True), strict=True))
             yield Chunk(lines, {title: list(map(str.strip, columns[title])) for title in self._titles}, self.layout)
 

@@ -131,12 +131,13 @@ def read_data_rows(
 
 
 def read_row_chunks(
-    text: FileText, header: HeaderRow, date_index: int | None, rows_max: int
+    text: FileText, header: HeaderRow, date_index: int | None, rows_max: int, report: Callable[[str], None]
 ) -> Iterator[tuple[Sequence[int], Sequence[list[str]]]]:
     """Yield the rows below the header in chunks, as line numbers and untrimmed cells. Raise `MatchingError`.
 
     This is `read_data_rows` for very large files: it examines single rows only in a chunk with an irregular row. Each
-    row has one cell per title, and may be blank.
+    row has one cell per title, and may be blank. A row with too many cells is passed to `report` as a message, and
+    becomes blank.
     """
     numbered_rows, width = islice(_read_file_rows(text, header), header.number + 1, None), len(header.cells)
     width_max = max(map(len, (header.cells, *header.sample_rows[:1])))
@@ -146,9 +147,10 @@ def read_row_chunks(
         is_regular = lines[-1] - last_line == len(rows) and set(map(len, rows)) == {width}
         last_line, last_width = lines[-1], len(rows[-1])
         for line_number, cells in () if is_regular else chunk:
+            if any(cells if len(cells) > width_max else cells[width:]):
+                report(_EXTRA_CELLS_MESSAGE.format(line_number))
+                cells.clear()
             _require_one_row(line_number, cells, header, width, date_index)
-            if len(cells) > width_max and any(cells):
-                raise MatchingError(_EXTRA_CELLS_MESSAGE.format(line_number))
             cells[width:] = [""] * (width - len(cells))
         yield lines, rows
     if last_width < width and get_last_character(text) not in ("\n", "\r"):

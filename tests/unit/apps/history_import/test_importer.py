@@ -208,3 +208,17 @@ def test_truncated_working_file_is_detected(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes().partition(b"first")[0] + b"first")
     with pytest.raises(EngineStopped, match="damaged"):
         list(read_sections(path))
+
+
+def test_further_run_keeps_the_zone_and_orders_the_repeated_hour(tmp_path: Path) -> None:
+    import_books(tmp_path / "data", formats=FileFormats(zone=ZoneInfo("Europe/Berlin")), accounts=ACCOUNTS)
+    rows = (f"{minute},27.10.2024 02:{minute},bank,customer:0,1\n" for minute in (50, 10, 55))
+    import_books(tmp_path / "data", transfers=HEADER + "".join(rows))
+    assert [post.timestamp // 10**9 % 86_400 // 60 for post in read_posts(tmp_path / "data")] == [50, 70, 115]
+
+
+def test_row_with_an_extra_cell_does_not_hide_other_bad_rows(tmp_path: Path) -> None:
+    rows = "id,date,amount,debit,credit\n1,1994-01-13,1,bank,customer:0,x\n2,1994-01-13,1,bank,nobody\n"
+    with pytest.raises(BadRows) as raised:
+        import_books(tmp_path / "data", accounts=ACCOUNTS, transfers=rows)
+    assert re.findall(r"line \d", "".join(raised.value.problems)) == ["line 2", "line 3"]
