@@ -16,7 +16,7 @@ command. It is applied to the in-memory `LedgerState` (`ledger_state`) in these 
 Invariant: debits equal credits in each ledger after every log record (I1), and an id keeps its first outcome (I4).
 
 After a crash, storage restores the ledger state from a checkpoint and replays the journal rows after it without
-validating them again (`apply_batch.replay_rows`). Log records that had not reached the journal are applied again, with
+validating them again (`engine.core.apply.replay`). Log records that had not reached the journal are applied again, with
 the same results.
 
 Example: account A has 100 and cannot be overdrawn. A batch holds t1 (A pays 70 to B), t2 (A pays 50 to B) and a retry
