@@ -97,7 +97,7 @@ class Journal:
 
         Any thread may call this.
         """
-        self._saved.page_checksums.reset_verified_pages()
+        self._saved.reset_verified_pages()
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock], *, uses_packs: bool = False) -> None:
         """Append blocks in order, within the caller's transaction.

@@ -352,6 +352,11 @@ class SavedBlocks:
             message = f"the journal block at position {header.first_position} is damaged ({error})"
             raise self._build_damaged_error(message) from error
 
+    def reset_verified_pages(self) -> None:
+        """Forget the verified pages and copies, so that later reads notice new damage. Any thread may call this."""
+        self.page_checksums.reset_verified_pages()
+        self._pack_cache = PackCache()
+
     # Reads of single rows.
 
     def read_rows(self, cursor: lmdb.Cursor, positions: Indexes, targets: Indexes, output: RowBuffers) -> None:
@@ -406,7 +411,7 @@ class SavedBlocks:
             raise self.build_missing_row_error(failed_position)
 
     def _locate(self, cursor: lmdb.Cursor, position: int) -> BlockRun | _LocatedValue:
-        """Return the verified pack or cold block that holds `position`, or else its unverified value."""
+        """Return the verified pack, small block or cold block that holds `position`, or else its unverified value."""
         has_next = cursor.set_range(KEY.pack(position + 1, 0))
         end_position = KEY.unpack(cursor.key())[0] if has_next else POSITION_INFINITY
         if not (cursor.prev() if has_next else cursor.last()):
@@ -415,7 +420,16 @@ class SavedBlocks:
             layout, data = self._cold.locate_block(position)
             return BlockRun(data, layout.first_position, layout.end_position)
         value = self._map_value(cursor)
-        return self._unpack(value) if is_pack(value.data) else _LocatedValue(value, end_position)
+        if is_pack(value.data):
+            return self._unpack(value)
+        if len(value.data) > HASHED_BYTES_MAX or is_compact(value.data):
+            return _LocatedValue(value, end_position)
+        # Keep a verified copy, because a block without page checksums would be hashed again for every row.
+        data = memoryview(bytes(value.data))
+        self.verify_hash(data)
+        layout = read_block_layout(data)
+        self._pack_cache.add(run := BlockRun(data, layout.first_position, layout.end_position))
+        return run
 
     def _load_pack(self, value: MappedValue) -> BlockRun:
         """Return the content of a pack, from the cache if possible."""
