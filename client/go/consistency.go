@@ -1,6 +1,8 @@
 package postingengine
 
-import pb "postingengine/v1"
+import (
+	pb "postingengine/v1"
+)
 
 // Consistency says how up to date a read must be.
 type Consistency uint8
