@@ -626,6 +626,8 @@ def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> Clu
 
     Raises `EngineStopped`.
     """
+    if b"unfinished_import: true" in data.splitlines():
+        raise _config_error(f"{name} belongs to an unfinished import: run `posting-engine import history` again")
     try:
         pitfall = next(find_yaml_pitfalls(data), None)
         if pitfall is not None:

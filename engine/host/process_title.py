@@ -1,7 +1,7 @@
 """Names the engine's forked processes in the process list.
 
 On macOS the titles stay as they are, because `setproctitle` calls system frameworks there that can kill the child of a
-`fork` (py-setproctitle issue 165). The engine reads titles only from /proc, which macOS does not have.
+`fork`. The engine reads titles only from /proc, which macOS does not have.
 """
 
 import sys

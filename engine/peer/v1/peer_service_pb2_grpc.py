@@ -192,7 +192,7 @@ class PeerServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ReadSnapshot(self, request, context):
-        """Reads a piece of a snapshot from which a new group can start, instead of copying this group's cold history.
+        """Reads a piece of a snapshot from which a new group can start, instead of replaying this group's history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
