@@ -152,7 +152,7 @@ def _explain(error: msgspec.ValidationError, input_type: type[msgspec.Struct]) -
     if path.endswith(_AMOUNT_FIELD_ENDINGS) and message.endswith(("got `int`", "got `float`")):
         return invalid_field(path, 'must be a string such as "12.50", because JSON parsers round numbers')
     if path.endswith("_block") and message.endswith("length >= 1"):
-        return invalid_field(path, "must not be empty: give a reason, or name the block in an update's `remove`")
+        message = "give a reason, or lift the block with an update's `remove`"
     if message.startswith(_CHOICE_ERROR):
         choices = _find_choices(inspect.type_info(input_type), re.findall(r"[a-z_]+", path))
         value = message.removeprefix(_CHOICE_ERROR)[:QUOTED_CHARACTERS_MAX]

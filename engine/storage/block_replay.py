@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from engine.core.account_amounts import has_amounts, write_tagged_amounts
+from engine.core.account_metadata import SetAccountMetadata
 from engine.core.apply.batch import advance_position, apply_change, apply_settings
 from engine.core.apply.replay import enter_limit_day, replay_rows, replay_steps
 from engine.core.formats.log_record import (
@@ -20,7 +21,7 @@ from engine.core.formats.log_record import (
 from engine.core.formats.tagged_settings import decode_settings_payload, decode_tagged_settings
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import decode_settings
-from engine.core.settings_change import DeleteCursor, SaveCursor, SetAccountMetadata, apply_cursor_change, decode_change
+from engine.core.settings_change import DeleteCursor, SaveCursor, apply_cursor_change, decode_change
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.span_sections import build_malformed_error, decode_span_steps, find_payloads, read_span_origins
 

@@ -25,7 +25,7 @@ _ORIGIN_BYTES: Final = 16
 
 def find_payloads(span: BlockSpan, kind: RecordKind) -> Indexes:
     """Return the indexes of the blocks of one kind that have a payload."""
-    return ((span.kinds == int(kind)) & (span.extra_sizes != 0)).nonzero()[0]
+    return np.flatnonzero((span.kinds == int(kind)) & (span.extra_sizes != 0))
 
 
 def find_blocks(span: BlockSpan, row_indexes: Indexes) -> Indexes:

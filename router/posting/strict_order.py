@@ -47,7 +47,7 @@ _UNFINISHED: Final = unavailable(
 async def post_in_strict_order(context: BatchContext, results: BatchResults, post: PostRows) -> None:
     """Give each transfer an outcome, a fault or a stale mark. `post` must update `results`."""
     is_unsent = np.ones(len(context.transfers), np.bool_)
-    stages, known_rows = _list_stages(context, np.flatnonzero(is_unsent)), None
+    stages, known_rows = _list_stages(context, np.flatnonzero(is_unsent)), np.empty(0, np.int64)
     if len(stages) > STAGES_WITHOUT_LOOKUP_MAX and len(known_rows := await _find_logged_rows(context)):
         stages = [known_rows, *_list_stages(context, np.delete(np.flatnonzero(is_unsent), known_rows))]
     for rows in stages:

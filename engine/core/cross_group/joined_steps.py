@@ -119,7 +119,7 @@ class _PayloadSections:
     def _join_indexes(self, row_indexes: npt.NDArray[np.uint32], counts: Indexes) -> Indexes:
         """Convert row indexes, of which payload i has `counts[i]`, to indexes into the joined rows."""
         _require((row_indexes < self._row_counts.repeat(counts)).all())
-        return self._first_rows.repeat(counts) + row_indexes
+        return np.asarray(self._first_rows.repeat(counts) + row_indexes, np.int64)
 
 
 def _require(condition: bool | np.bool_) -> None:

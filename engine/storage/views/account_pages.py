@@ -110,7 +110,7 @@ class AccountRows(NamedTuple):
     def copy_stored(self, part: slice) -> RowBuffers:
         """Return a copy of some rows with their details, so that a lookup need not read the journal again."""
         indexes = self.stored_indexes[part]
-        return RowBuffers(*[column.take(indexes, 0) for column in self.stored])
+        return RowBuffers._make([column.take(indexes, 0) for column in self.stored])
 
     def select(self, is_kept: Mask) -> "AccountRows":
         """Return the rows that a mask keeps."""
