@@ -1,7 +1,9 @@
 package postingengine
 
 import (
+	"bytes"
 	"encoding/json"
+	"fmt"
 	"math/big"
 	"strings"
 )
@@ -19,15 +21,25 @@ func (amount *Money) UnmarshalText(text []byte) error {
 
 // UnmarshalJSON reads a transfer that json.Marshal wrote. A Money comes back as the equal Decimal.
 //
-// Give a Transfer a field name in your own structs. A struct that embeds it inherits this method, which would skip the
-// struct's other fields.
+// Give a Transfer a field name in your own structs. A struct that embeds it inherits this method, which cannot fill
+// the struct's other fields. Unknown fields are therefore an error, so that they are not lost unnoticed.
 func (t *Transfer) UnmarshalJSON(text []byte) error {
+	decoder := json.NewDecoder(bytes.NewReader(text))
+	decoder.DisallowUnknownFields()
+	err := t.decode(decoder)
+	if err != nil && strings.HasPrefix(err.Error(), "json: unknown field") {
+		return fmt.Errorf("%w in a Transfer: if your struct embeds Transfer, give that field a name", err)
+	}
+	return err
+}
+
+func (t *Transfer) decode(decoder *json.Decoder) error {
 	type plainTransfer Transfer
 	fields := struct {
 		*plainTransfer
 		Amount json.RawMessage
 	}{plainTransfer: (*plainTransfer)(t)}
-	if err := json.Unmarshal(text, &fields); err != nil || fields.Amount == nil {
+	if err := decoder.Decode(&fields); err != nil || fields.Amount == nil {
 		return err
 	}
 	var decimal Decimal
@@ -58,7 +70,7 @@ func (t *StoredTransfer) UnmarshalJSON(text []byte) error {
 	if err := json.Unmarshal(text, &fields); err != nil {
 		return err
 	}
-	err := t.Transfer.UnmarshalJSON(text)
+	err := t.Transfer.decode(json.NewDecoder(bytes.NewReader(text)))
 	if decimal, isDecimal := t.Amount.(Decimal); isDecimal && err == nil {
 		var money Money
 		err = money.UnmarshalText([]byte(decimal))

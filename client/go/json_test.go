@@ -33,6 +33,16 @@ func TestATransferSurvivesJSONWithEveryFormOfAmount(t *testing.T) {
 	}
 }
 
+func TestAStructThatEmbedsATransferDoesNotLoseItsFieldsUnnoticed(t *testing.T) {
+	var row struct {
+		Transfer
+		Attempts int
+	}
+	if json.Unmarshal([]byte(`{"Ledger": "EUR", "Attempts": 3}`), &row) == nil {
+		t.Errorf("got %d attempts and no error", row.Attempts)
+	}
+}
+
 func TestMoneyAndStoredTransfersSurviveJSON(t *testing.T) {
 	for _, money := range []Money{{big.NewInt(-5), 3}, {big.NewInt(1200), 2}, {allUnits, 0}} {
 		stored := roundTrip(t, StoredTransfer{Transfer: Transfer{Amount: money}, Moved: money})
