@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import aclosing
@@ -10,12 +11,12 @@ import pytest
 
 from engine.rpc.process.new_groups import RELOAD_SIGNAL
 from postingengine import Account, AsyncClient, EventKind, Outcome, id_of_name
-from tests.support.processes.cluster import Cluster, run
+from tests.support.processes.cluster import ASK_EVERY_S, Cluster, run
 from tests.support.processes.load import WAIT_S_MAX
 
 pytestmark = pytest.mark.long
 
-CLUSTER = {"replicas": 1, "groups": 2}
+CLUSTER = {"replicas": 3, "groups": 2}
 ACCOUNTS = [id_of_name(f"customer:{number}").bytes for number in range(16)]
 ENTRIES_PER_CONNECTION = 25
 
@@ -42,6 +43,16 @@ class Consumer:
                         self.groups.add(event.group)
 
 
+def find_leader(cluster: Cluster, group: int) -> str:
+    deadline_s = time.monotonic() + WAIT_S_MAX
+    while time.monotonic() < deadline_s:
+        for name, replica in cluster.described().items():
+            if name in cluster.replicas_of(group) and replica["role"] == "leader":
+                return name
+        time.sleep(ASK_EVERY_S)
+    raise AssertionError(f"group {group} has no leader\n{cluster.outputs()}")
+
+
 async def test_consumer_of_entries_reproduces_every_balance(cluster: Cluster) -> None:
     consumer, stopping = Consumer(), asyncio.Event()
 
@@ -61,9 +72,10 @@ async def test_consumer_of_entries_reproduces_every_balance(cluster: Cluster) ->
             while not condition():
                 await asyncio.sleep(0.05)
 
-    async def kill_under_load(name: str) -> None:
+    async def kill_under_load(group: int) -> None:
         enough = len(consumer.applied) + 50
         await wait_until(lambda: len(consumer.applied) >= enough)
+        name = await asyncio.to_thread(find_leader, cluster, group)
         cluster.kill(name)
         cluster.start(name)
         await asyncio.to_thread(cluster.until_serving, name)
@@ -72,15 +84,15 @@ async def test_consumer_of_entries_reproduces_every_balance(cluster: Cluster) ->
         await client.create_accounts([Account(account, 1) for account in ACCOUNTS])
         consuming = tasks.create_task(consumer.run(client))
         payers = [tasks.create_task(pay(random.Random(seed))) for seed in range(4)]
-        await kill_under_load("1a")
+        await kill_under_load(1)
         (await asyncio.to_thread(run, "groups", "add", "--folder", str(cluster.folder))).check_returncode()
         cluster.read()
         for process in cluster.running.values():
             process.send_signal(RELOAD_SIGNAL)
-        cluster.start("2a")
+        cluster.start(*cluster.replicas_of(2))
         await wait_until(lambda: 2 in consumer.groups)
-        for name in ("a", "2a"):
-            await kill_under_load(name)
+        for group in (0, 2):
+            await kill_under_load(group)
         stopping.set()
         entry_count = sum(await asyncio.gather(*payers))
         await wait_until(lambda: len(consumer.applied) == entry_count)
