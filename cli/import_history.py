@@ -77,6 +77,7 @@ def _report(message: str) -> None:
 @click.option("--encoding", help="Encoding of CSV files that are not UTF-8, such as cp1252.")
 @click.option("--sort", is_flag=True, help="Sort the transfers by time. Rows with equal times keep their order.")
 @click.option("--dry-run", is_flag=True, help="Check the files, and import nothing.")
+@click.option("--unique-ids", is_flag=True, help="Set unique_ids, so that no group accepts a reused or imported id.")
 @ledger_option
 @groups_option
 @replicas_option
@@ -109,11 +110,14 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
         raise click.UsageError("there is nothing to import: pass --accounts FILE and --transfers FILE")
     formats = FileFormats._make(options[name] for name in FileFormats._fields)
     files = ImportFiles(paths, read_layouts(options["mapping"]), formats, sort)
-    shape = ClusterShape(options["groups"], options["replicas"], options["routers"], options["port"])
+    shape = ClusterShape(
+        options["groups"], options["replicas"], options["routers"], options["port"], unique_ids=options["unique_ids"]
+    )
     with open_import(folder, ledgers, shape, _report) as importer:
         _require_same("ledgers", "--ledger", ledgers == importer.ledgers)
         _require_same("groups", "--groups", shape.groups == len(importer.layout))
         _require_same("replicas", "--replicas", shape.replicas == len(importer.layout[0]))
+        _require_same("unique_ids", "--unique-ids", shape.unique_ids == importer.unique_ids)
         try:
             summary = importer.run(files, is_dry_run=dry_run)
         except BadRows as error:

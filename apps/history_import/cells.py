@@ -45,6 +45,19 @@ class FileFormats(NamedTuple):
     """The zone of dates, and of times without an offset. None means the previous run's zone, or UTC."""
 
 
+class FileOrder(NamedTuple):
+    """The facts that place a file's transfers in time, apart from their cells."""
+
+    is_ascending: bool
+    earlier_files_end_ns: int
+    """The latest time of the earlier runs, and of this run's earlier files of transfers."""
+
+
+def is_decimal_id(text: str) -> bool:
+    """Return whether an id is written as a decimal number. Exactly 32 digits are hexadecimal."""
+    return text.isascii() and text.isdecimal() and len(text) != 2 * ID_BYTES
+
+
 def parse_identity(text: str, field: str) -> tuple[bytes, str]:
     """Return the id in a cell, and the name that it derives from, if any. Text that is no id is taken as a name."""
     if _LITERAL_ID.fullmatch(text):
@@ -112,9 +125,14 @@ class TimeColumn:
         times = {cell: self._parse(cell) if cell else 0 for cell in set(cells)}
         return np.fromiter(map(times.__getitem__, cells), np.int64, len(cells))
 
-    def parse_ascending(self, cells: Column) -> npt.NDArray[np.int64]:
+    def parse_bookings(self, cells: Column, order: FileOrder) -> npt.NDArray[np.int64]:
         """Parse the file's next times, and use their order to place the local times of an hour that occurs twice."""
         times = self.parse(cells)
+        if not order.is_ascending:
+            self._require_unambiguous(cells, times, "put the oldest row first and omit --sort")
+            return times
+        if not self._last_ns and times[0] < order.earlier_files_end_ns:
+            self._require_unambiguous(cells[:1], times[:1], "let the file start before that hour")
         if (np.diff(times, prepend=self._last_ns) < 0).any():
             for index, time_ns in enumerate(times.tolist()):
                 if 0 < time_ns < self._last_ns <= (second_ns := self._parse(cells[index], fold=1)):
@@ -122,6 +140,17 @@ class TimeColumn:
                 self._last_ns = times.item(index)
         self._last_ns = times.item(-1)
         return times
+
+    def _require_unambiguous(self, cells: Column, times: npt.NDArray[np.int64], advice: str) -> None:
+        if self._zone.utcoffset(None) is not None:  # The zone's offset never changes.
+            return
+        for cell, time_ns in dict(zip(cells, times.tolist(), strict=True)).items():
+            is_date = time_ns % 10**9 == self._date_offset_ns and ":" not in cell
+            if cell and not is_date and self._parse(cell, fold=1) != time_ns:
+                raise ValueError(
+                    f"{self._field} {cell!r} is ambiguous, because the clocks of {self._zone} changed in that hour: "
+                    f"add its UTC offset, or {advice}"
+                )
 
     def _parse(self, text: str, fold: int = 0) -> int:
         try:

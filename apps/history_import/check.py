@@ -17,8 +17,9 @@ import numpy.typing as npt
 
 from apps.common.output import report_progress
 from apps.common.values import format_amount, format_timestamp
-from apps.history_import.cells import FileFormats
+from apps.history_import.cells import FileFormats, FileOrder
 from apps.history_import.mapping import FileKind, Layout
+from apps.history_import.originals import OriginalTable, list_reversed_ids
 from apps.history_import.problems import Problems, format_location
 from apps.history_import.rehearsal import Rehearsal
 from apps.history_import.repeats import EARLIER_RUN, RepeatFinder
@@ -94,7 +95,7 @@ class BatchCheck:
         *self._earlier_batches, self._batch = batches
         self._files, self._settings, self._report = files, settings, report
         self._problems, self._summary = Problems(), BatchSummary()
-        self._directory, self._rehearsal = AccountDirectory(settings), Rehearsal(settings)
+        self._directory, self._reversed_ids, self._latest_ns = AccountDirectory(settings), bytearray(), 0
         self._repeats, self._unsorted = (
             RepeatFinder(self._batch, self._earlier_batches),
             self._batch.folder / "unsorted",
@@ -110,13 +111,15 @@ class BatchCheck:
         """Write the new batch, given the summaries of the earlier batches. Raises `BadRows`."""
         previous, summary = summaries[-1] if summaries else BatchSummary(), self._summary
         first_batch = max((index for index, earlier in enumerate(summaries) if earlier.merged_rows), default=0)
-        self._repeat_batches(self._earlier_batches[first_batch:])
+        batches, self._latest_ns = self._earlier_batches[first_batch:], previous.latest_ns
+        self._scan_batches(batches)
         first_transfer = self._read_files(FileKind.ACCOUNTS)
-        self._problems.require_none()  # A missing account would make all of its transfers bad too.
+        self._problems.require_none("the transfers")  # A missing account would make all of its transfers bad too.
         first_hold = self._read_files(FileKind.TRANSFERS)
         self._read_files(FileKind.HOLDS)
         is_new, transfers = self._repeats.select_new_rows(self._report_conflict), slice(first_transfer, first_hold)
-        self._problems.require_none()
+        self._problems.require_none("the ledger rules and the balances")
+        rehearsal = Rehearsal(self._settings, OriginalTable(self._reversed_ids, self._batch.folder / "originals"))
         summary.accounts, summary.transfers, summary.holds = (
             int(part.sum()) for part in np.split(is_new, [first_transfer, first_hold])
         )
@@ -127,18 +130,20 @@ class BatchCheck:
                 f"{self._locate(first_transfer + int(is_late.argmax()))} precedes the end of the imported history at "
                 f"{format_timestamp(previous.latest_ns)}, so all rows are written again"
             )
-            order, previous = self._merge(self._earlier_batches[first_batch:], is_new, first_transfer), BatchSummary()
+            order, previous = self._merge(batches, is_new, first_transfer), BatchSummary()
         else:
             order = np.argsort(np.frombuffer(self._times, np.int64), kind="stable")
-            order = order[is_new[order]]
-        self._write_batch(order, previous)
-        self._problems.require_none()
+            order = order[is_new[order]] if summary.repeated_rows else order
+            for data in (data for batch in batches for data in read_sections(batch.rows)):
+                rehearsal.apply(as_words(data))
+        self._write_batch(order, previous, rehearsal)
+        self._problems.require_none("the balances" if self._files.paths.get(FileKind.BALANCES) else "")
         for path in self._files.paths.get(FileKind.BALANCES, ()):
-            self._compare_balances(path)
+            self._compare_balances(path, rehearsal)
         self._problems.require_none()
         return summary
 
-    def _write_batch(self, order: RowNumbers, previous: BatchSummary) -> None:
+    def _write_batch(self, order: RowNumbers, previous: BatchSummary, rehearsal: Rehearsal) -> None:
         times, summary = np.frombuffer(self._times, np.int64), self._summary
         summary.latest_ns = int(times.max(initial=previous.latest_ns))
         with report_progress("Sorting texts", len(self._texts) * PARTITIONS, "parts") as advance:
@@ -149,22 +154,25 @@ class BatchCheck:
         first_ns = int(times.min(initial=summary.latest_ns, where=times > 0)) or UNDATED_OPENING_NS
         summary.start_ns = previous.free_ns or first_ns - int((times == 0).sum()) - text_blocks - 1
         summary.free_ns = summary.start_ns + 1 + text_blocks
-        write_sections(self._batch.rows, self._book_rows(order, previous.latest_ns))
+        write_sections(self._batch.rows, self._book_rows(order, previous.latest_ns, rehearsal))
         write_sections(self._batch.original_times, (rows[:, _TIME_WORDS].tobytes() for _, rows in self._gather(order)))
         write_sections(self._batch.names, [msgspec.msgpack.encode(self._directory.names)])
+        write_sections(self._batch.padded_numbers, [msgspec.msgpack.encode(self._directory.padded_numbers)])
         self._unsorted.unlink()
 
-    def _repeat_batches(self, batches: Sequence[BatchFiles]) -> None:
+    def _scan_batches(self, batches: Sequence[BatchFiles]) -> None:
+        """Collect the accounts and the reversed ids of earlier runs."""
         ledgers = self._directory.ledgers_by_number
         for batch in batches:
+            self._directory.padded_numbers |= msgspec.msgpack.decode(b"".join(read_sections(batch.padded_numbers)))
             for rows in map(as_words, read_sections(batch.rows)):
-                self._rehearsal.apply(rows)
+                self._reversed_ids += list_reversed_ids(rows)
                 accounts = as_records(rows)[as_records(rows)["kind"] == Kind.CREATE_ACCOUNT]
                 self._directory.ledgers |= {id: ledgers[number] for id, number in accounts[["id", "ledger"]].tolist()}
 
     def _merge(self, batches: Sequence[BatchFiles], is_new: npt.NDArray[np.bool_], first_transfer: int) -> RowNumbers:
         """Add the contents of earlier batches to this batch, and return the booking order of all rows."""
-        self._rehearsal, are_transfers = Rehearsal(self._settings), [np.arange(len(is_new)) >= first_transfer]
+        are_transfers = [np.arange(len(is_new)) >= first_transfer]
         with self._unsorted.open("ab") as output:
             for batch in batches:
                 for data, times in zip(read_sections(batch.rows), read_sections(batch.original_times), strict=True):
@@ -200,13 +208,14 @@ class BatchCheck:
         try:
             yield
         except (MatchingError, InputFileError) as error:
-            self._problems.add(str(path), str(error))
+            self._problems.add(str(path), f"{error} (the rest of this file was not checked)")
 
     def _open(self, path: Path, kind: FileKind) -> tuple[Table, RowEncoder]:
         table = Table(path, self._files.layouts[kind], self._files.formats.encoding)
         if table.ignored_columns:
             self._report(f"{path}: ignoring the columns {', '.join(table.ignored_columns)}")
-        return table, RowEncoder(table, self._files.formats, self._directory, time.time_ns())
+        order = FileOrder(not self._files.sorts, self._latest_ns)
+        return table, RowEncoder(table, self._files.formats, self._directory, order, time.time_ns())
 
     def _read_file(self, path: Path, kind: FileKind, output: BinaryIO) -> None:
         self._paths.append(path)
@@ -223,6 +232,9 @@ class BatchCheck:
                     message = "the row is booked before the previous row: put the oldest row first, or pass --sort"
                     self._problems.add(format_location(path, lines[index]), message)
                 previous_ns = times[-1]
+                if kind is FileKind.TRANSFERS:
+                    self._latest_ns = int(times.max(initial=self._latest_ns))
+                    self._reversed_ids += list_reversed_ids(encoded.rows)
                 output.write(encoded.rows.data)
                 self._repeats.add(encoded.rows, are_accounts=is_account)
                 self._store_texts(encoded)
@@ -267,24 +279,25 @@ class BatchCheck:
             "an earlier run imported this id with other fields: use the same cells, --mapping, --dates and --zone, "
             "or import everything into a new folder"
             if previous_number == EARLIER_RUN
-            else f"the id is also used by {self._locate(previous_number)}: give each row its own id",
+            else f"the id is also used by {self._locate(previous_number)}: remove this row if it repeats that one, "
+            "because a new id would book it twice; otherwise give it its own id",
         )
 
-    def _book_rows(self, order: RowNumbers, imported_ns: int) -> Iterator[bytes]:
+    def _book_rows(self, order: RowNumbers, imported_ns: int, rehearsal: Rehearsal) -> Iterator[bytes]:
         """Yield the rows in booking order with their final times, and check them against the ledger rules."""
         summary = self._summary
         with report_progress("Checking", len(order), "rows") as advance:
             for numbers, rows in self._gather(order):
                 self._postpone_late_rows(rows, imported_ns)
                 summary.free_ns = assign_booking_times(rows, self._settings, summary.free_ns)
-                for index, message in self._rehearsal.apply(rows):
+                for index, message in rehearsal.apply(rows):
                     self._problems.add(self._locate(numbers[index]), message)
                 yield rows.tobytes()
                 advance(len(rows))
-        if len(order) and self._rehearsal.first_expiry_ns < summary.free_ns:
+        if len(order) and rehearsal.first_expiry_ns < summary.free_ns:
             self._problems.add(
                 self._locate(order[-1]),
-                f"an imported hold expires at {format_timestamp(self._rehearsal.first_expiry_ns)}, before this row: "
+                f"an imported hold expires at {format_timestamp(rehearsal.first_expiry_ns)}, before this row: "
                 "start again in a new folder, and import the holds only in the last run",
             )
 
@@ -296,7 +309,7 @@ class BatchCheck:
         is_late &= fields["timeout_s"] > 0
         fields["timeout_s"][is_late] -= (imported_ns - fields["timestamp"][is_late]) // NS_PER_S
 
-    def _compare_balances(self, path: Path) -> None:
+    def _compare_balances(self, path: Path, rehearsal: Rehearsal) -> None:
         with self._report_malformed(path):
             table, encoder = self._open(path, FileKind.BALANCES)
             for lines, (accounts, balances) in self._parse_chunks(
@@ -304,7 +317,7 @@ class BatchCheck:
             ):
                 self._summary.compared_balances += len(lines)
                 for line, account_id, expected in zip(lines, accounts["id"].tolist(), balances, strict=True):
-                    if (actual := self._rehearsal.read_balance(account_id)) != expected:
+                    if (actual := rehearsal.read_balance(account_id)) != expected:
                         scale = self._directory.ledgers[account_id].scale
                         self._problems.add(
                             format_location(path, line),

@@ -29,7 +29,7 @@ from apps.history_import.check import BatchCheck, BatchSummary, ImportFiles
 from apps.history_import.replicas import GroupWriter
 from apps.history_import.spool import BatchFiles
 from apps.matching.input_files import CHUNK_BYTES
-from engine.config import initial_settings, parse_config
+from engine.config import initial_settings, load_config, parse_config
 from engine.core.settings import Ledger, Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import exists, is_dir
@@ -125,7 +125,7 @@ class HistoryImport:
 
     def __init__(self, folder: Path, state: _State, report: Callable[[str], None]) -> None:
         self._folder, self._state, self._report, self._config_path = folder, state, report, folder / FILE_NAME
-        self.ledgers = state.settings.ledgers
+        self.ledgers, self.unique_ids = state.settings.ledgers, state.settings.unique_ids
         self.layout = {
             group: {name: folder / path for name, path in replicas.items()}
             for group, replicas in state.replicas.items()
@@ -136,6 +136,13 @@ class HistoryImport:
         """Finish an interrupted run, and then check and import `files`. Raises `BadRows`."""
         state = self._state
         self._require_unstarted()
+        if len(self.layout) > 1 and not self.unique_ids and self._can_start():
+            require(
+                not load_config(self._config_path).unique_ids,
+                ExitCode.REFUSED,
+                f"unique_ids was added to {self._config_path} after the first import, so it would not protect the "
+                "imported ids: import all files into a new folder with --unique-ids",
+            )
         zone = files.formats.zone or ZoneInfo(state.zone)
         files = files._replace(formats=files.formats._replace(zone=zone))
         digest = _hash_files([path for paths in files.paths.values() for path in paths], _describe_options(files))

@@ -33,7 +33,7 @@ _PAYMENT_FIELDS: Final = (
 )
 FIELDS: Final = {
     FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "opened_at", "limit", "overdraft"),
-    FileKind.TRANSFERS: _PAYMENT_FIELDS,
+    FileKind.TRANSFERS: (*_PAYMENT_FIELDS, "reverses"),
     FileKind.HOLDS: (*_PAYMENT_FIELDS, "expires_at"),
     FileKind.BALANCES: ("account", "balance", "balance_minor"),
 }

@@ -13,10 +13,12 @@ PROBLEMS_MAX: Final = 50
 class BadRows(EngineStopped):
     """Raised if the files cannot be imported. `problems` holds one message per bad row."""
 
-    def __init__(self, problems: list[str]) -> None:
-        count = f"{'at least ' * (len(problems) == PROBLEMS_MAX)}{len(problems)} problem{'s' * (len(problems) > 1)}"
+    def __init__(self, problems: list[str], unchecked: str) -> None:
+        count = f"{len(problems)} problem{'s' * (len(problems) > 1)}"
+        extent = f" and stopped before {unchecked}" if unchecked else ""
         super().__init__(
-            ExitCode.CHECK_FAILED, f"the check found {count}, so these files were not imported: correct them and retry"
+            ExitCode.CHECK_FAILED,
+            f"the check found {count}{extent}, so these files were not imported: correct them and retry",
         )
         self.problems = problems
 
@@ -36,9 +38,9 @@ class Problems:
         """Record a problem. Raises `BadRows` after `PROBLEMS_MAX` problems."""
         self._messages.append(f"{location}: {message}")
         if len(self._messages) == PROBLEMS_MAX:
-            self.require_none()
+            self.require_none("the remaining rows")
 
-    def require_none(self) -> None:
-        """Raise `BadRows` if a problem was recorded."""
+    def require_none(self, unchecked: str = "") -> None:
+        """Raise `BadRows` if a problem was recorded. `unchecked` names the checks that are then left out."""
         if self._messages:
-            raise BadRows(self._messages)
+            raise BadRows(self._messages, unchecked)

@@ -5,9 +5,9 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from apps.history_import.originals import OriginalTable
 from apps.history_import.rows import NS_PER_S
 from engine.core.apply.batch import TIMESTAMP_MAX, apply_events, apply_settings
-from engine.core.batch_io import build_empty_preload
 from engine.core.bounds import SLOTS
 from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED, Words, as_records
 from engine.core.ledger_state import LedgerState
@@ -17,7 +17,13 @@ from engine.core.validation import fault_text, faults_of
 
 _LIMIT_ADVICE: Final = "check the order of the rows and the account's limit, or set the row's column `force` to true"
 _OPENING_ADVICE: Final = "that account opens after this row is booked, so correct its opened_at"
+_SIDES_ADVICE: Final = "a refund must debit the account that its original credited, and credit the other account"
 _ADVICE: Final = {
+    Outcome.FOLLOWED_MISSING: "`reverses` names no valid earlier transfer, so add that transfer or empty the cell",
+    Outcome.FOLLOWED_OF_WRONG_KIND: "`reverses` names a hold or another refund, so correct or empty the cell",
+    Outcome.FOLLOWED_DEBIT_ACCOUNT_DIFFERS: _SIDES_ADVICE,
+    Outcome.FOLLOWED_CREDIT_ACCOUNT_DIFFERS: _SIDES_ADVICE,
+    Outcome.AMOUNT_EXCEEDS_ORIGINAL: "the refunds exceed their original, so put the excess in a row without `reverses`",
     Outcome.INSUFFICIENT_FUNDS: _LIMIT_ADVICE,
     Outcome.CREDIT_LIMIT_EXCEEDED: _LIMIT_ADVICE,
     Outcome.DEBIT_ACCOUNT_UNKNOWN: _OPENING_ADVICE,
@@ -28,8 +34,8 @@ _ADVICE: Final = {
 class Rehearsal:
     """A single group that owns all accounts, and in which no reservation expires."""
 
-    def __init__(self, settings: Settings) -> None:
-        self._state = LedgerState(0)
+    def __init__(self, settings: Settings, originals: OriginalTable) -> None:
+        self._state, self._originals = LedgerState(0), originals
         apply_settings(self._state, msgspec.structs.replace(settings, slots=(SlotRange(0, 0, SLOTS - 1),)), 1)
         self.first_expiry_ns = TIMESTAMP_MAX
         """The earliest deadline of the reservations so far."""
@@ -45,7 +51,10 @@ class Rehearsal:
         faults = faults_of(requests)
         problems = [(index, fault_text(faults[index]).message) for index in np.flatnonzero(faults).tolist()]
         valid = np.flatnonzero(faults == 0)
-        outcomes = apply_events(self._state, requests[valid], build_empty_preload(len(valid)), 1).results["outcome"]
+        requests, position = requests[valid], self._state.next_position
+        applied = apply_events(self._state, requests, self._originals.preload(requests), 1)
+        self._originals.record(applied.rows, position)
+        outcomes = applied.results["outcome"]
         for index in np.flatnonzero(outcomes > EFFECTIVE_OUTCOME_MAX).tolist():
             outcome = Outcome(outcomes[index])
             advice = _ADVICE.get(outcome, f"see `posting-engine errors {outcome.name}`")

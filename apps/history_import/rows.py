@@ -7,14 +7,22 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from apps.history_import.cells import AmountColumn, FileFormats, TimeColumn, parse_identity, parse_ids
+from apps.history_import.cells import (
+    AmountColumn,
+    FileFormats,
+    FileOrder,
+    TimeColumn,
+    is_decimal_id,
+    parse_identity,
+    parse_ids,
+)
 from apps.history_import.mapping import METADATA_PREFIX, Column, FileKind
 from apps.history_import.tables import Chunk, Table
 from apps.matching.settlement import SIGN_BY_SIDE
 from engine.core.account_metadata import normalize_account_name
 from engine.core.bounds import TIMEOUT_S_MAX
 from engine.core.formats.record_objects import NO_ID
-from engine.core.formats.records import AMOUNT, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_records
+from engine.core.formats.records import AMOUNT, AMOUNT_ALL, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_records
 from engine.core.formats.texts import encode_description, encode_reference_text
 from engine.core.settings import Ledger, Settings
 from postingengine import texts
@@ -58,6 +66,23 @@ class AccountDirectory:
         """The ledger of each account, by id."""
         self.names: dict[bytes, str] = {}
         """The names of this run's accounts, by id."""
+        self.padded_numbers: dict[bytes, str] = {}
+        """The account numbers that have leading zeros, by id."""
+
+    def add_account(self, account_id: bytes, text: str, ledger: Ledger) -> None:
+        """Add the account whose id a file writes as `text`, unless it is known. Raises `ValueError`."""
+        if account_id not in self.ledgers:
+            self.ledgers[account_id] = ledger
+            if text.startswith("0") and is_decimal_id(text):
+                self.padded_numbers[account_id] = text
+        self._require_same_digits(account_id, text)
+
+    def _require_same_digits(self, account_id: bytes, text: str) -> None:
+        if is_decimal_id(text) and text != (known := self.padded_numbers.get(account_id, text.lstrip("0"))):
+            raise ValueError(
+                f"the account {text!r} differs from the account {known!r} only in leading zeros: write {known} if they "
+                f"are the same account, and otherwise name:{text}"
+            )
 
     def find_ledger(self, code: str) -> Ledger:
         """Return the ledger with a code, which may be empty if the cluster has one ledger. Raises `ValueError`."""
@@ -79,6 +104,7 @@ class AccountDirectory:
         account_id, _ = parse_identity(text, "account")
         if account_id not in self.ledgers:
             raise ValueError(f"the account {text!r} is in no file of accounts: add it to one")
+        self._require_same_digits(account_id, text)
         return account_id + self.ledgers[account_id].ledger.to_bytes(4, "little")
 
 
@@ -88,8 +114,10 @@ class RowEncoder:
     Its methods raise `ValueError` if any row of a chunk is bad. The message is meant for a chunk of only that row.
     """
 
-    def __init__(self, table: Table, formats: FileFormats, directory: AccountDirectory, now_ns: int) -> None:
-        self._directory, self._now_ns = directory, now_ns
+    def __init__(
+        self, table: Table, formats: FileFormats, directory: AccountDirectory, order: FileOrder, now_ns: int
+    ) -> None:
+        self._directory, self._order, self._now_ns = directory, order, now_ns
         amount_field = {FileKind.ACCOUNTS: "overdraft", FileKind.BALANCES: "balance"}.get(table.layout.kind, "amount")
         self._amounts = AmountColumn(table, amount_field, formats)
         self._times = {field: TimeColumn(table, field, formats) for field in ("opened_at", "value_date", "expires_at")}
@@ -111,16 +139,16 @@ class RowEncoder:
         fields = as_records(encoded.rows)
         fields["kind"], fields["flags"] = Kind.CREATE_ACCOUNT, _choose(_LIMIT_FLAGS, limits, "limit")
         fields["ledger"] = [ledger.ledger for ledger in ledgers]
-        for account_id, ledger, name in zip(
-            ids, ledgers, _clean_texts(names, "name", texts.NAME_BYTES_MAX), strict=True
+        for account_id, cell, ledger, name in zip(
+            ids, chunk.read("id"), ledgers, _clean_texts(names, "name", texts.NAME_BYTES_MAX), strict=True
         ):
-            self._directory.ledgers.setdefault(account_id, ledger)
+            self._directory.add_account(account_id, cell, ledger)
             if name:
                 self._directory.names[account_id] = name
         return encoded
 
     def encode_transfers(self, chunk: Chunk) -> EncodedRows:
-        """Return posts, or reservations if the file holds those."""
+        """Return posts and reversals, or reservations if the file holds those."""
         debits, credits, amounts = self._read_sides(chunk)
         for code, number in set(zip(chunk.read("ledger"), debits["ledger"].tolist(), strict=True)):
             if code and self._directory.find_ledger(code).ledger != number:
@@ -134,6 +162,8 @@ class RowEncoder:
         fields["kind"] = Kind.RESERVE if chunk.layout.kind is FileKind.HOLDS else Kind.POST
         fields["flags"] = _choose(_FORCE_FLAGS, chunk.read("force"), "force")
         fields["effective_at"] = self._times["value_date"].parse(chunk.read("value_date"))
+        if chunk.has("reverses"):
+            _convert_to_reversals(encoded.rows, chunk.read("reverses"))
         if chunk.has("expires_at"):
             expiries_ns = self._times["expires_at"].parse(chunk.read("expires_at"))
             if ((expiries_ns > 0) & (expiries_ns <= self._now_ns)).any():
@@ -165,12 +195,12 @@ class RowEncoder:
 
     def _encode_shared_fields(self, chunk: Chunk, ids: bytes, amounts: Sequence[int], time_field: str) -> EncodedRows:
         column, rows = self._times[time_field], np.zeros((len(amounts), RECORD_WORDS), np.uint64)
-        parse = column.parse_ascending if chunk.layout.kind is FileKind.TRANSFERS else column.parse
-        times_ns = parse(chunk.read(time_field))
+        cells, is_transfer = chunk.read(time_field), chunk.layout.kind is FileKind.TRANSFERS
+        times_ns = column.parse_bookings(cells, self._order) if is_transfer else column.parse(cells)
+        if max(amounts) >= AMOUNT_ALL:  # A reversal would take this amount to mean all that is left.
+            raise ValueError(f"the amount of {max(amounts)} minor units is too large: correct it")
         if times_ns.max() > self._now_ns:
-            raise ValueError(
-                f"{chunk.read(time_field)[0]!r} is in the future: correct it, or pass --zone or a pattern as --dates"
-            )
+            raise ValueError(f"{cells[0]!r} is in the future: correct it, or pass --zone or a pattern as --dates")
         fields, (keys, text_columns) = as_records(rows), _encode_texts(chunk)
         fields["id"], fields["timestamp"] = np.frombuffer(ids, "V16"), times_ns
         fields["reference"] = np.frombuffer(b"".join(keys), "V16")
@@ -179,6 +209,15 @@ class RowEncoder:
         if chunk.has("code"):
             fields["code"] = list(map(_parse_code, chunk.read("code")))
         return EncodedRows(rows, text_columns)
+
+
+def _convert_to_reversals(rows: Words, originals: Column) -> None:
+    """Turn the posts that name an original into reversals, which list their accounts in the original's order."""
+    fields, is_reversal = as_records(rows), np.array(list(map(bool, originals)))
+    ids = b"".join([parse_identity(cell, "reversed id")[0] for cell in originals if cell])
+    fields["kind"][is_reversal], fields["followed"][is_reversal] = Kind.REVERSE, np.frombuffer(ids, "V16")
+    posts = fields[is_reversal]
+    fields["debit"][is_reversal], fields["credit"][is_reversal] = posts["credit"], posts["debit"]
 
 
 def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]]]:

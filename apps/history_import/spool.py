@@ -79,6 +79,8 @@ class BatchFiles:
         self.ids = folder / "ids"
         """The id and a hash of each new row, in one section per partition."""
         self.names = folder / "names"
+        self.padded_numbers = folder / "padded-numbers"
+        """The account numbers that have leading zeros, by id."""
 
     def read_names(self) -> dict[bytes, str]:
         """Return the names of the batch's accounts by id."""

@@ -4,6 +4,7 @@ import json
 import time
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,9 @@ pytestmark = pytest.mark.long
 PAYMENTS = generate_payments(200)
 HOLDS = "id,date,debit,credit,amount,expires_at\n" + "".join(
     f"hold-{name},1994-02-01,bank,{name},1,2100-01-01\n" for name in CUSTOMERS
+)
+REFUNDS = "id,date,debit,credit,amount,reverses\n" + "".join(
+    f"sale-{name},2001-01-01,bank,{name},5,\nrefund-{name},2001-01-01,{name},bank,3,sale-{name}\n" for name in CUSTOMERS
 )
 
 
@@ -42,10 +46,24 @@ def check_history(client: Client) -> None:
             assert client.balance_at(account, end).posted == sum(amounts)
 
 
+def check_ids_and_refunds(client: Client) -> None:
+    bank = id_of_name("bank")
+    for row in PAYMENTS[::4]:
+        others = [id_of_name(name) for name in CUSTOMERS if name not in (row.debit, row.credit)]
+        reuse = client.post(others[row.id % 5], others[-1], 1, ledger=1, id=row.id)
+        assert reuse.outcome is Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT
+    for name in CUSTOMERS:
+        reverse = partial(client.reverse, id_of_name(f"sale-{name}"), bank, id_of_name(name), ledger=1)
+        retry = reverse(300, id=id_of_name(f"refund-{name}"))
+        assert (retry.outcome, retry.replayed) == (Outcome.POSTED, True)
+        assert [reverse(amount).outcome for amount in (201, 200)] == [Outcome.AMOUNT_EXCEEDS_ORIGINAL, Outcome.POSTED]
+
+
 def test_imported_cluster_serves_its_history_after_growth_and_a_restore(tmp_path: Path) -> None:
     folder, bank = tmp_path / "data", id_of_name("bank")
-    import_books(folder, 3, accounts=ACCOUNTS, transfers=format_payments(PAYMENTS[:150]))
+    import_books(folder, 3, unique_ids=True, accounts=ACCOUNTS, transfers=format_payments(PAYMENTS[:150]))
     import_books(folder, transfers=format_payments(PAYMENTS[150:]), holds=HOLDS)
+    import_books(folder, transfers=REFUNDS)
     with closing(Cluster.of(folder)) as cluster, Client(cluster.router, timeout_s=WAIT_S_MAX) as client:
         cluster.start(*cluster.nodes, *cluster.routers)
         cluster.until_level()
@@ -61,6 +79,7 @@ def test_imported_cluster_serves_its_history_after_growth_and_a_restore(tmp_path
             time.sleep(0.5)
             listed = run("groups", "list", "--server", cluster.router, "--json")
             slots = [] if listed.returncode else [group["slots"] for group in json.loads(listed.stdout)]
+        check_ids_and_refunds(client)
         for row in reversed(PAYMENTS[-20:]):
             accounts = id_of_name(row.debit), id_of_name(row.credit)
             retry = client.post(*accounts, row.amount_minor, ledger=1, id=row.id, description=row.description)

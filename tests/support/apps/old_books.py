@@ -52,16 +52,24 @@ def format_payments(payments: Sequence[Payment]) -> str:
 
 
 def import_books(
-    folder: Path, groups: int = 1, replicas: int = 1, formats: FileFormats = DETECTED_FORMATS, **contents: str | bytes
+    folder: Path,
+    groups: int = 1,
+    replicas: int = 1,
+    formats: FileFormats = DETECTED_FORMATS,
+    *,
+    sorts: bool = False,
+    unique_ids: bool = False,
+    **contents: str | bytes,
 ) -> BatchSummary:
     """Save `contents` as files next to `folder`, and import them. Each key is a kind of file, or `mapping`."""
     paths = {name: folder.with_name(name) for name in contents}
     for name, content in contents.items():
         paths[name].write_bytes(content.encode() if isinstance(content, str) else content)
     layouts = read_layouts(paths.pop("mapping", None))
-    files = ImportFiles({FileKind(name): [path] for name, path in paths.items()}, layouts, formats)
+    files = ImportFiles({FileKind(name): [path] for name, path in paths.items()}, layouts, formats, sorts)
+    shape = ClusterShape(groups, replicas, unique_ids=unique_ids)
     with (
         mock.patch("apps.common.cluster_file.secrets", randbits=lambda _: 7, token_hex=lambda _: "ab" * 16),
-        open_import(folder, [Ledger(1, "EUR", 2)], ClusterShape(groups, replicas), lambda _: None) as importer,
+        open_import(folder, [Ledger(1, "EUR", 2)], shape, lambda _: None) as importer,
     ):
         return importer.run(files)

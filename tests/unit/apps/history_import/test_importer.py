@@ -31,6 +31,8 @@ from tests.support.apps.old_books import ACCOUNTS, CUSTOMERS, format_payments, g
 
 HEADER = "id,booked_at,debit,credit,amount\n"
 DEPOSIT = "1,1994-01-13,bank,customer:0,10.00\n"
+REFUND_HEADER = HEADER.replace("\n", ",reverses\n")
+BERLIN = FileFormats(zone=ZoneInfo("Europe/Berlin"))
 PAYMENTS = generate_payments(40)
 
 
@@ -57,6 +59,7 @@ def test_journals_of_three_groups_match_the_reference_model(tmp_path: Path) -> N
     ("row", "message"),
     [
         ("1,1994-01-14,bank,customer:1,1", "also used by .*line 2"),
+        (DEPOSIT.strip(), "remove this row"),
         ("2,1994-01-12,bank,customer:1,1", "before the previous row"),
         ("2,2200-01-12,bank,customer:1,1", "in the future"),
         ("2,940114,bank,customer:1,1", "--dates"),
@@ -211,10 +214,67 @@ def test_truncated_working_file_is_detected(tmp_path: Path) -> None:
 
 
 def test_further_run_keeps_the_zone_and_orders_the_repeated_hour(tmp_path: Path) -> None:
-    import_books(tmp_path / "data", formats=FileFormats(zone=ZoneInfo("Europe/Berlin")), accounts=ACCOUNTS)
+    import_books(tmp_path / "data", formats=BERLIN, accounts=ACCOUNTS)
     rows = (f"{minute},27.10.2024 02:{minute},bank,customer:0,1\n" for minute in (50, 10, 55))
     import_books(tmp_path / "data", transfers=HEADER + "".join(rows))
     assert [post.timestamp // 10**9 % 86_400 // 60 for post in read_posts(tmp_path / "data")] == [50, 70, 115]
+    with pytest.raises(BadRows, check=lambda error: "start before that hour" in error.problems[0]):
+        import_books(tmp_path / "data", transfers=HEADER + "58,27.10.2024 02:58,bank,customer:0,1\n")
+
+
+def test_sorting_refuses_only_the_local_times_of_the_repeated_hour(tmp_path: Path) -> None:
+    times = ("03:10", "02:50", "02:10", "02:05+02:00", "01:50")
+    rows = "".join(f"at {time},2024-10-27 {time},bank,customer:0,1\n" for time in times)
+    with pytest.raises(BadRows, match="stopped before the ledger rules") as raised:
+        import_books(tmp_path / "data", formats=BERLIN, sorts=True, accounts=ACCOUNTS, transfers=HEADER + rows)
+    assert re.findall(r"line \d", "".join(raised.value.problems)) == ["line 3", "line 4"]
+
+
+def test_account_number_must_keep_its_leading_zeros_in_every_run(tmp_path: Path) -> None:
+    run = partial(import_books, tmp_path / "data")
+    run(accounts="id\n0042\n7\n")
+    with pytest.raises(BadRows, match="stopped before the transfers"):
+        run(accounts="id\n42\n")
+    with pytest.raises(BadRows) as raised:
+        run(transfers=HEADER + "1,1994-01-13,42,7,1\n2,1994-01-13,0042,7,1\n3,1994-01-13,0042,07,1\n")
+    assert re.findall(r"(line \d).*leading zeros", "\n".join(raised.value.problems)) == ["line 2", "line 4"]
+
+
+def test_refunds_and_id_claims_match_the_reference_model(tmp_path: Path) -> None:
+    rows = "".join(
+        f"{name},1994-01-13,bank,{name},9,\na{name},1994-01-13,{name},bank,2,{name}\nb{name},1994-01-13,{name},bank,7,{name}\n"
+        for name in CUSTOMERS
+    )
+    balances = "account,balance\nbank,0\n"
+    import_books(
+        tmp_path / "data", 2, unique_ids=True, accounts=ACCOUNTS, transfers=REFUND_HEADER + rows, balances=balances
+    )
+    assert [verify(replica).open_chains for replica in tmp_path.glob("data/group-*/a")] == [0, 0]
+    assert load_config(tmp_path / "data/cluster.yml").unique_ids
+
+
+def test_refund_is_checked_against_the_originals_and_refunds_of_earlier_runs(tmp_path: Path) -> None:
+    run, unit = partial(import_books, tmp_path / "data"), 10**17  # Two units need more than 64 bits.
+    rows = f"1,1994-01-13,a,b,{3 * unit},\n2,1994-01-13,b,a,{unit},1\n3,1994-01-13,b,a,{unit},1\n"
+    run(accounts="id\na\nb\n", transfers=REFUND_HEADER + rows, holds=HEADER + "4,1994-01-13,a,b,1\n")
+    refunds = ("a,b,1,1", "b,a,1,99", "b,a,1,2", "b,a,1,4", f"b,a,{unit},1", "b,a,0.01,1")
+    with pytest.raises(BadRows) as raised:
+        run(transfers=REFUND_HEADER + "".join(f"{id},1994-01-14,{row}\n" for id, row in enumerate(refunds, 5)))
+    assert re.findall(r"line (\d).* with (\w+):", "\n".join(raised.value.problems)) == [
+        ("2", "FOLLOWED_DEBIT_ACCOUNT_DIFFERS"),
+        ("3", "FOLLOWED_MISSING"),
+        ("4", "FOLLOWED_OF_WRONG_KIND"),
+        ("5", "FOLLOWED_OF_WRONG_KIND"),
+        ("7", "AMOUNT_EXCEEDS_ORIGINAL"),
+    ]
+
+
+def test_further_run_refuses_unique_ids_that_the_first_run_did_not_have(tmp_path: Path) -> None:
+    import_books(tmp_path / "data", 2, accounts=ACCOUNTS)
+    with (tmp_path / "data/cluster.yml").open("a") as file:
+        file.write("unique_ids: true\n")
+    with pytest.raises(EngineStopped, match="--unique-ids"):
+        import_books(tmp_path / "data", transfers=HEADER + DEPOSIT)
 
 
 def test_row_with_an_extra_cell_does_not_hide_other_bad_rows(tmp_path: Path) -> None:
