@@ -24,7 +24,7 @@ def write_files(folder: Path, rows: int, *, has_times: bool) -> None:
     with (folder / "transfers.csv").open("w") as file:
         file.write("id,booked_at,debit,credit,amount,description\n")
         for number in range(1, rows + 1):
-            debit, cents, booked = generator.randrange(ACCOUNTS), generator.randrange(100_000), START + number * step
+            debit, cents, booked = generator.randrange(ACCOUNTS), generator.randint(1, 99_999), START + number * step
             credit = (debit + generator.randrange(1, ACCOUNTS)) % ACCOUNTS
             balances[debit], balances[credit] = balances[debit] - cents, balances[credit] + cents
             file.write(
