@@ -1,9 +1,11 @@
 """Defines `posting-engine import history`, which builds a new cluster from another system's exported books."""
 
+import gc
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
@@ -18,6 +20,8 @@ from cli.options import groups_option, ledger_option, port_option, replicas_opti
 from engine.formatting import escape_for_terminal
 
 Command = TypeVar("Command", bound=Callable[..., None])
+COLLECTED_ALLOCATIONS: Final = 20_000
+"""The garbage collector's threshold. It exceeds the objects of a chunk of rows, so that those are never scanned."""
 
 
 def _require_regular_files(_: click.Context, __: click.Parameter, paths: tuple[Path, ...]) -> tuple[Path, ...]:
@@ -101,6 +105,9 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     from apps.history_import.mapping import FileKind, read_layouts
     from apps.history_import.problems import BadRows
 
+    click.get_current_context().call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
+    gc.set_threshold(COLLECTED_ALLOCATIONS)
+    gc.freeze()  # The collector then skips the imported modules.
     paths, folder, ledgers = (
         {kind: options[kind] for kind in FileKind},
         folder.resolve(),
