@@ -422,7 +422,8 @@ class SavedBlocks:
         value = self._map_value(cursor)
         if is_pack(value.data):
             return self._unpack(value)
-        if len(value.data) > HASHED_BYTES_MAX or is_compact(value.data):
+        # A smaller block may join a pack later, and its cached copy would then be mistaken for that whole pack.
+        if not SMALL_BLOCK_BYTES_MAX < len(value.data) <= HASHED_BYTES_MAX or is_compact(value.data):
             return _LocatedValue(value, end_position)
         # Keep a verified copy, because a block without page checksums would be hashed again for every row.
         data = memoryview(bytes(value.data))

@@ -120,6 +120,17 @@ def compare_forms(folder: Path, blocks: list[PackedBlock]) -> None:
         assert scrub_journal(packed.journal, folder, ScrubCursor(9), 1 << 30).log_index == blocks[-1].log_index
 
 
+def test_rows_that_were_read_before_packing_do_not_hide_the_rest_of_their_pack(tmp_path, blocks) -> None:
+    with stored(tmp_path / "packed", []) as packed, stored(tmp_path / "full", blocks, uses_packs=False) as full:
+        for block in blocks[:100]:
+            with write_transaction(packed.environment, tmp_path) as transaction:
+                packed.journal.append(transaction, [block], uses_packs=True)
+            packed.journal.read(np.arange(block.first_position))
+        assert list_pack_keys(packed)
+        for time_ns in (peek_header(block.data).timestamp_ns for block in blocks[:90]):
+            assert packed.journal.position_after_time(time_ns) == full.journal.position_after_time(time_ns)
+
+
 def test_every_read_of_packs_equals_that_of_full_blocks(
     tmp_path: Path, blocks: list[PackedBlock], monkeypatch: pytest.MonkeyPatch
 ) -> None:
