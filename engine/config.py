@@ -627,7 +627,7 @@ def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> Clu
     Raises `EngineStopped`.
     """
     if b"unfinished_import: true" in data.splitlines():
-        raise _config_error(f"{name} belongs to an unfinished import: run `posting-engine import history` again")
+        raise _config_error(f"{name} belongs to an unfinished import: repeat the command that started it")
     try:
         pitfall = next(find_yaml_pitfalls(data), None)
         if pitfall is not None:

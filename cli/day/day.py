@@ -149,7 +149,7 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, through: bool, b
 def report(target: ClusterTarget, date: str, known_at: str | None, form: str | None, as_json: bool) -> None:
     """Print the report of a closed business day.
 
-    The report of DATE never changes. It shows balances by ledger and account code, counts of posted and refused
+    The amounts of DATE never change. The report has balances by ledger and account code, counts of posted and refused
     transfers, late transfers, items not matched with bank statements, and each group's state hash at the cutoff.
 
     The command takes longer the more has been posted since that day.

@@ -137,7 +137,8 @@ def test_payment_does_not_wait_for_cross_group_rebalancing_of_another_account(mo
 
     async def live(one: Cluster) -> list[str]:
         poor_account = "account d limit=debits\nsplit d\npost c d 5 id=in3"
-        await Player(one).play(read_lines(f"{SPREAD}{poor_account}\nslow 2 by=1.4"))
+        # The wait lets the leaders finish their first check of the buckets, which would add a round trip.
+        await Player(one).play(read_lines(f"{SPREAD}{poor_account}\nwait 1\nslow 2 by=1.4"))
         refusal = asyncio.create_task(Player(one).play_on(read_lines("post d a 6 id=refused")))
         await asyncio.sleep(0.05)
         responses = await Player(one).play_on(read_lines("post hot a 1000 id=paid")) + await refusal

@@ -62,4 +62,4 @@ def test_lazy_value_returns_a_large_value_without_a_full_lmdb_read(tmp_path: Pat
             value = ahead.lazy_value(cast("lmdb.Cursor", Asked(cursor)))
             assert value.readonly and value == cursor.value()
     environment.close()
-    assert asked == [100]
+    assert asked == [100, 3000], "only values that fit into one page"

@@ -445,6 +445,7 @@ async def test_only_plain_transfers_with_new_ids_skip_the_cold_storage_lookup(si
         replica = site.replicas[0]
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(InlineApplier, "_deliver_result", check_and_deliver)
+            patch.setattr(InlineApplier, "apply_single", lambda *_: False)  # That path never leaves a record unpacked.
             for number in range(20, 60, 2):
                 await node.post(transfer(number, ALICE, BOB), transfer(number + 1, ALICE, BOB))
         assert any(passed_while_unpacked)
