@@ -266,6 +266,8 @@ class DayChanges(SettingsCoordinator):
         if last_day > days.last_closed.day:
             self._require_ended(compute_cutoff(days.calendar, last_day))
         if not days.closed and last_day < self._next_day_to_close(days).day:  # The first close covers all earlier time.
+            while last_day > FIRST_DAY and not days.calendar.is_business_day(last_day):
+                last_day -= 1
             days = msgspec.structs.replace(days, closed=(self._require_closable(days, last_day),))
         for _ in range(DAYS_PER_CALL_MAX):
             if (day := self._next_day_to_close(days).day) > last_day:

@@ -310,3 +310,9 @@ async def test_closing_through_a_date_closes_each_business_day_in_bounded_calls(
     assert await close_through("2026-12-13") == [4, 7, 8, 9]
     assert await close_through("2026-12-13") == await close_through("2026-12-01") == [4, 7, 8, 9, 10, 11]
     assert len({group.days for group in groups.settings}) == 1
+
+
+async def test_first_close_through_a_weekend_closes_the_business_day_before_it() -> None:
+    groups = Groups(Random(1), days=CalendarState(CHRISTMAS))
+    days = await groups.changes().close(CloseDayRequest(date="2026-12-06", through=True))
+    assert ([closed.date for closed in days.closed], days.next.date) == (["2026-12-04"], "2026-12-07")
