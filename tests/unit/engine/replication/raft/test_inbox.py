@@ -8,7 +8,16 @@ from engine.replication.raft import log as applying
 from engine.replication.raft.core import GAP_MEMORY_S, TIMEOUT_MULTIPLIER_MAX
 from engine.replication.raft.election import BACKLOG_CAMPAIGN_DELAY_S_MAX
 from engine.replication.raft.leadership_transfer import SIGNIFICANT_LEAD_RECORDS
-from engine.replication.transport.messages import Ack, Append, PreVoteRequest, ReplicaProgress, TimeoutNow, VoteRequest
+from engine.replication.raft.peer_clocks import LEADER_CLOCK_POLL_INTERVAL_S
+from engine.replication.transport.messages import (
+    Ack,
+    Append,
+    ClockRequest,
+    PreVoteRequest,
+    ReplicaProgress,
+    TimeoutNow,
+    VoteRequest,
+)
 
 RECORD = b"record"
 
@@ -156,3 +165,18 @@ def test_large_commit_backlog_is_delivered_in_bounded_chunks(follower, monkeypat
     follower.run()
     assert [log_index for log_index, _, _ in follower.applied] == list(range(1, 12))
     assert max(handed) == 3
+
+
+def test_idle_follower_skips_redundant_acknowledgements_until_the_clock_polls_stop(follower):
+    acknowledgement = Ack(1, 2, reset=False, success=True, learner=False)
+
+    def collect_acks(message):
+        follower.transport.sent.clear()
+        follower.receive("b", message)
+        follower.run(0.4 * LEADER_CLOCK_POLL_INTERVAL_S)
+        return follower.list_sent(Ack, "b")
+
+    heartbeat = Append(1, 1, 1, 1, [], [], [])
+    for _ in range(2):
+        assert collect_acks(ClockRequest(1)) == [acknowledgement]
+        assert [collect_acks(heartbeat) for _ in range(4)] == [[], [], [acknowledgement], [acknowledgement]]
