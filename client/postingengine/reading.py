@@ -275,10 +275,13 @@ class ClientReader(Reader):
                     await window.enter(attempts)
                 data = None
                 if not rounds and path in METHOD_NUMBERS:
-                    endpoints, limit_s = self._endpoints, min(attempts.left_s(), ATTEMPT_S_MAX)
+                    endpoints, left_s = self._endpoints, attempts.left_s()
+                    limit_s = min(left_s, ATTEMPT_S_MAX)
                     data = await endpoints.current.read_from_leader(
                         path, request, serialized_request, limit_s, spreads_load=endpoints.spreads_load
                     )
+                    if data is None:
+                        attempts.record_duration(left_s - attempts.left_s(), limit_s)
                 if data is None:
                     data = await attempts.run(
                         lambda endpoint, _, timeout_s: endpoint.read(path, serialized_request, timeout_s)

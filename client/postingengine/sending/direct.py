@@ -250,6 +250,8 @@ class DirectSender:
                 group = self._leaders.route_read(path, request, serialized, now_s)
                 if group is not None and (response := self._read_from_leader(group, method, serialized, until_s)):
                     return response
+                if real_time.monotonic() - now_s > min(until_s - now_s, ATTEMPT_S_MAX) / 2:
+                    return None  # Only the background client gives a slow read longer attempts.
             return self._read_from_router(method, serialized, until_s)
         except BaseException:  # After a KeyboardInterrupt, the next read could get this read's result.
             self.disconnect()

@@ -107,12 +107,15 @@ class Attempts:
             except AttemptFailed as error:
                 status = error.status
             finally:
-                if self._loop.time() - started_s > limit_s / 2:
-                    # A large batch or a slow group may need more time, and the call would otherwise never finish.
-                    self._attempt_s_max *= 2
+                self.record_duration(self._loop.time() - started_s, limit_s)
             failures += 1
             # Outside the `except` block, so that the fault has no chained exception.
             await self._back_off_or_raise(status, endpoint, failures, limit_s)
+
+    def record_duration(self, duration_s: float, limit_s: float) -> None:
+        """Double the timeout after a slow attempt, because a large batch or a slow read may otherwise never finish."""
+        if duration_s > limit_s / 2:
+            self._attempt_s_max *= 2
 
     async def back_off_after_item_error(self, status: ErrorStatus, pause: float) -> bool:
         """Wait after the last response had the error `status` for an item, and return whether to retry.

@@ -15,6 +15,7 @@ from engine.rpc.reads.streams import ReadStreams
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from engine.rpc.tcp_transport import caller_connections
 from engine.service.api.direct_reads import DirectReads
+from engine.service.reading import account_batches
 from engine.service.writing import transaction_waiters
 from postingengine import AsyncClient, Client, Consistency, Fault, NotFound, Transfer
 from postingengine.sending import direct, leader_links, stream
@@ -181,3 +182,24 @@ async def test_leader_of_an_earlier_release_keeps_the_posts_and_gets_no_more_rea
         for account in cluster.bank, cluster.wallets[0]:
             assert (await call("balance", account)).posted and not call.direct
             assert (await call("post", cluster.bank, cluster.wallets[0], 1, ledger=1)).posted and call.direct
+
+
+@pytest.mark.long
+async def test_timeout_at_a_leader_counts_as_an_attempt_of_a_slow_read(cluster, client_type, monkeypatch):
+    attempt_s, cut_off, run_job = 2.0, [], account_batches.run_shared_job
+
+    async def run_slowly(replica, reads, *arguments):
+        if reads[0].deadline_s - asyncio.get_running_loop().time() <= attempt_s:
+            cut_off.extend(reads)
+            await asyncio.sleep(attempt_s)
+        return await run_job(replica, reads, *arguments)
+
+    async with connect(cluster, client_type) as call:
+        await call.repeat_until_direct("balance", cluster.bank)
+        while client_type is Client and call.client._direct._call is None:
+            await call("balances", [cluster.bank, cluster.abroad])
+        for module in "sending.direct", "sending.retry", "reading":
+            monkeypatch.setattr(f"postingengine.{module}.ATTEMPT_S_MAX", attempt_s)
+        monkeypatch.setattr(account_batches, "run_shared_job", run_slowly)
+        assert await call("balance", cluster.bank)
+    assert len(cut_off) <= (2 if client_type is Client else 1)  # The calling thread makes an attempt of its own.
