@@ -25,6 +25,7 @@ from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host import threads
 from engine.host.paths import exists
 from engine.storage.cold.catalog import delete_thawed_chunks
+from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import (
     DATA_FILE,
     DATABASES_MAX,
@@ -35,7 +36,8 @@ from engine.storage.environment import (
 )
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import DataFolder, FolderIdentity, open_existing
-from engine.storage.journal.journal import JournalHead, StoreOrigin, read_head, write_origin
+from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, read_head, write_origin
+from engine.storage.journal.pages import ScrubCursor, scrub_journal
 from engine.storage.store import MAP_BYTES_SPARE, Store
 from engine.storage.views.run_store import ViewStore
 
@@ -163,6 +165,27 @@ def check_snapshot(path: Path) -> SnapshotInfo:
         digest.update(file.read(TRAILER_BYTES))
     require(data_digest == info.data_digest, ExitCode.DATA_DAMAGED, _DAMAGED_MESSAGE.format(path))
     return info._replace(file_digest=digest.digest())
+
+
+def check_snapshot_journal(path: Path, is_wanted: Callable[[], bool] = lambda: True) -> None:
+    """Verify the hot journal in a snapshot, because its digest does not reveal damage on the sender's disk.
+
+    Call `check_snapshot` first. Stops once `is_wanted` returns false. Raises `EngineStopped(DATA_DAMAGED)`.
+    """
+    with (
+        translate_storage_errors(path),
+        lmdb.open(str(path), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX) as environment,
+    ):
+        journal, cursor = Journal(environment, path), ScrubCursor(0)
+        try:
+            while not cursor.is_end and is_wanted():
+                cursor = scrub_journal(journal, path, cursor, _READ_CHUNK_BYTES)
+        except ColdStorageFailed:
+            LOG.warning(
+                "the journal in %s is verified only up to position %d, because a later block refers to cold history",
+                path,
+                cursor.position,
+            )
 
 
 def install_snapshot(

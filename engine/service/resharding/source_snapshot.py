@@ -34,7 +34,7 @@ from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.replica import Replica
 from engine.service.snapshots import MEGABYTE, StoreSnapshots
 from engine.storage.environment import translate_storage_errors
-from engine.storage.snapshot import check_snapshot, read_snapshot
+from engine.storage.snapshot import check_snapshot, check_snapshot_journal, read_snapshot
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -125,13 +125,20 @@ class SourceSnapshotCopier:
 
         Raises `EngineStopped`. After DATA_DAMAGED the store is unchanged, and the next call uses another replica.
         """
-        path = self._snapshots.source_path()
+        path, task = self._snapshots.source_path(), asyncio.current_task()
+
+        def is_wanted() -> bool:
+            return task is None or not task.cancelling()
+
         try:
             if lineage := await self._fetch(path):
                 self._address = next(self._addresses)
-                await self._snapshots.install_source(await asyncio.to_thread(check_snapshot, path), lineage)
+                info = await asyncio.to_thread(check_snapshot, path)
+                # All new replicas copy the same source replica, so none of them could repair its damage later.
+                await asyncio.to_thread(check_snapshot_journal, path, is_wanted)
+                await self._snapshots.install_source(info, lineage)
         finally:
-            if not (task := asyncio.current_task()) or not task.cancelling():  # An installation may still need it.
+            if is_wanted():  # An installation may still need it.
                 path.unlink(missing_ok=True)
 
     async def _fetch(self, path: Path) -> tuple[int, ...]:

@@ -19,6 +19,7 @@ from engine.service.resharding import source_snapshot
 from engine.service.resharding.source_snapshot import SnapshotExporter, SourceSnapshotCopier
 from engine.service.snapshots import StoreSnapshots
 from engine.storage.folder import open_folder
+from engine.storage.journal.journal import DATABASE
 from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import SnapshotInfo
 from tests.support.clusters.running_cluster import two_groups, until
@@ -113,6 +114,16 @@ async def test_corrupt_resharding_snapshot_is_not_installed_and_the_next_attempt
     assert failure.value.code is ExitCode.DATA_DAMAGED and not site.installed
     await site.copier.copy()
     assert site.installed
+
+
+async def test_snapshot_of_a_replica_with_a_damaged_journal_is_not_installed(site: Site) -> None:
+    environment = site.machine.store.environment
+    with environment.begin(db=environment.open_db(DATABASE), write=True) as transaction:
+        key, value = list(transaction.cursor())[3]
+        transaction.put(key, value[:-1] + bytes([value[-1] ^ 1]))
+    with pytest.raises(EngineStopped, match="damaged at log index 4 ") as failure:
+        await site.copier.copy()
+    assert failure.value.code is ExitCode.DATA_DAMAGED and not site.installed and not site.source_path().exists()
 
 
 async def test_resharding_falls_back_to_journal_copy_if_the_source_is_too_old_to_serve_snapshots(site: Site) -> None:

@@ -12,7 +12,7 @@ from engine.storage.cold.records import split_into_pieces
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal.journal import StoreOrigin
 from engine.storage.recovery import open_state_machine
-from engine.storage.snapshot import install_snapshot, write_snapshot
+from engine.storage.snapshot import check_snapshot_journal, install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from tests.support.storage.cold_history import MemoryObjects, apply_cold, move_history
@@ -85,6 +85,14 @@ def test_new_group_starts_from_the_source_snapshot_without_its_cached_cold_stora
         assert machine.store.read_origin() == StoreOrigin((0, 1), is_live_copy=True)
         assert machine.store.cold.read_thawed(machine.store.cold.find_chunk(0)) is None
         machine.close()
+
+
+@pytest.mark.usefixtures("source")
+def test_hot_journal_of_a_snapshot_is_verified_without_cold_storage(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    check_snapshot_journal(tmp_path / "snapshot")
+    assert "verified only" not in caplog.text
 
 
 def test_snapshot_omits_corrupt_read_models_and_still_installs(tmp_path: Path, source: StateMachine) -> None:
