@@ -23,23 +23,25 @@ func (amount *Money) UnmarshalText(text []byte) error {
 //
 // Give a Transfer a field name in your own structs. A struct that embeds it inherits this method, which cannot fill
 // the struct's other fields. Unknown fields are therefore an error, so that they are not lost unnoticed.
-func (t *Transfer) UnmarshalJSON(text []byte) error {
+func (t *Transfer) UnmarshalJSON(text []byte) error { return t.decode(text, unmarshalKnownFields) }
+
+func unmarshalKnownFields(text []byte, fields any) error {
 	decoder := json.NewDecoder(bytes.NewReader(text))
 	decoder.DisallowUnknownFields()
-	err := t.decode(decoder)
+	err := decoder.Decode(fields)
 	if err != nil && strings.HasPrefix(err.Error(), "json: unknown field") {
-		return fmt.Errorf("%w in a Transfer: if your struct embeds Transfer, give that field a name", err)
+		return fmt.Errorf("%w in a transfer: if your struct embeds Transfer or StoredTransfer, give that field a name", err)
 	}
 	return err
 }
 
-func (t *Transfer) decode(decoder *json.Decoder) error {
+func (t *Transfer) decode(text []byte, unmarshal func([]byte, any) error) error {
 	type plainTransfer Transfer
 	fields := struct {
 		*plainTransfer
 		Amount json.RawMessage
 	}{plainTransfer: (*plainTransfer)(t)}
-	if err := decoder.Decode(&fields); err != nil || fields.Amount == nil {
+	if err := unmarshal(text, &fields); err != nil || fields.Amount == nil {
 		return err
 	}
 	var decimal Decimal
@@ -59,7 +61,7 @@ func (t *Transfer) decode(decoder *json.Decoder) error {
 	return nil
 }
 
-// UnmarshalJSON reads a stored transfer that json.Marshal wrote.
+// UnmarshalJSON reads a stored transfer that json.Marshal wrote. As in a Transfer, unknown fields are an error.
 func (t *StoredTransfer) UnmarshalJSON(text []byte) error {
 	type plainStoredTransfer StoredTransfer
 	fields := struct {
@@ -67,10 +69,10 @@ func (t *StoredTransfer) UnmarshalJSON(text []byte) error {
 		Amount        json.RawMessage
 		UnmarshalJSON struct{} `json:"-"` // This field hides the method of the embedded Transfer.
 	}{plainStoredTransfer: (*plainStoredTransfer)(t)}
-	if err := json.Unmarshal(text, &fields); err != nil {
+	if err := unmarshalKnownFields(text, &fields); err != nil {
 		return err
 	}
-	err := t.Transfer.decode(json.NewDecoder(bytes.NewReader(text)))
+	err := t.Transfer.decode(text, json.Unmarshal)
 	if decimal, isDecimal := t.Amount.(Decimal); isDecimal && err == nil {
 		var money Money
 		err = money.UnmarshalText([]byte(decimal))

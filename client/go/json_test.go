@@ -41,6 +41,13 @@ func TestAStructThatEmbedsATransferDoesNotLoseItsFieldsUnnoticed(t *testing.T) {
 	if json.Unmarshal([]byte(`{"Ledger": "EUR", "Attempts": 3}`), &row) == nil {
 		t.Errorf("got %d attempts and no error", row.Attempts)
 	}
+	var storedRow struct {
+		StoredTransfer
+		Attempts int
+	}
+	if json.Unmarshal([]byte(`{"Ledger": "EUR", "Attempts": 3}`), &storedRow) == nil {
+		t.Errorf("got %d attempts and no error for a stored transfer", storedRow.Attempts)
+	}
 }
 
 func TestMoneyAndStoredTransfersSurviveJSON(t *testing.T) {
