@@ -4,6 +4,7 @@ package postingengine
 // which the Java and TypeScript clients follow too.
 
 import (
+	"container/list"
 	"context"
 	"fmt"
 	"runtime"
@@ -32,7 +33,7 @@ type queueKey struct {
 }
 
 type requestQueue struct {
-	waiting    []*sharedRequest
+	waiting    list.List
 	unfinished int
 	isSending  bool
 }
@@ -45,8 +46,9 @@ type sharedRequest struct {
 	deadline  time.Time
 	// done has room for the one response, so that a caller who has left blocks nobody.
 	done chan sharedResponse
-	// The mutex of sharedCalls guards these fields.
-	isSent, isAbandoned bool
+	// element is the request's position in queue, or nil after it has left. The mutex of sharedCalls guards it.
+	element *list.Element
+	queue   *requestQueue
 }
 
 type sharedResponse struct {
@@ -111,14 +113,15 @@ func (s *sharedCalls) enter(key queueKey, request *sharedRequest) (isQueued bool
 		queue = new(requestQueue)
 		s.queues[key] = queue
 	}
-	if queue.unfinished++; queue.unfinished <= separateRequestsMax && len(queue.waiting) == 0 {
+	if queue.unfinished++; queue.unfinished <= separateRequestsMax && queue.waiting.Len() == 0 {
 		return false, nil
 	}
 	if s.queuedItems+request.items > queuedItemsMax {
 		message := fmt.Sprintf("the request was not sent, because the client's queue of %d items is full: retry later", queuedItemsMax)
 		return false, &fault{code: codes.ResourceExhausted, message: message, reason: queueFull, item: -1, hadNoEffect: true}
 	}
-	queue.waiting, s.queuedItems = append(queue.waiting, request), s.queuedItems+request.items
+	request.queue, request.element = queue, queue.waiting.PushBack(request)
+	s.queuedItems += request.items
 	if !queue.isSending {
 		queue.isSending = true
 		go s.sendAll(key, queue)
@@ -143,12 +146,17 @@ func (s *sharedCalls) removeIfIdle(key queueKey) {
 func (s *sharedCalls) abandon(request *sharedRequest, err error) *fault {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
-	request.isAbandoned = true
 	f := faultFromStatus(status.FromContextError(err).Proto())
-	if f.isShared = true; !request.isSent {
+	if f.isShared = true; request.element != nil {
+		s.dequeue(request)
 		f.message, f.hadNoEffect, f.wasQueued = "the request was not sent: "+f.message, true, true
 	}
 	return f
+}
+
+func (s *sharedCalls) dequeue(request *sharedRequest) {
+	request.queue.waiting.Remove(request.element)
+	request.element, s.queuedItems = nil, s.queuedItems-request.items
 }
 
 func (s *sharedCalls) sendAll(key queueKey, queue *requestQueue) {
@@ -166,17 +174,18 @@ func (s *sharedCalls) takeBatch(key queueKey, queue *requestQueue, itemsMax int)
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	// Callers that have just got their results run first. Otherwise they would stay in two sets that take turns.
-	for count := -1; count < len(queue.waiting) && len(queue.waiting) < itemsMax; s.mutex.Lock() {
-		count = len(queue.waiting)
+	for count := -1; count < queue.waiting.Len() && queue.waiting.Len() < itemsMax; s.mutex.Lock() {
+		count = queue.waiting.Len()
 		s.mutex.Unlock()
 		runtime.Gosched()
 	}
-	for len(queue.waiting) > 0 && queue.waiting[0].items <= itemsMax {
-		request := queue.waiting[0]
-		queue.waiting, s.queuedItems = queue.waiting[1:], s.queuedItems-request.items
-		if !request.isAbandoned {
-			request.isSent, batch, itemsMax = true, append(batch, request), itemsMax-request.items
+	for queue.waiting.Len() > 0 {
+		request := queue.waiting.Front().Value.(*sharedRequest)
+		if itemsMax -= request.items; itemsMax < 0 {
+			break
 		}
+		s.dequeue(request)
+		batch = append(batch, request)
 	}
 	queue.isSending = len(batch) > 0
 	s.removeIfIdle(key)

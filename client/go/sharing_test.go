@@ -20,12 +20,24 @@ func TestAFullQueueRejectsARequestAndSkipsAnAbandonedOne(t *testing.T) {
 	if _, f := calls.enter(queueKey{}, &sharedRequest{items: 1}); f == nil || f.isTransient || !errors.Is(f.toError(), ErrUnavailable) {
 		t.Errorf("got %v, want ErrUnavailable at once", f)
 	}
-	first, second := queue.waiting[0], queue.waiting[1]
+	first, second := queue.waiting.Front().Value.(*sharedRequest), queue.waiting.Front().Next().Value.(*sharedRequest)
 	if !calls.abandon(first, context.Canceled).hadNoEffect || calls.takeBatch(queueKey{}, queue, sharedTransfersMax)[0] != second {
 		t.Error("a request that was cancelled in the queue must not be sent")
 	}
 	if calls.abandon(second, context.Canceled).hadNoEffect {
 		t.Error("a request that was sent must have an unknown outcome")
+	}
+}
+
+func TestCancelledRequestsDoNotFillTheQueue(t *testing.T) {
+	calls := sharedCalls{queues: map[queueKey]*requestQueue{{}: {unfinished: separateRequestsMax, isSending: true}}}
+	for count := 0; count <= queuedItemsMax; count += sharedChainLegsMax {
+		request := &sharedRequest{items: sharedChainLegsMax}
+		if isQueued, f := calls.enter(queueKey{}, request); !isQueued {
+			t.Fatalf("after %d cancelled items: %v", count, f)
+		}
+		calls.abandon(request, context.Canceled)
+		calls.leave(queueKey{})
 	}
 }
 

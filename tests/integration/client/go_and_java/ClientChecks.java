@@ -1,3 +1,5 @@
+import com.google.common.util.concurrent.Uninterruptibles;
+import com.google.protobuf.ByteString;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
@@ -9,10 +11,12 @@ import java.time.Duration;
 import java.util.Collections;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
 import java.util.stream.Stream;
 import postingengine.*;
 import postingengine.v1.ListLedgersResponse;
 import postingengine.v1.Outcome;
+import postingengine.v1.SubscribeResponse;
 
 /** Checks the parts of the Java client that the other clients do not have. It needs no server. */
 public class ClientChecks {
@@ -21,6 +25,8 @@ public class ClientChecks {
   public static void main(String[] arguments) {
     checkFake();
     checkFullQueue();
+    checkExpiredRequestsLeaveTheQueue();
+    checkLeaseLostWhileWaiting();
     System.out.println("passed");
   }
 
@@ -50,6 +56,71 @@ public class ClientChecks {
       Throwable error = errorOf(CompletableFuture.anyOf(posts)).getCause();
       require(error instanceof UnavailableException full && full.reason().equals("QUEUE_FULL"), "the queue is full: " + error);
       require(error.getMessage().contains("not sent"), "the message says that nothing was sent");
+    }
+  }
+
+  static void checkExpiredRequestsLeaveTheQueue() {
+    List<Transfer> chain = Collections.nCopies(64, PAYMENT);
+    try (PostingClient client = PostingClient.builder("127.0.0.1:1").timeout(Duration.ofMinutes(5))
+        .intercept(new UnresponsiveRouter()).alwaysShare().build()) {
+      // Four posts keep their own calls forever, so the first post that ends has timed out in a queue or a shared call.
+      PostingClient hurried = client.withTimeout(Duration.ofMillis(1));
+      errorOf(CompletableFuture.anyOf(Stream.generate(() -> hurried.postAsync(PAYMENT)).limit(5).toArray(CompletableFuture[]::new)));
+      for (int count = 0; count < 1100; count++) {
+        PostingException error = (PostingException) errorOf(hurried.postChainAsync(chain));
+        require(!error.reason().equals("QUEUE_FULL"), "expired requests take no room, but " + count + " filled the queue");
+      }
+    }
+  }
+
+  static void checkLeaseLostWhileWaiting() {
+    try (PostingClient client = PostingClient.builder("127.0.0.1:1").intercept(new RevokingRouter()).build();
+        EventStream events = client.events(new EventQuery().subscription("books"))) {
+      Throwable error = errorOf(CompletableFuture.supplyAsync(events.iterator()::hasNext));
+      require(error != null && error.getCause() instanceof NotAllowedException, "no event follows a lost lease: " + error);
+    }
+  }
+
+  /** Grants a lease and rejects its renewal. It sends an event after the client's renewal thread has ended. */
+  static final class RevokingRouter implements ClientInterceptor {
+    private final CompletableFuture<Thread> renewal = new CompletableFuture<>();
+    private volatile boolean isWaiting;
+
+    @Override
+    public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+      return new ClientCall<>() {
+        private Listener<R> listener;
+        private int responses;
+
+        @Override
+        public void start(Listener<R> responseListener, Metadata headers) {
+          listener = responseListener;
+        }
+
+        @Override
+        public void request(int count) {
+          if (method.getFullMethodName().endsWith("/Subscribe")) {
+            SubscribeResponse.Builder response = SubscribeResponse.newBuilder();
+            response.addNextBuilder().setPosition(responses);
+            if (responses++ > 0) {
+              isWaiting = true;
+              Uninterruptibles.joinUninterruptibly(renewal.orTimeout(1, TimeUnit.MINUTES).join());
+              response.setPacked(ByteString.copyFrom(new byte[128])).setPositions(ByteString.copyFrom(new byte[8]));
+            }
+            listener.onMessage(method.parseResponse(response.build().toByteString().newInput()));
+          } else if (isWaiting && Thread.currentThread().getName().equals("postingengine-lease")) {
+            renewal.complete(Thread.currentThread());
+            listener.onClose(Status.PERMISSION_DENIED, new Metadata());
+          } else {
+            listener.onMessage(method.parseResponse(ByteString.EMPTY.newInput()));
+            listener.onClose(Status.OK, new Metadata());
+          }
+        }
+
+        @Override public void cancel(String message, Throwable cause) {}
+        @Override public void halfClose() {}
+        @Override public void sendMessage(Q message) {}
+      };
     }
   }
 

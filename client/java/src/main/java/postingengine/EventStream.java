@@ -130,7 +130,9 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
         connection = current = new Connection(request);
       }
       deliver(current.receive());
-      if (lease != null && events.isEmpty()) {
+      if (lease != null && lease.failure() != null) {
+        events.clear(); // The lease ended during the wait, so these events belong to the next instance.
+      } else if (lease != null && events.isEmpty()) {
         lease.advanceTo(cursor);
       }
     } catch (Fault fault) {

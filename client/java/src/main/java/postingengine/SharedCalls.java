@@ -11,12 +11,12 @@ import io.grpc.Context;
 import io.grpc.Deadline;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status.Code;
-import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
-import java.util.Queue;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
@@ -64,7 +64,7 @@ final class SharedCalls {
   private final class RequestQueue {
     final Key key;
     final Channel channel;
-    final Queue<Request> waiting = new ArrayDeque<>();
+    final Set<Request> waiting = new LinkedHashSet<>();
     /** The number of requests that were ever added. The sender reads it without the lock. */
     volatile int added;
     int unfinished;
@@ -89,6 +89,12 @@ final class SharedCalls {
       }
     }
 
+    void remove(Request request) {
+      if (waiting.remove(request)) {
+        queuedItems -= request.items;
+      }
+    }
+
     void sendNext() {
       boolean isPost = key.method() == Methods.POST_TRANSFERS;
       int itemsMax = isPost ? SharedPosts.TRANSFERS_MAX : SharedReads.FRAME_READS_MAX;
@@ -110,15 +116,15 @@ final class SharedCalls {
     List<Request> takeBatch(int itemsMax) {
       List<Request> batch = new ArrayList<>();
       synchronized (SharedCalls.this) {
-        for (int room = itemsMax; !waiting.isEmpty() && waiting.peek().items <= room; ) {
-          Request request = waiting.remove();
-          queuedItems -= request.items;
-          if (!request.isAbandoned) {
-            request.isSent = true;
-            batch.add(request);
-            room -= request.items;
+        int room = itemsMax;
+        for (Request request : waiting) {
+          if ((room -= request.items) < 0) {
+            break;
           }
+          request.isSent = true;
+          batch.add(request);
         }
+        batch.forEach(this::remove);
         lastBatchSize = batch.size();
         isSending = !batch.isEmpty();
         removeIfIdle();
@@ -146,7 +152,6 @@ final class SharedCalls {
     private final RequestQueue queue;
     private final Context context = Context.current();
     private boolean isSent;
-    private boolean isAbandoned;
 
     private Request(RequestQueue queue, Message message, int items, Deadline deadline) {
       this.queue = queue;
@@ -201,7 +206,7 @@ final class SharedCalls {
     /** Withdraws the request. A call that already carries it continues. */
     private Fault abandon(Code code) {
       synchronized (SharedCalls.this) {
-        isAbandoned = true;
+        queue.remove(this);
         Fault fault = new Fault(code, code + (isSent ? ": the response has not arrived" : ": the request was not sent"), null);
         fault.hadNoEffect = fault.wasQueued = !isSent;
         return fault;
