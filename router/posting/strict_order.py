@@ -51,9 +51,9 @@ async def post_in_strict_order(context: BatchContext, results: BatchResults, pos
     if len(stages) > STAGES_WITHOUT_LOOKUP_MAX and len(known_rows := await _find_logged_rows(context)):
         stages = [known_rows, *_list_stages(context, np.delete(np.flatnonzero(is_unsent), known_rows))]
     for rows in stages:
-        is_unsent[rows] = False
+        is_unsent[rows], abandoned_count = False, context.network.lanes.background.left_to_recovery
         await post(rows, False, rows is known_rows)
-        if len(decided_rows := await _find_uncommitted_rows(context, results, rows)):
+        if len(decided_rows := await _find_uncommitted_rows(context, results, rows, abandoned_count)):
             results.recorded.update(decided_rows.tolist())
             results.fail(decided_rows, _UNFINISHED)  # The caller must repeat them, or its retry could overtake them.
         faults = (results.faults[row] for row in rows.tolist() if row in results.faults) if results.faults else ()
@@ -86,11 +86,18 @@ async def _find_logged_rows(context: BatchContext) -> RowIndexes:
     return np.empty(0, np.int64)
 
 
-async def _find_uncommitted_rows(context: BatchContext, results: BatchResults, rows: RowIndexes) -> RowIndexes:
-    """Wait for the final steps in a stage's groups. If they fail or are late, return the stage's decided transfers."""
+async def _find_uncommitted_rows(
+    context: BatchContext, results: BatchResults, rows: RowIndexes, abandoned_count: int
+) -> RowIndexes:
+    """Wait for the final steps in a stage's groups. If they fail or are late, return the stage's decided transfers.
+
+    `abandoned_count` is the number of transfers that the router had left to recovery workers before the stage.
+    """
+    background = context.network.lanes.background
     with suppress(TimeoutError):
         async with asyncio.timeout_at(context.deadline_s):
-            if await context.network.lanes.background.flush(np.unique(context.sides[rows]).tolist()):
+            await background.flush(np.unique(context.sides[rows]).tolist())
+            if background.left_to_recovery == abandoned_count:
                 return rows[:0]
     decided_rows: RowIndexes = rows[results.results["outcome"][rows] != 0]
     return decided_rows

@@ -128,7 +128,7 @@ def test_split_account_overspend_is_refused_although_two_groups_are_slow_by_diff
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(play, "CALL_S", 0.5)  # callers wait so long, and three times as long as the slower one takes
-    played(f"{SPREAD}slow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
+    played(f"{SPREAD}wait 1\nslow 1 by=1.4\nslow 2 by=2.3", "post hot a 2000 id=out => INSUFFICIENT_FUNDS")
 
 
 def test_payment_does_not_wait_for_cross_group_rebalancing_of_another_account(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,6 +59,12 @@ def test_strict_batch_equals_one_group_with_split_accounts():
     assert results[0] == results[1]
 
 
+def test_strict_batch_stops_if_a_final_step_is_left_to_recovery(monkeypatch):
+    monkeypatch.setattr("engine.rpc.driver.background.ROWS_MAX", 0)
+    batch = "post bank shop 5 id=a ;; post bank dan 5 id=b"
+    assert "POSTED" not in run_scenario(HOMES, ACCOUNTS, lambda cluster: cluster.send(batch))
+
+
 def test_strict_order_is_rejected_in_a_shared_batch():
     with pytest.raises(CallFailed, match="set only one"):
         read_batch(PostTransfersRequest(packed=bytes(128), shared=True, strict_order=True).SerializeToString())

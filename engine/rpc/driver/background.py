@@ -61,7 +61,7 @@ class BackgroundCommits:
         self._timely_keys = set[_Key]()
         """The keys for which that request came within `DELAYS_MAX` delays."""
         self._group_by_item: dict[Item, int] = {}
-        self._awaited_ends: dict[Item, asyncio.Future[bool]] = {}
+        self._awaited_ends: dict[Item, asyncio.Future[None]] = {}
 
     def schedule(self, group: int, item: Item, rows: int) -> None:
         """Send an item that finishes `rows` transfers later. It never ends if too many transfers are pending."""
@@ -104,18 +104,17 @@ class BackgroundCommits:
         self.left_to_recovery += item.final_rows * has_failed
         self._group_by_item.pop(item, None)
         if self._awaited_ends and (end := self._awaited_ends.pop(item, None)):
-            end.set_result(not has_failed)
+            end.set_result(None)
         if not self.rows:
             self._emptied.set()
 
-    async def flush(self, groups: Container[int]) -> bool:
-        """Send the pending final steps, wait for those of `groups`, and return whether they all succeeded."""
+    async def flush(self, groups: Container[int]) -> None:
+        """Send the pending final steps, and wait until those of `groups` have ended."""
         create_future = asyncio.get_running_loop().create_future
         items = [item for item, group in self._group_by_item.items() if group in groups]
         if ends := [self._awaited_ends.setdefault(item, create_future()) for item in items]:
             self.hurry()
             await asyncio.wait(ends)
-        return all(end.result() for end in ends)
 
     async def drain(self) -> None:
         """Wait until no final steps are pending, including steps that are added in the meantime."""

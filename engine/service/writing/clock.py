@@ -1,7 +1,8 @@
 """The group clock, which timestamps log records without trusting any single replica's wall clock.
 
 A wall clock can be set forward or back by hours. Group time therefore advances with this machine's monotonic clock, and
-`synchronize` compares it with the local and peer wall clocks ten times per second. Clocks agree if they differ by at
+`synchronize` compares it with the local and peer wall clocks ten times per second, or once if the replica is idle.
+Clocks agree if they differ by at
 most `CLOCK_SKEW_NS_MAX`. Group time follows a difference of that size immediately, whether it comes from an NTP step or
 a new leader. It never jumps further:
 
