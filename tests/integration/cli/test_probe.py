@@ -33,5 +33,5 @@ async def test_probe_command_succeeds_only_if_the_replica_is_running_and_has_cau
     await wait_for_exit_code(ExitCode.UNREACHABLE)
     async with running_node(config, credentials=shop(config).credentials if is_secure else None):
         await wait_for_exit_code(ExitCode.OK)
-        monkeypatch.setattr(ReadinessReporter, "_has_caught_up", lambda _: False)
+        monkeypatch.setattr(ReadinessReporter, "_has_caught_up", lambda *_: False)
         await wait_for_exit_code(ExitCode.UNREACHABLE)
