@@ -263,3 +263,18 @@ def test_router_reads_each_account_while_leaders_run_an_earlier_release(monkeypa
         assert [(line.code, int(line.total.balance)) for line in totals.codes] == [(0, -15), (1, -85), (2, 100)]
 
     run(TWO_GROUPS, ACCOUNTS, test)
+
+
+def test_totals_at_a_past_booking_time_subtract_later_runs_as_a_whole(monkeypatch):
+    monkeypatch.setattr(account_totals, "LOOKUP_COST_ROWS", LOOKUP_COSTS["journal"])
+    monkeypatch.setattr(account_totals, "RunTotals", whole_runs := Mock(wraps=run_totals.RunTotals))
+
+    async def test(player: Player) -> None:
+        times = []
+        for turn in range(3):
+            times.append(await pay_round(player, turn))
+            store_runs(player)
+        await compare_with_each_account(player, time=times[0])
+        assert whole_runs.called
+
+    run(TWO_GROUPS, ACCOUNTS, test)

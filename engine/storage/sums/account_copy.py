@@ -33,6 +33,8 @@ class AccountTotalsCopy:
         """The debits and the credits of each account, each as a low and a high word. Shape (count, 4)."""
         self.position = 0
         """The position at which the journal ended when the latest part was copied."""
+        self.common_position = 0
+        """The position at which the journal ended when the first part was copied. All parts have the earlier rows."""
         self._positions = np.zeros(self.part_count + 1, np.uint64)
 
     def allocate_part(self, part: int) -> None:
@@ -44,6 +46,7 @@ class AccountTotalsCopy:
         rows = self.slice_part(part)
         self.posted[rows] = ledger_state.account_rows()[rows, DEBITS_POSTED : CREDITS_POSTED + 2]
         self._positions[part] = self.position = ledger_state.next_position
+        self.common_position = self.common_position or self.position
 
     def slice_part(self, part: int) -> slice:
         """Return the rows of the account table that form one part."""

@@ -188,7 +188,8 @@ class AccountSummer:
         if self._period.basis is StatementBasis.VALUE:
             first_ns, last_ns = run.first_value_ns, run.last_value_ns
         if (
-            run.last_booked_ns > self._period.booked_until_ns  # Only earlier entries are in every part of the copy.
+            run.end_position > self.copy.common_position
+            or (run.last_booked_ns > self._period.booked_until_ns and first_ns <= self._period.until_ns)
             or run.first_position < max(self._late_starts, default=0)
             or any(first_ns <= time_ns < last_ns for _, time_ns in self._targets)
         ):
