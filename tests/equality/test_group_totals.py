@@ -108,6 +108,7 @@ def test_past_totals_are_exact_after_splits_and_resharding(method, monkeypatch):
 )
 def test_transfers_that_are_booked_during_the_copy_are_left_out(method, basis, monkeypatch):
     monkeypatch.setattr(account_totals, "LOOKUP_COST_ROWS", LOOKUP_COSTS[method])
+    monkeypatch.setattr(account_sums, "to_monotonic", lambda _: float("inf"))  # The payments below take real time.
     copy_accounts, turns = account_sums.copy_accounts, count(1)
 
     async def test(player: Player) -> None:
