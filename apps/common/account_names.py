@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from apps.common.values import id_of_name, id_text
-from engine.core.account_metadata import normalize_account_name
+from engine.core.accounts.metadata import normalize_account_name
 from engine.exit_codes import EngineStopped
 from postingengine.ids import NAME_PREFIX, NAMED_PREFIXES, parse_named_id
 

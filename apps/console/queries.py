@@ -21,7 +21,7 @@ from apps.common.references import TEXT_PREFIX, Reference, candidate_references
 from apps.common.transfer_history import PayerFunds, funds_at_refusal
 from apps.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from apps.console.visitors import UNRESTRICTED_VISITOR, Visitor
-from engine.core.name_pattern import WILDCARD
+from engine.core.accounts.name_pattern import WILDCARD
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import INVALID_ARGUMENT

@@ -19,7 +19,7 @@ from apps.history_import.cells import (
 from apps.history_import.mapping import METADATA_PREFIX, Column, FileKind
 from apps.history_import.tables import Chunk, Table
 from apps.matching.settlement import SIGN_BY_SIDE
-from engine.core.account_metadata import normalize_account_name
+from engine.core.accounts.metadata import normalize_account_name
 from engine.core.bounds import TIMEOUT_S_MAX
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import AMOUNT, AMOUNT_ALL, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_records

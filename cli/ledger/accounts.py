@@ -62,8 +62,8 @@ from cli.texts import (
     search_reference_option,
     text_fields_to_json,
 )
-from engine.core.limit_zones import BUSINESS_DAYS
-from engine.core.velocity_limits import NO_LIMIT
+from engine.core.accounts.limit_zones import BUSINESS_DAYS
+from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.rpc.faults import Reason, fault_from_status

@@ -4,7 +4,8 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.account_controls import COPIED_BLOCK_FLAGS
+from engine.core.accounts.controls import COPIED_BLOCK_FLAGS
+from engine.core.accounts.velocity_limits import SETS_CONTROLS_BIT, SETS_LIMITS_FLAG
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_fields import (
@@ -21,7 +22,6 @@ from engine.core.formats import versions
 from engine.core.formats.records import EFFECTIVE_AT, Flag, Kind, Words
 from engine.core.kernel.open_transactions import STEP_ATTEMPT
 from engine.core.outcomes import BLOCK_OUTCOMES
-from engine.core.velocity_limits import SETS_CONTROLS_BIT, SETS_LIMITS_FLAG
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _LINKED, _LIMIT_EXEMPT = int(Flag.LINKED), int(Flag.LIMIT_EXEMPT)

@@ -51,7 +51,23 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import CONTROL_WORDS, find_controlled_accounts
+from engine.core.accounts.controls import CONTROL_WORDS, find_controlled_accounts
+from engine.core.accounts.limit_zones import (
+    ZONE_NUMBERS,
+    LimitZone,
+    LimitZones,
+    default_zone,
+    find_zone_period_ends,
+    with_zone,
+)
+from engine.core.accounts.velocity_limits import (
+    DAY_USAGE,
+    MONTH_USAGE,
+    PERIOD_END,
+    PERIOD_START,
+    VELOCITY_FLAGS,
+    ZONE_FLAGS,
+)
 from engine.core.balance_locks import list_locks
 from engine.core.bounds import (
     ACCOUNTS_MAX,
@@ -97,12 +113,10 @@ from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.kernel.open_transactions import POSITION as PREPARED_POSITION
 from engine.core.kernel.reservations import rebuild_deadline_heaps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
-from engine.core.limit_zones import ZONE_NUMBERS, LimitZone, LimitZones, default_zone, find_zone_period_ends, with_zone
 from engine.core.placement import compute_account_slots
 from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_cutover_positions
 from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
 from engine.core.settings_change import PendingCutover, SubscriptionCursor
-from engine.core.velocity_limits import DAY_USAGE, MONTH_USAGE, PERIOD_END, PERIOD_START, VELOCITY_FLAGS, ZONE_FLAGS
 from engine.exit_codes import EngineStopped, ExitCode, require
 
 # Allocating and growing the tables.

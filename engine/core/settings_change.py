@@ -13,9 +13,9 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from engine.core.account_metadata import SetAccountMetadata
+from engine.core.accounts.limit_zones import LimitZone
+from engine.core.accounts.metadata import SetAccountMetadata
 from engine.core.business_days import CloseDay, DayEnds, SetCalendar, apply_days_change, describe_days
-from engine.core.limit_zones import LimitZone
 from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
 from engine.core.settings import (
     KEYED_HASH_VERSION,

@@ -9,14 +9,14 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from engine.core.account_amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES, compute_fingerprint, decode_amounts
-from engine.core.account_controls import NO_CHANGES, ControlChanges, decode_control_changes, with_controls
-from engine.core.account_metadata import normalize_account_name
+from engine.core.accounts.amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES, compute_fingerprint, decode_amounts
+from engine.core.accounts.controls import NO_CHANGES, ControlChanges, decode_control_changes, with_controls
+from engine.core.accounts.metadata import normalize_account_name
+from engine.core.accounts.velocity_limits import DIGITS_MAX, NO_LIMIT, SHORT_DIGITS_MAX, is_encodable_limit, with_limits
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, Event, pack, unpack
 from engine.core.formats.records import COUNTER_MODULUS, AccountFlag, Kind, Words
 from engine.core.formats.tagged_settings import REDACT, AccountSettings
 from engine.core.formats.texts import BlockReasons
-from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, SHORT_DIGITS_MAX, is_encodable_limit, with_limits
 from engine.rpc.faults import Fault, Reason
 from engine.rpc.message_codec import (
     CODE_MAX,

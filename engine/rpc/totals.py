@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from google.protobuf.message import Message
 
-from engine.core.account_metadata import normalize_account_name
+from engine.core.accounts.metadata import normalize_account_name
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.host.threads import TimeSlicer
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse

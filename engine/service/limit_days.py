@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Final
 
-from engine.core.business_days import Calendar, DayEnds
-from engine.core.limit_zones import (
+from engine.core.accounts.limit_zones import (
     BUSINESS_DAYS,
     SELECT_BUSINESS_DAYS,
     ZONES_MAX,
@@ -15,6 +14,7 @@ from engine.core.limit_zones import (
     with_zone,
     zone_number,
 )
+from engine.core.business_days import Calendar, DayEnds
 from engine.core.settings_change import encode_change
 from engine.formatting import EPOCH
 from engine.replication.interface import LEVEL_7

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from engine.core.account_controls import COPIED_BLOCK_FLAGS
+from engine.core.accounts.controls import COPIED_BLOCK_FLAGS
 from engine.core.format_pin import NamedCursor, find_pinned_level
 from engine.core.formats.records import LAST_WORD, Words, extract_flags
 from engine.replication.interface import FORMAT_LEVEL, LEVEL_7, LEVEL_8, LEVEL_9, ReplicatedLog
@@ -92,7 +92,7 @@ class UpgradeGate:
                 self.require_controls()
 
     def require_controls(self) -> None:
-        """Raise `CallFailed` unless account controls (`engine.core.account_controls`) may be logged."""
+        """Raise `CallFailed` unless account controls (`engine.core.accounts.controls`) may be logged."""
         self.require("blocks, maximum balances, added balance limits and redaction", LEVEL_8)
 
     def require_bucket_rows(self, rows: Words) -> None:

@@ -20,6 +20,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
+from engine.core.accounts.limit_zones import ZONE_NUMBERS
 from engine.core.business_days import (
     DAY_NS,
     HOLIDAYS_MAX,
@@ -34,7 +35,6 @@ from engine.core.business_days import (
     decode_days,
     format_day_ordinal,
 )
-from engine.core.limit_zones import ZONE_NUMBERS
 from engine.formatting import EPOCH, NS_PER_US, format_timestamp
 from engine.rpc.faults import (
     DEADLINE_EXCEEDED,

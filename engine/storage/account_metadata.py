@@ -1,4 +1,4 @@
-"""Stores account metadata (`engine.core.account_metadata`) in its own database, by account id and in an index of names.
+"""Stores account metadata (`engine.core.accounts.metadata`) in its own database, by account id and by name.
 
 ===================  ==================================================================================================
 key                  value
@@ -33,7 +33,7 @@ from typing import Final, cast
 import lmdb
 import msgspec
 
-from engine.core.account_metadata import (
+from engine.core.accounts.metadata import (
     ADOPTED_VERSION,
     AccountMetadata,
     MetadataChange,
@@ -42,10 +42,10 @@ from engine.core.account_metadata import (
     describe_metadata_changes,
     list_labels,
 )
+from engine.core.accounts.name_pattern import NamePattern
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import LAST_WORD, Words, extract_outcomes
 from engine.core.formats.tagged_settings import REDACT, decode_settings_payload, decode_tagged_settings
-from engine.core.name_pattern import NamePattern
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode

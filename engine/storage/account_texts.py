@@ -24,7 +24,7 @@ import msgspec
 import numpy as np
 import xxhash
 
-from engine.core.account_controls import NO_CHANGES, ControlChanges, decode_control_changes, find_control_commands
+from engine.core.accounts.controls import NO_CHANGES, ControlChanges, decode_control_changes, find_control_commands
 from engine.core.code_sets import is_one_of
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import DEBIT, ID, KIND_BYTE, LAST_WORD, Kind, Words, extract_kinds, extract_outcomes

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from engine.core.account_amounts import has_amounts, write_tagged_amounts
-from engine.core.account_metadata import SetAccountMetadata
+from engine.core.accounts.amounts import has_amounts, write_tagged_amounts
+from engine.core.accounts.metadata import SetAccountMetadata
 from engine.core.apply.batch import advance_position, apply_change, apply_settings
 from engine.core.apply.replay import enter_limit_day, replay_rows, replay_steps
 from engine.core.formats.log_record import (

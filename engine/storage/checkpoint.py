@@ -7,8 +7,8 @@
    that leaves the previous checkpoint in effect.
 
 Startup loads the checkpoint and replays the journal from its position. A chunk of accounts is followed by the velocity
-limits of those accounts (`engine.core.velocity_limits`), and then by their controls (`engine.core.account_controls`),
-if there are any. The controls are padded with zeros to whole rows of sixteen words.
+limits of those accounts (`engine.core.accounts.velocity_limits`), and then by their controls
+(`engine.core.accounts.controls`), if there are any. The controls are padded with zeros to whole rows of sixteen words.
 """
 
 import struct
@@ -20,12 +20,12 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import CONTROL_WORDS, find_controlled_accounts
+from engine.core.accounts.controls import CONTROL_WORDS, find_controlled_accounts
+from engine.core.accounts.limit_zones import LimitZones
 from engine.core.business_days import DayEnds
 from engine.core.formats.records import OPEN, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import CHUNK_ROWS, LedgerScalars, LedgerState, find_velocity_rows
-from engine.core.limit_zones import LimitZones
 from engine.core.settings import Settings
 from engine.core.settings_change import PendingCutover, SubscriptionCursor
 from engine.exit_codes import DerivedDataDamaged

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
 from engine.core.formats.log_record import RESOLVED_PLAN_RULES
@@ -49,7 +50,6 @@ from engine.core.formats.tagged_settings import AccountSettings
 from engine.core.formats.texts import ResolvedReference, may_have_texts
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome
-from engine.core.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
 from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan
 from engine.storage.journal.journal import Journal, Spans
 from engine.storage.journal.row_reader import BOOKED_NS

@@ -39,7 +39,7 @@ from engine.storage.folder import DataFolder, FolderIdentity, open_existing
 from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, read_head, write_origin
 from engine.storage.journal.pages import ScrubCursor, scrub_journal
 from engine.storage.store import MAP_BYTES_SPARE, Store
-from engine.storage.views.run_store import ViewStore
+from engine.storage.views.index.run_store import ViewStore
 
 LOG: Final = logging.getLogger(__name__)
 

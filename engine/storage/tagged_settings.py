@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator
 
 import numpy as np
 
-from engine.core.account_amounts import write_tagged_amounts
-from engine.core.account_metadata import select_labels
+from engine.core.accounts.amounts import write_tagged_amounts
+from engine.core.accounts.metadata import select_labels
 from engine.core.batch_io import NO_POSITION, BatchResult
 from engine.core.formats.log_record import LogRecord, RecordKind, read_record_kind
 from engine.core.formats.records import FLAGS_WORD, ID, TIMESTAMP, Words

@@ -40,7 +40,7 @@ from engine.storage.journal.compact_block import Indexes, Positions
 from engine.storage.journal.row_reader import FIRST_POSITION, SIDES, TRANSACTION_ID, Mask, RowBuffers
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.search_index import concatenate_ranges
+from engine.storage.views.index.search_index import concatenate_ranges
 
 _NO_GROUPS: Final = np.empty(0, np.uint16)
 _NO_POSITION: Final = np.uint64(NO_POSITION)

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Se
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
 from engine.core.cross_group.bounded_legs import find_bounded_legs, list_variable_legs
 from engine.core.cross_group.plan import (
     LEG_SUMMARY,
@@ -26,7 +27,6 @@ from engine.core.cross_group.plan import (
 from engine.core.cross_group.prepare_order import find_spending_groups
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import AccountFlag, Flag, Kind
-from engine.core.velocity_limits import VELOCITY_FLAGS
 
 ReadFlags = Callable[[Set[bytes]], Awaitable[Mapping[bytes, int]]]
 """A function that reads the flags of some accounts. It raises `CallFailed`."""

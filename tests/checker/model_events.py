@@ -4,10 +4,10 @@ import hashlib
 from collections.abc import Iterator
 
 from chaos.generator.operations import Leg
-from engine.core.account_controls import ControlChanges, with_controls
+from engine.core.accounts.controls import ControlChanges, with_controls
+from engine.core.accounts.velocity_limits import NO_LIMIT, with_limits
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
-from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.equality.acts import LIMITS, Chain, Opening, Update
 from tests.equality.play import day_ns, id_of, parse_balance_max
 

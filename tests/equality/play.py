@@ -11,9 +11,9 @@ import grpc
 
 from chaos.generator.operations import Expire, parse_metadata
 from chaos.generator.transfers import EXPIRY_PERIOD_S
+from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.core.formats.records import AccountFlag, Flag
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.velocity_limits import NO_LIMIT
 from engine.rpc.faults import Fault, fault_from_rpc_error, fault_from_status
 from engine.rpc.message_codec import LIMIT_FIELDS
 from postingengine import wire

@@ -8,7 +8,7 @@ from engine.rpc.faults import Reason
 from engine.service.reading.list_batches import ListBatchReader
 from engine.service.reading.statement_batches import StatementBatchReader
 from engine.storage.views import views
-from engine.storage.views.run_store import ViewStore
+from engine.storage.views.index.run_store import ViewStore
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest

@@ -13,7 +13,7 @@ from engine.service.reading import account_counter, account_sums
 from engine.storage import account_metadata
 from engine.storage.journal import range_reader
 from engine.storage.sums import account_copy, account_selection, account_totals
-from engine.storage.views import run_totals
+from engine.storage.views.index import run_totals
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
 from postingengine.v1.types_pb2 import BASIS_BOOKED, BASIS_VALUE
 from tests.equality.acts import read_lines

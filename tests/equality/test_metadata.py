@@ -13,7 +13,8 @@ from engine.core.outcomes import Outcome
 from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import fault_from_status
 from engine.storage import account_texts
-from engine.storage.views import text_index, transfer_search
+from engine.storage.views.index import text_index
+from engine.storage.views.queries import transfer_search
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from apps.matching.entries import to_entry_page
-from engine.storage.views import dependents, journal_scan, transfer_search
+from engine.storage.views.queries import dependents, journal_scan, transfer_search
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.messages import entry_of

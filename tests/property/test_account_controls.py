@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from engine.core.account_controls import decode_control_changes
+from engine.core.accounts.controls import decode_control_changes
 from engine.core.formats.log_record import CONTROL_RULES, ISOLATION_RULES
 from engine.core.formats.records import Flag, Kind
 from engine.core.model.state import ModelAccount, StoredRecord

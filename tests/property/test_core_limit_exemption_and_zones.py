@@ -5,12 +5,19 @@ from random import Random
 
 import pytest
 
+from engine.core.accounts.limit_zones import (
+    SELECT_BUSINESS_DAYS,
+    ZONES_MAX,
+    LimitZone,
+    LimitZones,
+    default_zone,
+    with_zone,
+)
+from engine.core.accounts.velocity_limits import NO_LIMIT, decode_limits, decode_zone_number, with_limits
 from engine.core.business_days import Calendar, DayEnds, SetCalendar
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
-from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONES_MAX, LimitZone, LimitZones, default_zone, with_zone
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.velocity_limits import NO_LIMIT, decode_limits, decode_zone_number, with_limits
 from engine.settings.days import day_ends
 from tests.support.core.histories import HERE, SECOND, name, settings
 from tests.support.core.model_and_kernel import Twins

@@ -10,12 +10,12 @@ from random import Random
 import msgspec
 import pytest
 
+from engine.core.accounts.velocity_limits import with_limits
 from engine.core.business_days import Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import COUNTER_MODULUS, Kind
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.velocity_limits import with_limits
 from tests.support.core.cutover_histories import run_cut_history
 from tests.support.core.histories import HERE, OF_LIMITS, SECOND, settings
 from tests.support.core.model_and_kernel import Twins

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.accounts.limit_zones import LimitZone
 from engine.core.apply.array_loops import list_requested_amounts
 from engine.core.apply.cutover import apply_slot_cutover, can_apply_cutover
 from engine.core.batch_io import NO_ORIGINS, RESULT_DTYPE, BatchResult, PreloadedRows
@@ -45,7 +46,6 @@ from engine.core.kernel.arrays import (
 from engine.core.kernel.reservations import expire_due
 from engine.core.kernel.undo import UNDO_PER_LEG, UNDO_WORDS
 from engine.core.ledger_state import LedgerState
-from engine.core.limit_zones import LimitZone
 from engine.core.outcomes import Outcome
 from engine.core.settings import Settings, check_change
 from engine.core.settings_change import (

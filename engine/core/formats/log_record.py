@@ -31,7 +31,7 @@ The format version also selects the rules, so that a record has the same outcome
 3. A cross-group transaction prepares each account's peak need over all legs, not only its final need. Later legs may
    spend what earlier legs return from reservations (`engine.core.kernel.prepare`).
 4. The rules of version 3, used only for records that set velocity limits. Older engines stop at such a record, because
-   they would accept transfers that newer engines refuse (`engine.core.velocity_limits`).
+   they would accept transfers that newer engines refuse (`engine.core.accounts.velocity_limits`).
 5. Used only for records with a *measured* step, whose amount the router determined. A RESERVE step prepares that
    amount, even on the credit side of a BALANCING_CREDIT transfer. A bucket keeps enough to cover the deficits of other
    buckets (`engine.core.cross_group.step_record`).
@@ -39,7 +39,7 @@ The format version also selects the rules, so that a record has the same outcome
    transfer of that caller is also in doubt (`engine.core.kernel.in_doubt`).
 7. Used only for records that validate a LIMIT_EXEMPT transfer, because earlier engines would check and count it. The
    rules need not test the version, because earlier leaders refuse the flag and never log it
-   (`engine.core.velocity_limits`).
+   (`engine.core.accounts.velocity_limits`).
 8. Used only for STEPS records that hold runs and settlements (`engine.core.runs`). The caller table lists a caller's
    settled transfers after the record's last row, because they become journal rows too.
 9. Used only in groups that have a bucket of a split account. A transfer that depends on an earlier transfer of its
@@ -67,7 +67,7 @@ The format version also selects the rules, so that a record has the same outcome
     lets the chain run again. A plan that may be out of date is reported as in doubt instead of being refused
     (`engine.core.cross_group.withdrawal`).
 18. Used only for records with an account command that sets controls, which earlier leaders never log
-    (`engine.core.account_controls`), and for STEPS records with an ABORT whose reason is a block. The coordinator
+    (`engine.core.accounts.controls`), and for STEPS records with an ABORT whose reason is a block. The coordinator
     replaces that reason with its own refusal if that takes precedence.
 19. Used only for records with tagged account settings (`engine.core.formats.tagged_settings`), and for STEPS records
     that take locks (`engine.core.balance_locks`) or withdraw a single transfer. All versions obey the locks.

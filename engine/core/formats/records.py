@@ -22,8 +22,8 @@ In the journal, the amount is the amount that moved, or the requested amount if 
 holds the returned amount, and a RELEASE row holds 0. An ADJUST row holds the signed change, modulo 2^128. `leg` is the
 record's index in its chain, and is 0 on the wire.
 
-Account commands encode velocity limits and controls in words 4, 5, 8, 9 and 12 (`engine.core.velocity_limits`,
-`engine.core.account_controls`).
+Account commands encode velocity limits and controls in words 4, 5, 8, 9 and 12 (`engine.core.accounts.velocity_limits`,
+`engine.core.accounts.controls`).
 
 This layout is version 1 of the journal and wire formats, and must never change.
 """
@@ -187,8 +187,8 @@ ACCOUNT_DTYPE: Final = np.dtype(
     15     journal position of the CREATE_ACCOUNT row, which holds all fields, including the reference
 
 For a bucket's head and share account, `partner` is the other account's row plus one. For an account with velocity
-limits, it locates the limit rows (`engine.core.velocity_limits`). Word 15 points at the BUCKET row for a share account,
-and for a head outside the account's home group.
+limits, it locates the limit rows (`engine.core.accounts.velocity_limits`). Word 15 points at the BUCKET row for a share
+account, and for a head outside the account's home group.
 """
 
 

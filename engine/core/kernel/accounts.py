@@ -8,6 +8,27 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.accounts.limit_zones import SELECT_BUSINESS_DAYS, ZONE_BITS
+from engine.core.accounts.velocity_limits import (
+    DAY_USAGE,
+    LIMIT_BITS,
+    LIMIT_WORDS,
+    MONTH_USAGE,
+    NO_LIMIT_CODE,
+    PERIOD_END,
+    PERIOD_START,
+    SETS_LIMITS_FLAG,
+    SHORT_LIMIT_BITS,
+    SHORT_SPILL_BITS,
+    SHORT_WORD_COUNT,
+    SHORT_ZONE_BIT,
+    SPILL_BITS,
+    UNDECIDED_USAGE,
+    VELOCITY_FLAGS,
+    ZONE_BIT,
+    ZONE_FLAGS,
+    ZONE_SHIFT,
+)
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import (
     AMOUNT,
@@ -72,29 +93,8 @@ from engine.core.kernel.controls import (
 )
 from engine.core.kernel.tables import insert_entry, is_home_group
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
-from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONE_BITS
 from engine.core.placement import hash_id
 from engine.core.split.buckets import PAUSED_FLAG
-from engine.core.velocity_limits import (
-    DAY_USAGE,
-    LIMIT_BITS,
-    LIMIT_WORDS,
-    MONTH_USAGE,
-    NO_LIMIT_CODE,
-    PERIOD_END,
-    PERIOD_START,
-    SETS_LIMITS_FLAG,
-    SHORT_LIMIT_BITS,
-    SHORT_SPILL_BITS,
-    SHORT_WORD_COUNT,
-    SHORT_ZONE_BIT,
-    SPILL_BITS,
-    UNDECIDED_USAGE,
-    VELOCITY_FLAGS,
-    ZONE_BIT,
-    ZONE_FLAGS,
-    ZONE_SHIFT,
-)
 
 DEBIT_LIMITED: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS << 16)
 CREDIT_LIMITED: Final = np.uint64(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS << 16)
@@ -512,7 +512,8 @@ def update_account(tables: LedgerTables, rows: Words, row_index: I64, account_ro
     mark_account_dirty(tables, account_row)
 
 
-# Velocity limits (`engine.core.velocity_limits`). Their rows change and are saved together with their account's row.
+# Velocity limits (`engine.core.accounts.velocity_limits`). Their rows change and are saved together with their
+# account's row.
 
 HAS_DEBIT_VELOCITY: Final = np.uint64(VELOCITY_FLAGS[0] << 16)
 HAS_CREDIT_VELOCITY: Final = np.uint64(VELOCITY_FLAGS[1] << 16)

@@ -9,10 +9,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.accounts.limit_zones import ZONE_NUMBERS
 from engine.core.compiler.jit import TupleByAddress
 from engine.core.formats import log_record
 from engine.core.formats.records import Words
-from engine.core.limit_zones import ZONE_NUMBERS
 
 U64Array = npt.NDArray[np.uint64]
 
@@ -147,7 +147,7 @@ class LedgerTables(NamedTuple):
     deadline_moves: U64Array
     """For each row of `reservations`, how often a deadline in `remote_deadlines` has moved. It is not saved."""
     controls: Words
-    """For each row of `accounts`, its blocks and maximum balance (`engine.core.account_controls`)."""
+    """For each row of `accounts`, its blocks and maximum balance (`engine.core.accounts.controls`)."""
     locks: npt.NDArray[np.int32]
     """For each row of `accounts`, the number of locks of each kind (`engine.core.balance_locks`). It is not saved."""
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.account_controls import COPIED_BLOCK_SHIFT
+from engine.core.accounts.controls import COPIED_BLOCK_SHIFT
 from engine.core.compiler.jit import outlined
 from engine.core.formats.records import DEBIT, FLAGS_WORD, LAST_WORD, LEDGER, LEDGER_WORD, TIMESTAMP, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32

@@ -7,6 +7,15 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import (
+    DAY_LIMIT_WORD,
+    DAY_USAGE,
+    MONTH_LIMIT_WORD,
+    MONTH_USAGE,
+    PAYMENT_LIMIT_WORD,
+    PERIOD_END,
+    UNDECIDED_USAGE,
+)
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import (
     AMOUNT,
@@ -71,15 +80,6 @@ from engine.core.kernel.room import (
 )
 from engine.core.kernel.stored_records import REVERSE, extract_flag_bits, extract_kind
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, saturating_subtract, subtract
-from engine.core.velocity_limits import (
-    DAY_LIMIT_WORD,
-    DAY_USAGE,
-    MONTH_LIMIT_WORD,
-    MONTH_USAGE,
-    PAYMENT_LIMIT_WORD,
-    PERIOD_END,
-    UNDECIDED_USAGE,
-)
 
 BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _PREPARED_MAX_HIGH: Final = np.uint64(1 << 46)
@@ -363,7 +363,7 @@ def _mark_underfunded_if_bucket(accounts: Words, account_row: I64, reason: U64) 
     return reason | UNDERFUNDED_BIT if accounts[account_row, FLAGS_WORD] & BUCKET != ZERO else reason
 
 
-# Velocity limits (`engine.core.velocity_limits`).
+# Velocity limits (`engine.core.accounts.velocity_limits`).
 
 
 @helper

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
+from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
 from engine.core.formats.records import (
     AMOUNT,
@@ -78,7 +79,6 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.placement import hash_id
-from engine.core.velocity_limits import SETS_LIMITS_FLAG
 
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)

@@ -1,14 +1,21 @@
 """Kernel functions for blocks and maximum balances, and for the commands that set them.
 
-`engine.core.account_controls` states the rules and the encodings.
+`engine.core.accounts.controls` states the rules and the encodings.
 """
 
 from typing import Final
 
 import numpy as np
 
-from engine.core import account_controls
-from engine.core.account_controls import BALANCE_MAX_WORD, CONTROL_WORDS, STATUS_WORD
+from engine.core.accounts import controls as account_controls
+from engine.core.accounts.controls import BALANCE_MAX_WORD, CONTROL_WORDS, STATUS_WORD
+from engine.core.accounts.velocity_limits import (
+    NO_LIMIT_CODE,
+    SETS_CONTROLS_BIT,
+    SETS_LIMITS_FLAG,
+    ZEROS_BITS,
+    ZONE_BIT,
+)
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import (
     EFFECTIVE_AT,
@@ -20,7 +27,6 @@ from engine.core.formats.records import (
 from engine.core.formats.words import SHIFT_16
 from engine.core.kernel.arrays import LedgerTables
 from engine.core.kernel.u128 import ALL_ONES, I64, U64, ZERO, add
-from engine.core.velocity_limits import NO_LIMIT_CODE, SETS_CONTROLS_BIT, SETS_LIMITS_FLAG, ZEROS_BITS, ZONE_BIT
 
 CONTROLLED: Final = np.uint64(account_controls.CONTROLLED_FLAG << 16)
 """The flag of an account with controls. A paused bucket has the same bit, so confirm it with `has_controls`."""

@@ -4,6 +4,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import NO_LIMIT_CODE
 from engine.core.balance_locks import CREDIT_BOUNDS, DEBIT_BOUNDS, UNLIMITED_AMOUNT_MIN
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import AMOUNT, FLAGS_WORD, LAST_WORD, OVERDRAFT, VARIABLE_FLAGS
@@ -29,7 +30,6 @@ from engine.core.kernel.stored_records import (
     extract_kind,
 )
 from engine.core.kernel.u128 import I64, TOP_BIT, U64, ZERO, is_less
-from engine.core.velocity_limits import NO_LIMIT_CODE
 
 _VARIABLE_FLAGS: Final = np.uint64(VARIABLE_FLAGS)
 _UNLIMITED_HIGH: Final = np.uint64(UNLIMITED_AMOUNT_MIN >> 64)

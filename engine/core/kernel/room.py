@@ -6,7 +6,7 @@ credits, and an account never has both. A bucket of a split account can have onl
 
 import numpy as np
 
-from engine.core.account_controls import BALANCE_MAX_WORD
+from engine.core.accounts.controls import BALANCE_MAX_WORD
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import CREDITS_POSTED, CREDITS_RESERVED, DEBITS_POSTED, DEBITS_RESERVED, FLAGS_WORD
 from engine.core.kernel.accounts import (

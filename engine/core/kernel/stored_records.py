@@ -8,6 +8,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG
 from engine.core.compiler.jit import helper, outlined
 from engine.core.formats.records import (
     AMOUNT,
@@ -53,7 +54,6 @@ from engine.core.kernel.constants import (
     STATE_NONE,
 )
 from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
-from engine.core.velocity_limits import SETS_LIMITS_FLAG
 
 POST: Final = np.uint64(Kind.POST)
 RESERVE: Final = np.uint64(Kind.RESERVE)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Final, NamedTuple
 
+from engine.core.accounts.velocity_limits import is_payment
 from engine.core.cross_group.plan import LegGroups
 from engine.core.cross_group.required_funds import LegAmounts, required_reservations
 from engine.core.cross_group.states import State, TransactionState
@@ -28,7 +29,6 @@ from engine.core.model.rules import (
 )
 from engine.core.model.state import NS_PER_S, LegPlacement, ModelAccount, RecordedChain, ReservationStart, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.velocity_limits import is_payment
 
 _END_OUTCOME_BY_KIND: Final = {
     Kind.COMMIT: Outcome.RESERVATION_ALREADY_COMMITTED,

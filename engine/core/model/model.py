@@ -9,6 +9,8 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from engine.core.accounts.limit_zones import LimitZone, with_zone
+from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, VELOCITY_FLAGS
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
@@ -17,14 +19,12 @@ from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, TENTATI
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
 from engine.core.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
-from engine.core.limit_zones import LimitZone, with_zone
 from engine.core.model.rules import InDoubt, LedgerRules, Underfunded, is_internal_account
 from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.settings import Settings, SlotCutover, check_change, list_slot_owners
 from engine.core.settings_change import MoveSlots, SettingsChange, apply_settings_change, record_change_position
 from engine.core.split.buckets import PAUSED_FLAG, PAUSING_FLAG, RESUMING_FLAG
-from engine.core.velocity_limits import SETS_LIMITS_FLAG, VELOCITY_FLAGS
 
 CONFLICT_FIELDS: Final = (
     ("kind", Outcome.ID_REUSED_WITH_DIFFERENT_KIND),

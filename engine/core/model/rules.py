@@ -8,13 +8,26 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from engine.core.account_controls import (
+from engine.core.accounts.controls import (
     BUCKET_BLOCK_SHIFT,
     COPIED_BLOCK_SHIFT,
     CREDITS_BLOCKED,
     DEBITS_BLOCKED,
     NO_CONTROLS,
     decode_control_changes,
+)
+from engine.core.accounts.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
+from engine.core.accounts.velocity_limits import (
+    NO_LIMIT,
+    VELOCITY_FLAGS,
+    ZONE_FLAGS,
+    ZONE_SHIFT,
+    PeriodUsage,
+    VelocityLimit,
+    decode_limits,
+    decode_zone_number,
+    is_payment,
+    sets_controls,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
 from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, ISOLATION_RULES, MARK_RULES
@@ -31,7 +44,6 @@ from engine.core.formats.records import (
     to_signed,
 )
 from engine.core.kernel.arrays import CEILING, FLOOR, SETTLING
-from engine.core.limit_zones import SELECT_BUSINESS_DAYS, LimitZones, default_zone, find_zone_period_ends
 from engine.core.model.state import NS_PER_S, ModelAccount, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.placement import compute_account_slot
@@ -39,18 +51,6 @@ from engine.core.settings import Settings
 from engine.core.split.buckets import BUCKET_COPIED_FLAGS, PAUSED_FLAG, PAUSING_FLAG
 from engine.core.split.marks import AccountMark, ResolvedMark, resolve_mark
 from engine.core.split.pools import AccountCounters, BucketBalances
-from engine.core.velocity_limits import (
-    NO_LIMIT,
-    VELOCITY_FLAGS,
-    ZONE_FLAGS,
-    ZONE_SHIFT,
-    PeriodUsage,
-    VelocityLimit,
-    decode_limits,
-    decode_zone_number,
-    is_payment,
-    sets_controls,
-)
 
 BALANCE_BOUND: Final = 1 << BALANCE_BITS
 LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
@@ -693,7 +693,7 @@ class LedgerRules:
                 share = self.accounts[account.partner]
                 share.returned_total = (share.returned_total + amount) % _U128
 
-    # ---- Velocity limits (`engine.core.velocity_limits`) ----
+    # ---- Velocity limits (`engine.core.accounts.velocity_limits`) ----
 
     def _check_velocity_limits(self, event: Event, counted_amount: int = 0) -> Refusal | None:
         """Check a payment against the velocity limits of both accounts.

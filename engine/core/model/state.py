@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from engine.core.account_controls import (
+from engine.core.accounts.controls import (
     BUCKET_BLOCK_FLAGS,
     BUCKET_BLOCK_SHIFT,
     CONTROLLED_FLAG,
@@ -11,11 +11,11 @@ from engine.core.account_controls import (
     Controls,
     extract_bucket_blocks,
 )
+from engine.core.accounts.velocity_limits import VelocityLimit
 from engine.core.cross_group import plan
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import COUNTER_MODULUS, SHARE_NETTING_THRESHOLD, AccountFlag, Kind
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.velocity_limits import VelocityLimit
 
 NS_PER_S: Final = 1_000_000_000
 

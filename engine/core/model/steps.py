@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import is_payment
 from engine.core.balance_locks import list_locks
 from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.bounded_legs import is_variable
@@ -64,7 +65,6 @@ from engine.core.model.state import RecordedChain as StoredChain
 from engine.core.model.state import StoredRecord
 from engine.core.model.variable_legs import VariableLegRules
 from engine.core.outcomes import BLOCK_OUTCOMES, PRECEDENCE, Outcome, ResultFlag, took_effect
-from engine.core.velocity_limits import is_payment
 
 # ---- Decoding a STEPS record ----
 

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import (
+from engine.core.accounts.controls import (
     BALANCE_MAX_WORD,
     CONTROLLED_FLAG,
     COPIED_BLOCK_SHIFT,
@@ -23,6 +23,7 @@ from engine.core.account_controls import (
     STATUS_WORD,
     extract_bucket_blocks,
 )
+from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
 from engine.core.cross_group.plan import LegGroups
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import (
@@ -39,7 +40,6 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.split.pools import AccountCounters, BucketBalances
-from engine.core.velocity_limits import VELOCITY_FLAGS
 
 INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the id of every system-owned account."""
@@ -60,7 +60,7 @@ PAUSED_FLAG: Final = 128
 """The internal flag of a bucket that validates no transfer, because its home group may be changing its status.
 
 `engine.service.recall.pauses` explains it. The bucket in the home group never has this flag. On an account that is not
-a bucket, the same bit is `engine.core.account_controls.CONTROLLED_FLAG`.
+a bucket, the same bit is `engine.core.accounts.controls.CONTROLLED_FLAG`.
 """
 PAUSING_FLAG: Final = 16
 RESUMING_FLAG: Final = 32

@@ -9,11 +9,11 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import has_controls
+from engine.core.accounts.controls import has_controls
+from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
 from engine.core.formats.records import AMOUNT_ALL
 from engine.core.split.buckets import FIRST_AMOUNT_WORD, parse_bucket_balances
 from engine.core.split.pools import AccountSide, BucketReading, limited_side, total_spendable
-from engine.core.velocity_limits import VELOCITY_FLAGS
 
 
 def compute_headroom(flags: int, buckets: BucketReading) -> tuple[float, float]:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from engine.core.account_amounts import has_amounts
+from engine.core.accounts.amounts import has_amounts
 from engine.replication.interface import LEVEL_9
 from engine.rpc.account_codec import AccountCommands
 from engine.rpc.checks import find_item_faults

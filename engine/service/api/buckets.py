@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import COPIED_BLOCK_FLAGS, extract_bucket_blocks
+from engine.core.accounts.controls import COPIED_BLOCK_FLAGS, extract_bucket_blocks
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step

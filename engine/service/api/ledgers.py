@@ -6,10 +6,10 @@ import asyncio
 
 import numpy as np
 
+from engine.core.accounts.limit_zones import LimitZone
 from engine.core.business_days import encode_days
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
-from engine.core.limit_zones import LimitZone
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.core.settings_change import (

@@ -7,9 +7,9 @@ from typing import Final, TypeVar
 
 import numpy as np
 
-from engine.core.account_controls import HAS_BALANCE_MAX, STATUS_WORD
+from engine.core.accounts.controls import HAS_BALANCE_MAX, STATUS_WORD
+from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
 from engine.core.formats.records import FLAGS_WORD, Words
-from engine.core.velocity_limits import VELOCITY_FLAGS
 from engine.rpc.batch import require_count
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
 from engine.rpc.message_codec import ID_BYTES

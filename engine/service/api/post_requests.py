@@ -8,13 +8,13 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.accounts.velocity_limits import find_exempt_rows
 from engine.core.batch_io import NO_POSITION
 from engine.core.feature_scan import scan_transfers
 from engine.core.formats import versions
 from engine.core.formats.records import Words, find_adjustments
 from engine.core.settings import owns_all_slots
 from engine.core.variable_legs import find_variable_legs
-from engine.core.velocity_limits import find_exempt_rows
 from engine.replication.interface import LEVEL_7
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains

@@ -10,11 +10,11 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import Message
 
-from engine.core.account_controls import find_control_commands
+from engine.core.accounts.controls import find_control_commands
+from engine.core.accounts.velocity_limits import find_limit_commands, names_velocity_limits
 from engine.core.formats.records import DEBIT, ID, RECORD_DTYPE, AccountFlag, Words
 from engine.core.outcomes import Outcome
 from engine.core.settings import owns_all_slots
-from engine.core.velocity_limits import find_limit_commands, names_velocity_limits
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.account_codec import AccountCommands, encode_accounts, encode_updates
 from engine.rpc.batch import clamp_attempt, require_count

@@ -9,7 +9,7 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from engine.core.account_metadata import (
+from engine.core.accounts.metadata import (
     AccountMetadata,
     SetAccountMetadata,
     apply_metadata_change,

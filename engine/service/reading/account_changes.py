@@ -9,14 +9,14 @@ from typing import Final, NamedTuple, cast
 
 import numpy as np
 
-from engine.core import velocity_limits
-from engine.core.account_controls import decode_control_changes
-from engine.core.account_metadata import FIRST_VERSION, list_labels
+from engine.core.accounts import velocity_limits
+from engine.core.accounts.controls import decode_control_changes
+from engine.core.accounts.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
+from engine.core.accounts.metadata import FIRST_VERSION, list_labels
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
 from engine.core.formats.tagged_settings import NO_SETTINGS, AccountSettings
 from engine.core.formats.texts import ResolvedReference
-from engine.core.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
 from engine.host.threads import TimeSlicer
 from engine.rpc.account_codec import REDACTED_SETTINGS, decode_command_settings, write_settings
 from engine.rpc.faults import CallFailed, Reason, unavailable
@@ -30,7 +30,7 @@ from engine.service.replica import Replica
 from engine.storage.journal.journal import Journal
 from engine.storage.row_callers import read_row_callers
 from engine.storage.tagged_settings import read_tagged_settings
-from engine.storage.views.account_updates import UpdatesNotIndexed
+from engine.storage.views.index.account_updates import UpdatesNotIndexed
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate

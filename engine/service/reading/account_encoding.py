@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
-from engine.core import velocity_limits
+from engine.core.accounts import velocity_limits
 from engine.core.formats.records import AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, Fault, Reason, fault_to_status, with_item_index

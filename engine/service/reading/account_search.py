@@ -16,7 +16,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_metadata import NO_METADATA, AccountMetadata, normalize_account_name
+from engine.core.accounts.metadata import NO_METADATA, AccountMetadata, normalize_account_name
+from engine.core.accounts.name_pattern import NamePattern
 from engine.core.formats.records import (
     CREATION_POSITION,
     FLAGS_WORD,
@@ -33,7 +34,6 @@ from engine.core.formats.records import (
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
-from engine.core.name_pattern import NamePattern
 from engine.core.settings import owns_all_slots
 from engine.rpc.faults import CallFailed, deadline_passed
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
@@ -59,8 +59,8 @@ from engine.service.reading.snapshot_reads import accounts_at, advance_log_time
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import limit_fetching
-from engine.storage.views.query_types import TIME_MAX
-from engine.storage.views.transfer_search import (
+from engine.storage.views.queries.query_types import TIME_MAX
+from engine.storage.views.queries.transfer_search import (
     field_matches_any,
 )
 from engine.storage.views.views import SearchIndexNotReady, Views

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final, TypeVar
 
-from engine.core.account_metadata import normalize_account_name
+from engine.core.accounts.metadata import normalize_account_name
 from engine.host.threads import TimeSlicer, set_batch_scheduling
 from engine.peer.v1.peer_service_pb2 import AccountSums, SumAccountsRequest, SumAccountsResponse
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
@@ -36,7 +36,7 @@ from engine.storage.sums.account_selection import (
     select_accounts,
 )
 from engine.storage.sums.account_totals import LINES_MAX, AccountSummer, LineKey, Period, TooManyLines
-from engine.storage.views.query_types import SideTotals
+from engine.storage.views.queries.query_types import SideTotals
 from engine.storage.views.views import Views
 from postingengine.v1.types_pb2 import Consistency
 

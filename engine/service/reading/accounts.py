@@ -15,12 +15,12 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core import velocity_limits
-from engine.core.account_controls import CONTROLLED_FLAG, decode_control_row
+from engine.core.accounts import velocity_limits
+from engine.core.accounts.controls import CONTROLLED_FLAG, decode_control_row
+from engine.core.accounts.limit_zones import BUSINESS_DAYS
 from engine.core.formats.records import ACCOUNT_DTYPE, COUNTER_MODULUS, DEBITS_RESERVED, REFERENCE, Words
 from engine.core.formats.texts import decode_pairs, may_have_text
 from engine.core.ledger_state import LedgerState, find_velocity_rows
-from engine.core.limit_zones import BUSINESS_DAYS
 from engine.core.split.buckets import is_share_id
 from engine.core.split.pools import AccountCounters
 from engine.rpc.batch import require_count

@@ -8,8 +8,8 @@ from typing import Final
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import Kind
 from engine.rpc.message_parts import encode_field_header, encode_varint
-from engine.storage.views.query_types import StatementPage
-from engine.storage.views.statements import subtract_amounts
+from engine.storage.views.queries.query_types import StatementPage
+from engine.storage.views.queries.statements import subtract_amounts
 from postingengine.v1.posting_service_pb2 import ListEntriesResponse
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind

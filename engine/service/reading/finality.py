@@ -27,9 +27,9 @@ from engine.service.reading.snapshot_reads import advance_log_time
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.entry_loops import I64Array, U64Array
-from engine.storage.views.past_totals import KnownTotals
-from engine.storage.views.query_types import TIME_MAX, ViewsProgress
+from engine.storage.views.index.entry_loops import I64Array, U64Array
+from engine.storage.views.queries.past_totals import KnownTotals
+from engine.storage.views.queries.query_types import TIME_MAX, ViewsProgress
 from postingengine.v1.types_pb2 import Consistency
 
 FindAwaited: TypeAlias = Callable[[StateMachine, int], OpenReferences]

@@ -40,7 +40,7 @@ from engine.storage.journal.block import Block
 from engine.storage.journal.step_rows import LATER_STEPS, read_block_sides, read_booking_times
 from engine.storage.row_callers import read_row_caller
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.views import SearchIndexNotReady, Views
 from postingengine.amounts import int128, uint128
 from postingengine.v1.event_pb2 import EventKind

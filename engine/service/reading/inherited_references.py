@@ -32,8 +32,8 @@ from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.dependents import is_dependent, lacks_reference
-from engine.storage.views.search_index import concatenate_ranges
+from engine.storage.views.index.search_index import concatenate_ranges
+from engine.storage.views.queries.dependents import is_dependent, lacks_reference
 from postingengine.v1.posting_service_pb2 import ListEntriesResponse
 
 ORIGINALS_MAX: Final = 2

@@ -26,10 +26,10 @@ from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing, limit_fetching
 from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, AccountRanges, RowSource
-from engine.storage.views.query_types import TIME_MAX
-from engine.storage.views.term_search import SearchTerms
-from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.queries.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, AccountRanges, RowSource
+from engine.storage.views.queries.query_types import TIME_MAX
+from engine.storage.views.queries.term_search import SearchTerms
+from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
 

@@ -19,12 +19,12 @@ from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing
 from engine.storage.journal.row_reader import RowBuffers
 from engine.storage.journal.step_rows import read_row_steps
-from engine.storage.views.account_pages import PageSlices
-from engine.storage.views.dependents import lacks_reference
-from engine.storage.views.entry_loops import U64Array
-from engine.storage.views.entry_ranges import SortKey
-from engine.storage.views.query_types import ViewsProgress
-from engine.storage.views.transfer_search import AMOUNT_MAX, TransferSearchQuery
+from engine.storage.views.index.entry_loops import U64Array
+from engine.storage.views.queries.account_pages import PageSlices
+from engine.storage.views.queries.dependents import lacks_reference
+from engine.storage.views.queries.entry_ranges import SortKey
+from engine.storage.views.queries.query_types import ViewsProgress
+from engine.storage.views.queries.transfer_search import AMOUNT_MAX, TransferSearchQuery
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN, StoredTransfer

@@ -15,10 +15,16 @@ from engine.service.reading.snapshot_reads import advance_log_time, find_changes
 from engine.service.reading.statements import StatementReader, parse_basis, require_account_id, require_found
 from engine.service.reading.view_batches import HistoryQuery, ViewBatchReader, plan_jobs
 from engine.service.replica import Replica
-from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX
-from engine.storage.views.past_totals import BalancePoints, KnownTotals, PastTotals
-from engine.storage.views.query_types import TIME_MAX, SideTotals, StatementBasis, ViewsProgress, encode_side_totals
-from engine.storage.views.statements import subtract_amounts
+from engine.storage.views.queries.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX
+from engine.storage.views.queries.past_totals import BalancePoints, KnownTotals, PastTotals
+from engine.storage.views.queries.query_types import (
+    TIME_MAX,
+    SideTotals,
+    StatementBasis,
+    ViewsProgress,
+    encode_side_totals,
+)
+from engine.storage.views.queries.statements import subtract_amounts
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, GetBalanceAtResponse

@@ -25,8 +25,8 @@ from engine.service.reading.past_balances import compute_short_totals
 from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.transfer_lookup import look_up_ids
-from engine.storage.views.past_totals import BalancePoints
-from engine.storage.views.statements import subtract_amounts
+from engine.storage.views.queries.past_totals import BalancePoints
+from engine.storage.views.queries.statements import subtract_amounts
 from postingengine.v1.posting_service_pb2 import GetTransferBalancesRequest, GetTransfersRequest, GetTransfersResponse
 
 _ROW: Final = struct.Struct("<16s16s16s16s40xQI6xBxH2x")

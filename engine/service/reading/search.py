@@ -22,8 +22,8 @@ from engine.rpc.page_tokens import invalid_token_error, read_token, resolve_page
 from engine.rpc.read_checks import require_search_filter
 from engine.rpc.texts import parse_metadata_filter
 from engine.service.reading.statements import require_found
-from engine.storage.views.query_types import TIME_MAX
-from engine.storage.views.transfer_search import (
+from engine.storage.views.queries.query_types import TIME_MAX
+from engine.storage.views.queries.transfer_search import (
     AMOUNT_MAX,
     TRANSFER_KINDS,
     SearchPageRequest,

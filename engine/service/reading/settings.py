@@ -8,7 +8,8 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.account_amounts import VELOCITY_LIMIT_NAMES, decode_amounts
+from engine.core.accounts.amounts import VELOCITY_LIMIT_NAMES, decode_amounts
+from engine.core.accounts.velocity_limits import NO_LIMIT
 from engine.core.formats.log_record import read_callers
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
@@ -16,7 +17,6 @@ from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import ResolvedReference
 from engine.core.settings import Settings
 from engine.core.settings_change import describe_settings
-from engine.core.velocity_limits import NO_LIMIT
 from engine.formatting import format_amount
 from engine.service.replica import Replica
 from engine.storage.events import JournalEvents

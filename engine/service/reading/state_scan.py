@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import (
+from engine.core.accounts.controls import (
     BUCKET_BLOCK_SHIFT,
     CREDITS_BLOCKED,
     DEBITS_BLOCKED,

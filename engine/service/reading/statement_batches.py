@@ -23,10 +23,10 @@ from engine.service.reading.past_balances import compute_short_totals
 from engine.service.reading.statements import StatementReader, parse_basis, require_account_id, require_found
 from engine.service.reading.view_batches import HistoryQuery, ViewBatchReader, plan_jobs
 from engine.service.replica import Replica
-from engine.storage.views.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, AccountRanges, RowSource
-from engine.storage.views.dependents import is_dependent
-from engine.storage.views.past_totals import BalancePoints
-from engine.storage.views.query_types import (
+from engine.storage.views.queries.account_pages import DEPTH_MAX, FIRST_DEPTH_MAX, AccountRanges, RowSource
+from engine.storage.views.queries.dependents import is_dependent
+from engine.storage.views.queries.past_totals import BalancePoints
+from engine.storage.views.queries.query_types import (
     TIME_MAX,
     StatementBasis,
     StatementCursor,
@@ -34,7 +34,7 @@ from engine.storage.views.query_types import (
     decode_side_totals,
     encode_side_totals,
 )
-from engine.storage.views.statements import fill_page_totals
+from engine.storage.views.queries.statements import fill_page_totals
 from engine.storage.views.views import Views
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 

@@ -39,7 +39,7 @@ from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.environment import CopyEnvironment
 from engine.storage.journal.block import decode_header
 from engine.storage.store import Store
-from engine.storage.views.query_types import (
+from engine.storage.views.queries.query_types import (
     StatementBasis,
     ViewsProgress,
 )

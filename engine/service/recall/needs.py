@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_controls import BLOCK_BITS, BLOCK_SHIFT, LIFT_SHIFT
+from engine.core.accounts.controls import BLOCK_BITS, BLOCK_SHIFT, LIFT_SHIFT
+from engine.core.accounts.velocity_limits import SETS_CONTROLS_BIT
 from engine.core.bounds import RECALL_ACCOUNTS_MAX
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.plan import chain_starts
@@ -36,7 +37,6 @@ from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED, FROZEN, PAUSED
 from engine.core.kernel.controls import BUCKET_BLOCK_SHIFT, BUCKET_BLOCKS
 from engine.core.ledger_state import LedgerState
-from engine.core.velocity_limits import SETS_CONTROLS_BIT
 
 Mask = npt.NDArray[np.bool_]
 

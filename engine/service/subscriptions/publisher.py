@@ -13,11 +13,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from engine.core.account_amounts import VELOCITY_LIMIT_NAMES
+from engine.core.accounts.amounts import VELOCITY_LIMIT_NAMES
+from engine.core.accounts.velocity_limits import sets_controls
 from engine.core.formats.records import Kind
 from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
-from engine.core.velocity_limits import sets_controls
 from engine.rpc.account_codec import build_control_changes, decode_command_settings, write_settings
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.grpc.server import Context

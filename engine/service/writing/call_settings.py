@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
-from engine.core.account_amounts import has_amounts
+from engine.core.accounts.amounts import has_amounts
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind
 from engine.core.formats.tagged_settings import (
     AccountSettings,
@@ -41,7 +41,8 @@ class CallSettings:
     def record_bytes(self) -> int:
         """The size that the call counts toward `SETTINGS_BYTES_TARGET` in a log record.
 
-        A call with a tagged amount fills its record, because no transfer may follow it (`engine.core.account_amounts`).
+        A call with a tagged amount fills its record, because no transfer may follow it
+        (`engine.core.accounts.amounts`).
         """
         return SETTINGS_BYTES_TARGET if self._has_amounts else self.size_bytes
 

@@ -31,7 +31,7 @@ from engine.storage.sums.entry_sums import (
     increase_weights,
     read_closed_blocks,
 )
-from engine.storage.views.tail import Movements
+from engine.storage.views.index.tail import Movements
 
 CACHE_FILE_PREFIX: Final = "account-sums"
 """Prefix of the names of the interest sum cache files in the data folder. The ledger and account code follow it."""

@@ -24,11 +24,11 @@ from engine.storage.journal.journal import Journal
 from engine.storage.sums.account_copy import AccountTotalsCopy, allocate_totals, get_account_rows, release_totals
 from engine.storage.sums.account_selection import NOT_SELECTED, AccountSelection, Mask
 from engine.storage.sums.entry_sums import MovementExtractor
-from engine.storage.views.block_rows import describe_spans
-from engine.storage.views.query_types import SideTotals, StatementBasis, decode_side_totals, encode_side_totals
-from engine.storage.views.run_list import ViewRunInfo
-from engine.storage.views.run_totals import RunTotals
-from engine.storage.views.tail import Movements
+from engine.storage.views.index.block_rows import describe_spans
+from engine.storage.views.index.run_list import ViewRunInfo
+from engine.storage.views.index.run_totals import RunTotals
+from engine.storage.views.index.tail import Movements
+from engine.storage.views.queries.query_types import SideTotals, StatementBasis, decode_side_totals, encode_side_totals
 from engine.storage.views.views import Views
 
 LINES_MAX: Final = 1 << 14

@@ -30,8 +30,8 @@ from engine.storage.sums.entry_sums import (
     MovementExtractor,
     read_closed_blocks,
 )
-from engine.storage.views.block_rows import BlockRows
-from engine.storage.views.tail import Movements
+from engine.storage.views.index.block_rows import BlockRows
+from engine.storage.views.index.tail import Movements
 
 # Shared code for the files that cache sums of the journal.
 #

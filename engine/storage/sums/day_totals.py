@@ -42,8 +42,8 @@ from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.sums.account_copy import AccountTotalsCopy, get_account_rows
-from engine.storage.views.block_rows import BlockRows, describe_span
-from engine.storage.views.tail import Movements, allocate_movements, collect_movements
+from engine.storage.views.index.block_rows import BlockRows, describe_span
+from engine.storage.views.index.tail import Movements, allocate_movements, collect_movements
 
 # Counts of retried transfers per business day. Leaders report them in their log records, which the journal keeps.
 

@@ -25,8 +25,8 @@ from engine.exit_codes import ExitCode, require
 from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.jit import entry, helper
 from engine.storage.journal.journal import Journal, Spans
-from engine.storage.views.block_rows import BlockRows, describe_span
-from engine.storage.views.tail import Movements, allocate_movements, collect_movements
+from engine.storage.views.index.block_rows import BlockRows, describe_span
+from engine.storage.views.index.tail import Movements, allocate_movements, collect_movements
 
 SUM_WORDS: Final = 3
 WEIGHT_MAX: Final = (1 << 63) - 1

@@ -16,10 +16,10 @@ from engine.storage.folder import VIEWS_FOLDER
 from engine.storage.journal.journal import Journal
 from engine.storage.store import ResidentMemoryLimiter, Store
 from engine.storage.verify.report import build_mismatch_error, expect
-from engine.storage.views.carried_totals import add_run
-from engine.storage.views.cold_runs import LOCAL_SECTIONS, ColdRun, encode_slices
-from engine.storage.views.run import RunSection, RunSections
-from engine.storage.views.run_list import (
+from engine.storage.views.index.carried_totals import add_run
+from engine.storage.views.index.cold_runs import LOCAL_SECTIONS, ColdRun, encode_slices
+from engine.storage.views.index.run import RunSection, RunSections
+from engine.storage.views.index.run_list import (
     RunList,
     RunPage,
     RunPageInfo,
@@ -28,7 +28,7 @@ from engine.storage.views.run_list import (
     describe_page,
     has_search_index,
 )
-from engine.storage.views.run_store import ViewRunReader, ViewStore
+from engine.storage.views.index.run_store import ViewRunReader, ViewStore
 from engine.storage.views.views import rebuild_run
 
 _EMPTY_SECTION: Final = np.empty(0, np.uint64)

@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES
+from engine.core.accounts.amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.batched_transactions import with_digests
 from engine.core.cross_group.plan import DIGEST_BYTES
@@ -112,7 +112,7 @@ class _VerificationModel(SpillingModel):
         return super()._adopt_settings(settings)
 
     def set_limits(self, account: ModelAccount, command: StoredRecord) -> None:
-        """Set an account's limits, and replace their fingerprints at once (`engine.core.account_amounts`)."""
+        """Set an account's limits, and replace their fingerprints at once (`engine.core.accounts.amounts`)."""
         super().set_limits(account, command)
         tagged = self.tagged_settings.get(command.timestamp, NO_SETTINGS)
         if BALANCE_MAX in tagged:

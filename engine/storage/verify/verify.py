@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.account_metadata import apply_metadata_change
+from engine.core.accounts.metadata import apply_metadata_change
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.texts import TextsDamaged, decode_texts
 from engine.core.ledger_state import LedgerState
@@ -39,7 +39,7 @@ from engine.storage.verify.id_index import IdIndexChecker
 from engine.storage.verify.replay import replay_and_check
 from engine.storage.verify.report import AuditedHead, VerificationReport, expect
 from engine.storage.verify.scratch import open_scratch
-from engine.storage.views.run_store import ViewStore
+from engine.storage.views.index.run_store import ViewStore
 
 RESIDENT_POLL_INTERVAL_S: Final = 0.01
 

@@ -2,6 +2,6 @@
 background.
 
 They have their own LMDB environment and their own thread, so they do not delay payments. The newest rows are indexed in
-memory (`tail`), and older rows in immutable runs (`run`). The views can be deleted and are then rebuilt. Every response
-says how much of the journal they cover.
+memory (`index.tail`), and older rows in immutable runs (`index.run`). The views can be deleted and are then rebuilt.
+Every response says how much of the journal they cover.
 """

@@ -34,19 +34,39 @@ from engine.storage.journal.block_span import SPAN_BYTES, join_blocks
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
-from engine.storage.views.account_pages import (
+from engine.storage.views.index.account_updates import (
+    UpdatesNotIndexed,
+    find_stored_updates,
+    pack_updates,
+    read_updates,
+)
+from engine.storage.views.index.block_rows import BlockRows, describe_spans
+from engine.storage.views.index.carried_totals import TotalsCarrier
+from engine.storage.views.index.cold_runs import ColdRun, pack_run
+from engine.storage.views.index.run import RunSection, RunSections, U64Array, build_run
+from engine.storage.views.index.run_list import (
+    NOT_RECORDED,
+    SEARCH_INDEX_VERSION,
+    RunList,
+    ViewRunInfo,
+    ViewsManifest,
+    has_search_index,
+)
+from engine.storage.views.index.run_store import ViewRunReader, ViewStore, delete_views, open_views
+from engine.storage.views.index.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
+from engine.storage.views.index.short_amounts import pack_short_amounts
+from engine.storage.views.index.tail import RUN_ROWS, ViewsTail
+from engine.storage.views.index.tail_links import ROWS_PER_STEP
+from engine.storage.views.index.text_index import TextIndexTail, ViewsTailWithTexts
+from engine.storage.views.queries.account_pages import (
     AccountPageReader,
     AccountRanges,
     AccountRows,
     RowSource,
     have_plain_history,
 )
-from engine.storage.views.account_updates import UpdatesNotIndexed, find_stored_updates, pack_updates, read_updates
-from engine.storage.views.block_rows import BlockRows, describe_spans
-from engine.storage.views.carried_totals import TotalsCarrier
-from engine.storage.views.cold_runs import ColdRun, pack_run
-from engine.storage.views.journal_scan import scan_journal
-from engine.storage.views.past_totals import (
+from engine.storage.views.queries.journal_scan import scan_journal
+from engine.storage.views.queries.past_totals import (
     UNDONE_ENTRIES_MAX,
     BalancePoints,
     KnownTotals,
@@ -55,7 +75,7 @@ from engine.storage.views.past_totals import (
     fill_from_later_rows,
     fill_from_statement,
 )
-from engine.storage.views.query_types import (
+from engine.storage.views.queries.query_types import (
     SideTotals,
     StatementBasis,
     StatementCursor,
@@ -64,24 +84,9 @@ from engine.storage.views.query_types import (
     ViewsProgress,
     ViewsSnapshot,
 )
-from engine.storage.views.run import RunSection, RunSections, U64Array, build_run
-from engine.storage.views.run_list import (
-    NOT_RECORDED,
-    SEARCH_INDEX_VERSION,
-    RunList,
-    ViewRunInfo,
-    ViewsManifest,
-    has_search_index,
-)
-from engine.storage.views.run_store import ViewRunReader, ViewStore, delete_views, open_views
-from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
-from engine.storage.views.short_amounts import pack_short_amounts
-from engine.storage.views.statements import StatementReader
-from engine.storage.views.tail import RUN_ROWS, ViewsTail
-from engine.storage.views.tail_links import ROWS_PER_STEP
-from engine.storage.views.term_search import SearchTerms, TermMatches, TermSearcher
-from engine.storage.views.text_index import TextIndexTail, ViewsTailWithTexts
-from engine.storage.views.transfer_search import (
+from engine.storage.views.queries.statements import StatementReader
+from engine.storage.views.queries.term_search import SearchTerms, TermMatches, TermSearcher
+from engine.storage.views.queries.transfer_search import (
     SearchPageRequest,
     TransferSearcher,
     TransferSearchPage,

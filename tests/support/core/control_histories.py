@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from engine.core.account_controls import COPIED_BLOCK_SHIFT, ControlChanges, with_controls
+from engine.core.accounts.controls import COPIED_BLOCK_SHIFT, ControlChanges, with_controls
+from engine.core.accounts.velocity_limits import NO_LIMIT, with_limits
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AccountFlag, Kind
-from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.support.core.adjustment_histories import Adjusting
 from tests.support.core.run_histories import RunHistory
 from tests.support.core.step_histories import HistoryOfLives, StepHistory

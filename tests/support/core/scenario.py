@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from typing import Any, Final
 
-from engine.core.account_controls import NO_CHANGES, ControlChanges, with_controls
+from engine.core.accounts.controls import NO_CHANGES, ControlChanges, with_controls
+from engine.core.accounts.velocity_limits import with_limits
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slot
-from engine.core.velocity_limits import with_limits
 from tests.support.core.histories import SECOND, SEED, name, names_here, settings
 from tests.support.core.model_and_kernel import Twins
 

@@ -2,11 +2,11 @@
 
 import msgspec
 
+from engine.core.accounts.velocity_limits import NO_LIMIT, with_limits
 from engine.core.business_days import DAY_NS, Calendar
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import Kind
 from engine.core.settings import Settings
-from engine.core.velocity_limits import NO_LIMIT, with_limits
 from tests.support.core.histories import HERE, SECOND, settings
 from tests.support.core.step_histories import StepHistory
 

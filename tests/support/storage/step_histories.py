@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import with_limits
 from engine.core.cross_group.driver import DriverContext, next_steps
 from engine.core.cross_group.plan import (
     LegGroups,
@@ -33,7 +34,6 @@ from engine.core.placement import compute_account_slot
 from engine.core.runs.results import RunResults
 from engine.core.settings import Ledger, Settings, SlotRange
 from engine.core.split.buckets import build_bucket_row
-from engine.core.velocity_limits import with_limits
 from engine.service.api.buckets import read_bucket_states
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal.step_rows import read_remote_times

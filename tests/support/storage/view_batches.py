@@ -4,10 +4,10 @@ from itertools import product
 
 import numpy as np
 
-from engine.storage.views.account_pages import AccountRanges
-from engine.storage.views.past_totals import BalancePoints, KnownTotals, PastTotals
-from engine.storage.views.query_types import TIME_MAX, StatementBasis
-from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.queries.account_pages import AccountRanges
+from engine.storage.views.queries.past_totals import BalancePoints, KnownTotals, PastTotals
+from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 
 
 def list_caller_accounts(machine):

@@ -11,8 +11,9 @@ import pytest
 
 from engine.core.formats.records import Kind, as_records
 from engine.storage.state_machine import StateMachine
-from engine.storage.views import run_list, run_store, statements
-from engine.storage.views.statements import SideTotals, StatementBasis
+from engine.storage.views.index import run_list, run_store
+from engine.storage.views.queries import statements
+from engine.storage.views.queries.statements import SideTotals, StatementBasis
 from engine.storage.views.views import Views
 
 RUN_ROWS = 100

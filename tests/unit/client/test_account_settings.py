@@ -2,8 +2,8 @@
 
 from apps.gateway import inputs, outputs
 from apps.relay.postgres_tables import MIGRATIONS
-from engine.core.account_amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES
-from engine.core.account_metadata import NO_METADATA, list_labels
+from engine.core.accounts.amounts import BALANCE_MAX, VELOCITY_LIMIT_NAMES
+from engine.core.accounts.metadata import NO_METADATA, list_labels
 from postingengine import Account, AccountState, AccountUpdate, ControlChanges
 from postingengine.account_settings import CONTROLS, LABELS, SETTINGS
 from postingengine.v1 import account_pb2

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from engine.core.account_controls import ControlChanges
+from engine.core.accounts.controls import ControlChanges
 from engine.core.formats.record_objects import NO_ID, Event
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.model.model import CONFLICT_FIELDS

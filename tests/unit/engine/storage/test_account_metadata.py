@@ -7,9 +7,9 @@ import lmdb
 import msgspec
 import pytest
 
-from engine.core.account_metadata import AccountMetadata, SetAccountMetadata
+from engine.core.accounts.metadata import AccountMetadata, SetAccountMetadata
+from engine.core.accounts.name_pattern import NamePattern
 from engine.core.formats.log_record import RecordKind, encode_log_record
-from engine.core.name_pattern import NamePattern
 from engine.core.settings_change import encode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage import account_metadata

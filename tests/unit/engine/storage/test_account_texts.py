@@ -7,7 +7,7 @@ from typing import Any, Final
 import lmdb
 import pytest
 
-from engine.core.account_metadata import AccountMetadata
+from engine.core.accounts.metadata import AccountMetadata
 from engine.core.formats.log_record import ISOLATION_RULES, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_DTYPE
 from engine.core.formats.tagged_settings import SettingsPayload, encode_settings_payload, encode_tagged_settings
@@ -26,7 +26,7 @@ from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
-from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.texts import compute_metadata_key, encode_metadata_text

@@ -6,11 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.account_controls import BALANCE_MAX_WORD, ControlChanges, Controls, decode_control_row, with_controls
+from engine.core.accounts.controls import BALANCE_MAX_WORD, ControlChanges, Controls, decode_control_row, with_controls
+from engine.core.accounts.velocity_limits import with_limits
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind, as_words
 from engine.core.ledger_state import CHUNK_ROWS
-from engine.core.velocity_limits import with_limits
 from engine.exit_codes import EngineStopped
 from engine.storage.verify.derived import check_checkpoint
 from tests.support.storage.histories import GENESIS_NS, ROOMY, apply_all, number_id, opened, record_of, settings_record

@@ -9,12 +9,8 @@ from random import Random
 import numpy as np
 import pytest
 
-from engine.core.business_days import DAY_NS, Calendar, CalendarState, DayEnds, find_period_ends
-from engine.core.formats.record_objects import Event, pack
-from engine.core.formats.records import Kind, as_words
-from engine.core.ledger_state import CHUNK_ROWS
-from engine.core.limit_zones import LimitZone
-from engine.core.velocity_limits import (
+from engine.core.accounts.limit_zones import LimitZone
+from engine.core.accounts.velocity_limits import (
     NO_LIMIT,
     decode_limits,
     decode_velocity_row,
@@ -22,6 +18,10 @@ from engine.core.velocity_limits import (
     with_limits,
     without_limits,
 )
+from engine.core.business_days import DAY_NS, Calendar, CalendarState, DayEnds, find_period_ends
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import Kind, as_words
+from engine.core.ledger_state import CHUNK_ROWS
 from engine.exit_codes import EngineStopped
 from engine.settings.days import business_day_at, compute_cutoff, day_ends
 from engine.storage.archive.manifest import read_manifest

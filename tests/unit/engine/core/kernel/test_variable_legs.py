@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from engine.core.accounts.velocity_limits import with_limits
 from engine.core.cross_group.bounded_legs import is_variable, list_variable_legs
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import State, Step, StepCommand
@@ -14,7 +15,6 @@ from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag, Flag, Kind, as_words
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.validation import Fault, faults_of
-from engine.core.velocity_limits import with_limits
 from tests.support.core.histories import BALANCING, HERE, names_here
 from tests.support.core.scenario import ALICE, BOB, Story
 from tests.support.core.step_histories import OURS, HistoryOfLives, run_step_history

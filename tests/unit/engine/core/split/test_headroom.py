@@ -4,10 +4,10 @@ import math
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import VELOCITY_FLAGS
 from engine.core.formats.records import AMOUNT_ALL, AccountFlag
 from engine.core.split.buckets import BUCKET_STATE, parse_bucket_report
 from engine.core.split.headroom import compute_headroom, compute_local_headroom
-from engine.core.velocity_limits import VELOCITY_FLAGS
 
 DEBITS_LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 CREDITS_LIMITED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)

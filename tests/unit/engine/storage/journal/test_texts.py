@@ -28,7 +28,7 @@ from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
-from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from postingengine.texts import described, reference_of
 from tests.support.storage.archives import back_up

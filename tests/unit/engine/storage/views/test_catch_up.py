@@ -8,9 +8,9 @@ import pytest
 
 from engine.storage.verify.derived import check_views
 from engine.storage.views import views as views_module
-from engine.storage.views.past_totals import BalancePoints, KnownTotals
-from engine.storage.views.query_types import TIME_MAX, StatementBasis
-from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
+from engine.storage.views.queries.past_totals import BalancePoints, KnownTotals
+from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from tests.support.storage.histories import ROOMY, History, apply_all, opened
 from tests.support.storage.view_batches import check_account_rows, check_past_totals, list_caller_accounts

@@ -13,8 +13,8 @@ from engine.storage.journal.block import decode_block
 from engine.storage.journal.block_span import join_blocks
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import read_row_steps
-from engine.storage.views.block_rows import BlockRows, describe_block, describe_spans
-from engine.storage.views.tail import ViewsTail
+from engine.storage.views.index.block_rows import BlockRows, describe_block, describe_spans
+from engine.storage.views.index.tail import ViewsTail
 from engine.storage.views.views import SMALL_BLOCK_ROWS, Views
 from tests.support.core.single_step_histories import SingleStepHistory, record_general_path
 from tests.support.core.step_histories import OURS

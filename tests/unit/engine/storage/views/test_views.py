@@ -15,14 +15,14 @@ import pytest
 from engine.core.formats.records import RECORD_DTYPE, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.state_machine import StateMachine
-from engine.storage.views import run_store
 from engine.storage.views import views as module
-from engine.storage.views.run import RunSection, _sort_by_time, build_run, find_account_entries
-from engine.storage.views.run_list import ViewRunInfo, ViewsManifest
-from engine.storage.views.run_store import ViewStore
-from engine.storage.views.search_index import SearchEntries
-from engine.storage.views.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
-from engine.storage.views.tail import Movements
+from engine.storage.views.index import run_store
+from engine.storage.views.index.run import RunSection, _sort_by_time, build_run, find_account_entries
+from engine.storage.views.index.run_list import ViewRunInfo, ViewsManifest
+from engine.storage.views.index.run_store import ViewStore
+from engine.storage.views.index.search_index import SearchEntries
+from engine.storage.views.index.tail import Movements
+from engine.storage.views.queries.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.views import Views
 from tests.support.storage.histories import ROOMY, History, apply_all, opened, record_of
 from tests.support.storage.views import Line, covering, lines_of, posted, views_of

@@ -13,10 +13,10 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import DATA_FILE
 from engine.storage.state_machine import StateMachine
-from engine.storage.views import run_store
 from engine.storage.views import views as module
-from engine.storage.views.run_store import MANIFEST_KEY, ViewStore
-from engine.storage.views.statements import TIME_MAX, StatementBasis
+from engine.storage.views.index import run_store
+from engine.storage.views.index.run_store import MANIFEST_KEY, ViewStore
+from engine.storage.views.queries.statements import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
 from tests.support.storage.histories import ROOMY, History, apply_all, opened
 from tests.support.storage.tampering import database

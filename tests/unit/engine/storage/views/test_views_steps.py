@@ -17,7 +17,7 @@ from engine.core.formats.records import AccountFlag
 from engine.core.ledger_state import LedgerState
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
-from engine.storage.views.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
 from tests.support.storage.step_histories import GROUPS, World, world
 from tests.support.storage.step_views import RUN_ROWS, finish, following

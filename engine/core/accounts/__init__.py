@@ -1,0 +1,1 @@
+"""The settings of an account: its controls, velocity limits, name and metadata."""
