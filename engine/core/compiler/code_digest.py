@@ -3,6 +3,8 @@
 Numba's cache checks only the file that defines a function. The machine code also contains the helpers that the function
 calls, and the values of the constants that they import. This module follows those references, so that no list of
 dependencies can become outdated, and so that an edit recompiles only the functions that it can affect.
+
+The key includes the modules of the function and of its named tuples, because loading the code imports those modules.
 """
 
 import functools
@@ -20,7 +22,7 @@ from numba.core.typing.templates import Signature
 
 def compute_code_digest(function: Callable[..., Any], *settings: object) -> str:
     """Return a digest of a function, of the helpers and constants that it uses, and of its compiler `settings`."""
-    descriptions, waiting, visited = [_describe_constant(settings)], [function], {function}
+    descriptions, waiting, visited = [function.__module__, _describe_constant(settings)], [function], {function}
     while waiting:
         description, helpers = _inspect_function(waiting.pop())
         descriptions.append(description)
@@ -75,5 +77,6 @@ def _describe_constant(value: Any) -> str:
     if isinstance(value, EnumType):
         return repr(dict[str, object](value.__members__))
     if isinstance(value, types.Type | Signature):  # The name of a named tuple's type omits the field names.
-        return f"{value}{getattr(getattr(value, 'tuple_type', value), 'fields', '')}"
-    return f"{value.__name__}{getattr(value, '_fields', '')}" if isinstance(value, type) else ""
+        tuple_class = getattr(getattr(value, "tuple_type", value), "instance_class", None)
+        return f"{value}{_describe_constant(tuple_class)}"
+    return f"{value.__module__}.{value.__name__}{getattr(value, '_fields', '')}" if isinstance(value, type) else ""

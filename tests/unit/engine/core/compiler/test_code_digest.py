@@ -49,3 +49,14 @@ def test_jit_cache_key_changes_with_the_value_of_an_imported_constant(kind):
 def test_jit_cache_key_changes_with_the_field_order_of_a_named_tuple_argument():
     signatures = [(types.NamedTuple([U64_TYPE] * 2, namedtuple("Pair", fields)),) for fields in ("a b", "b a")]
     assert len({compute_code_digest(read_imported, signature) for signature in signatures}) == 2
+
+
+def test_jit_cache_key_changes_if_the_function_or_its_named_tuple_moves_to_another_module():
+    digests = {
+        compute_code_digest(
+            FunctionType(read_imported.__code__, {"__name__": function_module}),
+            (types.NamedTuple([U64_TYPE] * 2, namedtuple("Pair", "a b", module=tuple_module)),),
+        )
+        for function_module, tuple_module in [("old", "old"), ("new", "old"), ("old", "new")]
+    }
+    assert len(digests) == 3
