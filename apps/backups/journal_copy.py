@@ -18,10 +18,10 @@ import grpc
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.replication.interface import FORMAT_LEVEL
-from engine.rpc.batch import read_fields
 from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_from_rpc_error
 from engine.rpc.group_client import GroupClient
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
+from engine.rpc.wire.journal import decode_page
 from engine.storage.archive.cold_prefix import ColdObject, ColdPrefix
 from engine.storage.archive.manifest import ArchiveManifest
 from engine.storage.archive.tail import TailRecord, log_progress
@@ -51,10 +51,6 @@ PAGE_TIMEOUT_S: Final = 5.0
 """Timeout for reading one page of a journal, after which the copier tries another replica."""
 RETRY_PAUSE_S: Final = 0.1
 STEPS_PER_BATCH: Final = 256
-_BLOCKS_TAG: Final = 0x0A
-_SAVED_TAG: Final = 0x10
-_PAGE_TAGS: Final = frozenset({_BLOCKS_TAG, _SAVED_TAG, 0x22})
-"""Protobuf tags of the ReadJournalResponse fields that are parsed without the generated class."""
 _BAD_JOURNAL_EXIT_CODES: Final = frozenset({ExitCode.DATA_DAMAGED, ExitCode.CLUSTER_MISMATCH})
 
 
@@ -385,13 +381,7 @@ class JournalCopier:
 
         Its bytes are returned as a memoryview, because the generated protobuf class would copy megabytes.
         """
-        payload = await self._call_read_journal(address, group, request)
-        fields = read_fields(payload, _PAGE_TAGS)
-        if fields is None:
-            response = ReadJournalResponse.FromString(payload)
-            return _JournalPage(memoryview(response.blocks), response.saved_log_index)
-        numbers, pieces = fields
-        return _JournalPage(pieces.get(_BLOCKS_TAG, memoryview(b"")), numbers.get(_SAVED_TAG, 0))
+        return _JournalPage(*decode_page(await self._call_read_journal(address, group, request)))
 
     def _call_read_journal(self, address: str, group: int, request: ReadJournalRequest) -> Coroutine[None, None, bytes]:
         return self._clients[group].call_replica(address, READ_JOURNAL, request.SerializeToString(), PAGE_TIMEOUT_S)

@@ -23,6 +23,7 @@ from postingengine.texts import reference_told
 from postingengine.transfers import EVENT_RECORD, RECORD_BYTES
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
+from postingengine.wire.events import read_answer as read_answer  # noqa: PLC0414 - released under this module
 
 _POSITION_PATTERN: Final = r"[0-9]{1,4}:[0-9]{1,19}:[0-9]{1,19}"
 _CURSOR: Final = re.compile(f"{_POSITION_PATTERN}(,{_POSITION_PATTERN})*")
@@ -394,33 +395,6 @@ def _list_entries(event: Event, sides: int) -> Iterator[Event]:
 _MOVING_KINDS: Final = (EventKind.POST, EventKind.COMMIT, EventKind.REVERSE)
 _EXPIRING_KINDS: Final = (int(EventKind.RESERVE), int(EventKind.ADJUST))
 _KINDS: Final = {member.value: member for member in EventKind}
-_PACKED_TAG: Final = b"\x12"
-"""Protobuf tag of `SubscribeResponse.packed`. Servers serialize this field first."""
-_LENGTH_BYTES_MAX: Final = 5
-
-
-def read_answer(data: bytes) -> tuple[SubscribeResponse, bytes]:
-    """Decode a `SubscribeResponse`, returning its packed records separately because protobuf would copy them twice.
-
-    Raises `google.protobuf.message.DecodeError`.
-    """
-    packed_offset, size = _locate_first_field(data) if data.startswith(_PACKED_TAG) else (0, 0)
-    if not packed_offset or packed_offset + size > len(data):
-        response = SubscribeResponse.FromString(data)
-        return response, response.packed
-    return SubscribeResponse.FromString(data[packed_offset + size :]), data[packed_offset : packed_offset + size]
-
-
-def _locate_first_field(data: bytes) -> tuple[int, int]:
-    """Return the offset and length of a serialized protobuf message's first field, or zeros if the length is
-    malformed.
-    """
-    size = 0
-    for byte_index, byte in enumerate(data[1 : 1 + _LENGTH_BYTES_MAX]):
-        size |= (byte & 0x7F) << 7 * byte_index
-        if byte < 0x80:
-            return 2 + byte_index, size
-    return 0, 0
 
 
 def cursor_of(places: Mapping[int, Place]) -> str:

@@ -19,9 +19,3 @@ def find_variable_legs(rows: Words) -> npt.NDArray[np.bool_]:
     is_balancing = last_words & np.uint64(_BALANCING_BITS) != 0
     is_variable: npt.NDArray[np.bool_] = is_balancing & ((kinds == Kind.RESERVE) | (kinds == Kind.POST) & is_leg)
     return is_variable
-
-
-def has_variable_leg(rows: Words) -> bool:
-    """Return whether `find_variable_legs` selects any row. This is fast enough for every batch."""
-    all_bits = rows.item(0, LAST_WORD) if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
-    return bool(all_bits & _BALANCING_BITS) and bool(find_variable_legs(rows).any())

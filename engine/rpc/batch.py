@@ -1,11 +1,10 @@
 """Parses a batch of transfers from a request, without decoding the records of a packed batch.
 
-The three fields of the outer message are parsed by hand, because the generated protobuf class would copy up to a
-megabyte to return the one `bytes` field that matters. Unusual messages fall back to the generated class, which also
-detects malformed input.
+`engine.rpc.wire.post_requests` decodes the usual packed requests. Other messages fall back to the generated class,
+which also detects malformed input.
 """
 
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -16,22 +15,11 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.formats.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
 from engine.rpc.message_codec import transfers_to_rows
-from engine.rpc.message_parts import decode_varint
 from engine.rpc.texts import Texts, attach_packed_texts
+from engine.rpc.wire.post_requests import SINGLE_RECORD_PREFIX, decode_packed_request, decode_single_attempt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
-_PACKED_TAG: Final = 0x12
-_ATTEMPT_TAG: Final = 0x18
-_SHARED_TAG: Final = 0x20
-_BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
-_LENGTH_DELIMITED: Final = 2
-SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
-"""The protobuf bytes that begin a PostTransfers request with exactly one packed 128-byte transfer record.
-
-Clients and routers encode such a request this way. The attempt number follows the record.
-"""
 _SINGLE_RECORD_OFFSET: Final = len(SINGLE_RECORD_PREFIX)
-_SINGLE_RECORD_REQUEST_BYTES: Final = _SINGLE_RECORD_OFFSET + RECORD_BYTES + 2
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
 BALANCES_TRANSFERS_MAX: Final = 1000
@@ -79,21 +67,13 @@ def read_batch(data: bytes, *, stays_in_place: Callable[[Words], bool] | None = 
     Packed transfers that `stays_in_place` accepts are left in `data`, where they may be read-only and unaligned
     (`REQUEST_ROWS_TYPE`). That suits a router, because it copies them into the requests for their groups anyway.
     """
-    if (
-        len(data) == _SINGLE_RECORD_REQUEST_BYTES
-        and data[:_SINGLE_RECORD_OFFSET] == SINGLE_RECORD_PREFIX
-        and data[-2] == _ATTEMPT_TAG
-        and 0 < data[-1] < 0x80
-    ):
+    if attempt := decode_single_attempt(data):
         rows = np.frombuffer(data, _WORD, RECORD_WORDS, _SINGLE_RECORD_OFFSET).reshape(1, RECORD_WORDS).copy()
-        return Batch(rows, True, data[-1], [])
-    fields = read_fields(data, _BATCH_TAGS)
-    if fields is None or _PACKED_TAG not in fields[1]:
+        return Batch(rows, True, attempt, [])
+    if (fields := decode_packed_request(data)) is None:
         return _parse_with_generated_class(data)
-    varint_fields, byte_fields = fields
-    attempt = varint_fields.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
-    is_shared = bool(varint_fields.get(_SHARED_TAG))
-    rows = _view_packed(byte_fields[_PACKED_TAG])
+    packed, attempt, is_shared = fields
+    rows = _view_packed(packed)
     if stays_in_place is not None and stays_in_place(rows):
         return Batch(rows, True, clamp_attempt(attempt), [], is_shared, is_in_place=True)
     return Batch(_make_writable(rows), True, clamp_attempt(attempt), [], is_shared)
@@ -171,27 +151,3 @@ def _parse_with_generated_class(data: bytes) -> Batch:
     except DecodeError as error:
         raise CallFailed(unreadable("PostTransfersRequest")) from error
     return batch_from_request(request)
-
-
-def read_fields(data: bytes, allowed_tags: Set[int]) -> tuple[dict[int, int], dict[int, memoryview]] | None:
-    """Return the varint fields and the length-delimited fields of a protobuf message, each keyed by tag.
-
-    Returns None if the message is malformed, repeats a field or has a tag outside `allowed_tags`. The caller then falls
-    back to the generated class.
-    """
-    varint_fields: dict[int, int] = {}
-    byte_fields: dict[int, memoryview] = {}
-    view = memoryview(data)
-    offset, end = 0, len(view)
-    while offset < end:
-        tag, (value, offset) = data[offset], decode_varint(data, offset + 1)
-        if value < 0 or tag not in allowed_tags or tag in varint_fields or tag in byte_fields:
-            return None
-        if tag & 7 != _LENGTH_DELIMITED:
-            varint_fields[tag] = value
-            continue
-        if offset + value > end:
-            return None
-        byte_fields[tag] = view[offset : offset + value]
-        offset += value
-    return varint_fields, byte_fields

@@ -1,7 +1,6 @@
 """Builds protobuf responses from the NumPy arrays (`RESULT_DTYPE`) and faults that hold a batch's results."""
 
 from collections.abc import Iterable, Sequence
-from functools import cache
 from typing import Final, cast
 
 import msgspec
@@ -13,8 +12,9 @@ from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.formats.records import Words
 from engine.core.outcomes import ResultFlag
 from engine.rpc.faults import Fault, fault_to_status
-from engine.rpc.message_parts import encode_varint
 from engine.rpc.moved_amounts import UNKNOWN_AMOUNT
+from engine.rpc.wire.post_responses import packed_moved_field, serialize_log_index, serialize_packed_results
+from engine.rpc.wire.post_responses import serialize_single_result as serialize_single_result  # noqa: PLC0414
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -24,10 +24,6 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 Results = npt.NDArray[np.void]
 """An array with one result (`RESULT_DTYPE`) for each of the `n` transfers or commands in a batch, shape (n,)."""
 
-_PACKED_RESULTS_TAG: Final = b"\x12"
-_SINGLE_RESULT_PREFIX: Final = _PACKED_RESULTS_TAG + encode_varint(RESULT_DTYPE.itemsize)
-_LOG_INDEXES_TAG: Final = b"\x22"
-_PACKED_MOVED_TAG: Final = b"\x2a"
 _REPLAYED: Final = int(ResultFlag.REPLAYED)
 _IN_FLIGHT: Final = int(ResultFlag.IN_FLIGHT)
 _EMPTY_RESULT: Final = bytearray(np.array([(NO_POSITION, 0, 0, 0, 0)], RESULT_DTYPE).tobytes())
@@ -71,34 +67,7 @@ def serialize_post_response(batch_result: BatchResponse, moved: Words | None = N
         other_fields += response.SerializeToString()
     if moved is not None:
         other_fields += packed_moved_field(moved.tobytes())
-    packed_results = batch_result.results.tobytes()
-    # Protobuf fields may come in any order, so the packed results are written unchanged and the other fields follow.
-    return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed_results)), packed_results, other_fields))
-
-
-def serialize_single_result(packed_result: bytes | bytearray, group: int, log_index: int) -> bytes:
-    """Serialize a `PostTransfersResponse` with one packed result, which `group` applied at `log_index`."""
-    return _SINGLE_RESULT_PREFIX + packed_result + serialize_log_index(group, log_index)
-
-
-def packed_moved_field(amounts: bytes) -> bytes:
-    """Serialize the `packed_moved` field of a `PostTransfersResponse`."""
-    return _PACKED_MOVED_TAG + encode_varint(len(amounts)) + amounts
-
-
-def serialize_log_index(group: int, log_index: int) -> bytes:
-    """Serialize one (group, log index) entry of a response's `log_indexes` field to protobuf by hand.
-
-    Every response has such an entry, and building a message object is slower.
-    """
-    body = _encode_group_field(group) + encode_varint(log_index)
-    return b"%b%c%b" % (_LOG_INDEXES_TAG, len(body), body)
-
-
-@cache
-def _encode_group_field(group: int) -> bytes:
-    """Return the `group` field of a `GroupLogIndex` message, followed by the tag of its `log_index` field."""
-    return b"\x08" + encode_varint(group) + b"\x10"
+    return serialize_packed_results(batch_result.results.tobytes(), other_fields)
 
 
 def log_indexes(pairs: Iterable[tuple[int, int]]) -> list[GroupLogIndex]:

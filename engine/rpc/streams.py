@@ -6,7 +6,6 @@ Each batch is treated like a separate call: it counts against `calls_max`, and h
 
 import asyncio
 import logging
-import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -14,10 +13,8 @@ from functools import lru_cache, partial
 from typing import Final, Protocol, cast
 
 import msgspec
-from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from engine.rpc.batch import read_fields
 from engine.rpc.faults import (
     INTERNAL_ERROR,
     CallFailed,
@@ -27,13 +24,12 @@ from engine.rpc.faults import (
     overloaded,
     time_to_answer_s,
     unavailable,
-    unreadable,
 )
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver
-from engine.rpc.message_parts import encode_varint
 from engine.rpc.short_calls import TIMED_OUT, TIMEOUT_GRACE_S, ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse
+from engine.rpc.wire.streams import REST_FOLLOWS, decode_request, encode_number, encode_results, match_single_transfer
+from postingengine.v1.posting_service_pb2 import StreamTransfersResponse
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -48,19 +44,7 @@ TIMEOUT_MS_MAX: Final = 3_600_000
 SHORT_MESSAGE_BYTES_MAX: Final = 2048
 """Largest request message that is offered to a short handler. It fits one transfer with its texts."""
 
-_NUMBER_TAG: Final = 0x08
-_BATCH_TAG: Final = 0x12
-_TIMEOUT_MS_TAG: Final = 0x18
-_TRACEPARENT_TAG: Final = 0x22
-_IN_PARTS_TAG: Final = 0x28
-_TAGS: Final = frozenset({_NUMBER_TAG, _BATCH_TAG, _TIMEOUT_MS_TAG, _TRACEPARENT_TAG, _IN_PARTS_TAG})
-_match_single_transfer: Final = re.compile(
-    rb"(\x08[\x80-\xff]{0,8}[\x00-\x7f])\x12\x85\x01(.{133})(\x18[\x80-\xff]{0,4}[\x00-\x7f])", re.DOTALL
-).fullmatch
-"""Splits the usual message of a single transfer into its number field, its batch and its timeout field."""
 CACHED_FIELDS_MAX: Final = 256
-_RESULTS_TAG: Final = b"\x12"
-_REST_FOLLOWS: Final = b"\x20\x01"
 
 SendPartialResponse = Callable[[bytes], None]
 """A callback that sends the results of a batch's finished transfers before the whole batch is done.
@@ -207,7 +191,7 @@ class _Stream:
         if self._is_ending or self._is_input_finished or self._is_finished:
             return False
         started_s = time.perf_counter()
-        fields = _match_single_transfer(data)
+        fields = match_single_transfer(data)
         if fields is not None:
             number_field, batch, timeout_field = fields.groups()
             timeout_s = _decode_timeout_s(timeout_field)
@@ -216,7 +200,7 @@ class _Stream:
                 numbered_batch = read_numbered_batch(data)
             except CallFailed:
                 return False
-            number_field, batch = _encode_number(numbered_batch.number), numbered_batch.batch
+            number_field, batch = encode_number(numbered_batch.number), numbered_batch.batch
             timeout_s = time_to_answer_s(numbered_batch.timeout_ms / 1000)
         call = handler(batch, self._context) if timeout_s else None
         if call is None or not self._calls.try_enter():
@@ -241,7 +225,7 @@ class _Stream:
             if self._is_finished:
                 return
             if isinstance(response, bytes):
-                write(b"".join((number_field, _RESULTS_TAG, encode_varint(len(response)), response)))
+                write(encode_results(number_field, response))
             else:
                 write(number_field + _encode_fault(0, fault := response))
         finally:
@@ -294,7 +278,7 @@ class _Stream:
 
         A separate task writes them, so that the posting code does not wait.
         """
-        self._unwritten.append((_encode_results(number, response) + _REST_FOLLOWS, False))
+        self._unwritten.append((encode_results(encode_number(number), response) + REST_FOLLOWS, False))
         if not self._is_writing:
             write_task = self._loop.create_task(self._write())
             self._tasks.add(write_task)
@@ -355,7 +339,7 @@ class _Stream:
                 raise CallFailed(_STOPPING)
             self._calls.enter()
             try:
-                return _encode_results(numbered_batch.number, await self._post(numbered_batch))
+                return encode_results(encode_number(numbered_batch.number), await self._post(numbered_batch))
             finally:
                 self._calls.leave()
         except CallFailed as error:
@@ -391,42 +375,14 @@ class _Stream:
 
 def read_numbered_batch(data: bytes) -> NumberedBatch:
     """Parse one stream message, leaving the batch inside it serialized. Raises `CallFailed` (INVALID_ARGUMENT)."""
-    fields = read_fields(data, _TAGS)
-    if fields is not None:
-        varint_fields, byte_fields = fields
-        batch_number, timeout_ms = (
-            varint_fields.get(_NUMBER_TAG, 0),
-            varint_fields.get(_TIMEOUT_MS_TAG, 0) & (1 << 32) - 1,
-        )
-        batch = bytes(byte_fields.get(_BATCH_TAG, b""))
-        trace = byte_fields.get(_TRACEPARENT_TAG)
-        traceparent = "" if trace is None else bytes(trace).decode("ascii", "replace")
-        in_parts = varint_fields.get(_IN_PARTS_TAG, 0) != 0
-        return NumberedBatch(
-            batch_number & (1 << 64) - 1, batch, min(timeout_ms, TIMEOUT_MS_MAX), traceparent, in_parts
-        )
-    try:
-        request = StreamTransfersRequest.FromString(data)
-    except DecodeError as error:
-        raise CallFailed(unreadable("StreamTransfersRequest")) from error
-    timeout_ms = min(request.timeout_ms, TIMEOUT_MS_MAX)
-    return NumberedBatch(
-        request.batch_number, request.batch.SerializeToString(), timeout_ms, request.traceparent, request.in_parts
-    )
+    number, batch, timeout_ms, traceparent, in_parts = decode_request(data)
+    return NumberedBatch(number, batch, min(timeout_ms, TIMEOUT_MS_MAX), traceparent, in_parts)
 
 
 @lru_cache(CACHED_FIELDS_MAX)
 def _decode_timeout_s(timeout_field: bytes) -> float:
     """Return the seconds within which to respond to a message that has this encoded `timeout_ms` field."""
     return time_to_answer_s(read_numbered_batch(timeout_field).timeout_ms / 1000)
-
-
-def _encode_number(number: int) -> bytes:
-    return b"\x08" + encode_varint(number) if number else b""
-
-
-def _encode_results(number: int, response: bytes) -> bytes:
-    return _encode_number(number) + _RESULTS_TAG + encode_varint(len(response)) + response
 
 
 def _encode_fault(number: int, fault: Fault) -> bytes:

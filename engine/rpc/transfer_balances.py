@@ -20,7 +20,6 @@ A failure affects only the balances of the transfers concerned. It never hides a
 
 import asyncio
 import logging
-import struct
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
@@ -41,9 +40,9 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.internal_reads import ReadRpc, read_when_admitted
-from engine.rpc.message_parts import encode_field_header
 from engine.rpc.reads.queue import Read
 from engine.rpc.security.callers import denied_read
+from engine.rpc.wire.balances import NO_BALANCES, encode_transfer_balances
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferBalances, TransferKind, TransferResult
 from postingengine.v1.types_pb2 import Int128
@@ -81,11 +80,6 @@ TransferFields: TypeAlias = tuple[bytes, bytes, bytes, int, int]
 """A transfer's id, debit account, credit account, ledger and kind."""
 _ReadPoints: TypeAlias = Callable[[ReadRpc, Sequence[Point], float], Awaitable[None]]
 
-_pack_balances: Final = struct.Struct("<5sQcQ3sQcQ").pack
-_DEBIT_START, _CREDIT_START, _HIGH_TAG = b"\x0a\x28\x0a\x12\x09", b"\x12\x12\x09", b"\x11"
-"""The protobuf tags and sizes that precede the words of one entry of `GetTransferBalancesResponse.balances`."""
-_NO_BALANCES: Final = encode_field_header(1, 0)
-
 
 class Receipts:
     """The balances after the transfers of one request, while they are being read. Use it only on the event loop."""
@@ -116,7 +110,7 @@ class Receipts:
             self._items.append(points)
             self.balances[points[0]] = self.balances[points[1]] = None
         else:
-            self._items.append(_NO_BALANCES)
+            self._items.append(NO_BALANCES)
 
     def add_result(self, transfer: Transfer, result: StoredTransfer | TransferResult) -> None:
         """Do the work of `add` for protobuf messages."""
@@ -168,8 +162,7 @@ class Receipts:
             if isinstance(item, bytes):
                 results.append(item)
             elif (debit := self.balances[item[0]]) and (credit := self.balances[item[1]]):
-                words = _DEBIT_START, debit[0], _HIGH_TAG, debit[1], _CREDIT_START, credit[0], _HIGH_TAG, credit[1]
-                results.append(_pack_balances(*words))
+                results.append(encode_transfer_balances(debit, credit))
             else:
                 account, _, _ = item[1] if debit else item[0]
                 results.append(_encode_fault(self.faults.get(account, _LATE)))

@@ -29,6 +29,24 @@ from engine.core.formats.records import (
     copy_word_pairs,
     extract_outcomes,
 )
+from engine.core.formats.status_columns import (
+    ADJUSTED_DEADLINE_NS,
+    ENDING_POSITION,
+    ENDING_ROW_COUNT,
+    GIVEN_BACK,
+    LEG,
+    MOVED,
+    NEEDS,
+    NEEDS_CALLER_LEG,
+    NEEDS_DECIDED_AMOUNT,
+    NEEDS_ENDING,
+    NEEDS_OWNER,
+    NEEDS_RELEASED_AMOUNT,
+    NEEDS_RESERVATION,
+    NEEDS_REVERSED,
+    REVERSED,
+    STATUS_WORDS,
+)
 from engine.core.formats.words import SHIFT_32
 from engine.core.kernel import reservations
 from engine.core.kernel.u128 import ALL_ONES
@@ -63,7 +81,7 @@ class TransferRecords(NamedTuple):
 
     def select_needing(self, need: int) -> Indexes:
         """Return the indexes of the transfers whose status has the bit `need`."""
-        indexes: Indexes = (self.statuses[:, status.NEEDS] & need).nonzero()[0]
+        indexes: Indexes = (self.statuses[:, NEEDS] & need).nonzero()[0]
         return indexes
 
 
@@ -106,8 +124,8 @@ def _look_up(
 ) -> TransferRecords:
     """Run the stages of a lookup, given the probable position of each id and, if already read, the rows there."""
     records, needs = _read_outcomes(machine, ids, positions, stored)
-    if needs & status.NEEDS_OWNER:
-        items = records.items[records.select_needing(status.NEEDS_OWNER)]
+    if needs & NEEDS_OWNER:
+        items = records.items[records.select_needing(NEEDS_OWNER)]
         positions[items] = machine.loader.find_positions(ids[items]).view(np.uint64)  # -1 becomes NO_POSITION.
         records, needs = _read_outcomes(machine, ids, positions, None)
     for need, run_stage in _STAGES:
@@ -124,12 +142,12 @@ def _read_outcomes(
     if len(items) < len(ids):
         ids, positions = ids.take(items, 0), positions[items]
     rows, requested, is_last_leg, details, _ = stored or machine.store.journal.read(positions, with_details=True)
-    statuses = np.zeros((len(items), status.STATUS_WORDS), np.uint64)
+    statuses = np.zeros((len(items), STATUS_WORDS), np.uint64)
     origin_groups = _NO_GROUPS if ledger_state.reshard_view is None else ledger_state.reshard_view.groups_at(positions)
     needs = status.start_statuses(ids, rows, requested, details, origin_groups, ledger_state.group, statuses)
     records = TransferRecords(items, positions, rows, requested, is_last_leg, details, statuses)
-    if needs & status.NEEDS_ENDING:
-        needs |= _add_endings(machine, records, records.select_needing(status.NEEDS_ENDING))
+    if needs & NEEDS_ENDING:
+        needs |= _add_endings(machine, records, records.select_needing(NEEDS_ENDING))
     return records, needs
 
 
@@ -147,8 +165,8 @@ def _add_endings(machine: StateMachine, records: TransferRecords, indexes: Index
 
 
 def _add_decided_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
-    starts = records.statuses[indexes, status.ENDING_POSITION].view(np.int64)
-    positions = _list_ranges(starts, starts + records.statuses[indexes, status.ENDING_ROW_COUNT].view(np.int64))
+    starts = records.statuses[indexes, ENDING_POSITION].view(np.int64)
+    positions = _list_ranges(starts, starts + records.statuses[indexes, ENDING_ROW_COUNT].view(np.int64))
     endings = machine.store.journal.read(positions, with_details=True)
     status.apply_decided_amounts(
         records.requested, records.statuses, indexes, positions.searchsorted(starts), endings.rows, endings.details
@@ -157,7 +175,7 @@ def _add_decided_amounts(machine: StateMachine, records: TransferRecords, indexe
 
 def _add_reversed_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
     totals = machine.loader.ids.read_dependent_totals(records.rows[indexes, ID : ID + 2])
-    records.statuses[indexes, status.REVERSED : status.REVERSED + 2] = totals.reversed
+    records.statuses[indexes, REVERSED : REVERSED + 2] = totals.reversed
 
 
 def _add_reservation_totals(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
@@ -180,16 +198,16 @@ def _add_reservation_totals(machine: StateMachine, records: TransferRecords, ind
     if len(extended := adjustments.timeout_positions.nonzero()[0]):
         rows = machine.store.journal.rows_with_booking_times(adjustments.timeout_positions[extended])
         deadlines_ns = rows[:, TIMESTAMP] + (rows[:, LEDGER] >> SHIFT_32) * np.uint64(NS_PER_S)
-        records.statuses[indexes[extended], status.ADJUSTED_DEADLINE_NS] = deadlines_ns
+        records.statuses[indexes[extended], ADJUSTED_DEADLINE_NS] = deadlines_ns
 
 
 def _add_released_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
     """Give each RELEASE the amount that its reservation returned, or zero if this group does not know that amount."""
     ids = records.rows[indexes, FOLLOWED : FOLLOWED + 2]
     # This stage must not recur, because this group may know a remote original's id as that of another release.
-    originals = _look_up(machine, ids, _find_earliest_positions(machine, ids), None, status.NEEDS_RELEASED_AMOUNT)
-    returned_amounts = originals.statuses[:, status.GIVEN_BACK : status.GIVEN_BACK + 2]
-    records.statuses[indexes[originals.items], status.MOVED : status.MOVED + 2] = returned_amounts
+    originals = _look_up(machine, ids, _find_earliest_positions(machine, ids), None, NEEDS_RELEASED_AMOUNT)
+    returned_amounts = originals.statuses[:, GIVEN_BACK : GIVEN_BACK + 2]
+    records.statuses[indexes[originals.items], MOVED : MOVED + 2] = returned_amounts
 
 
 def _renumber_legs(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
@@ -198,7 +216,7 @@ def _renumber_legs(machine: StateMachine, records: TransferRecords, indexes: Ind
     positions = _list_ranges(starts, ends)
     rows = machine.store.journal.read(positions).rows
     if len(moves := positions[(rows[:, DEBIT] & rows[:, CREDIT]) == ALL_ONES]):
-        records.statuses[indexes, status.LEG] -= (moves.searchsorted(ends) - moves.searchsorted(starts)).view(np.uint64)
+        records.statuses[indexes, LEG] -= (moves.searchsorted(ends) - moves.searchsorted(starts)).view(np.uint64)
 
 
 def _list_ranges(starts: Indexes, ends: Indexes) -> Indexes:
@@ -208,10 +226,10 @@ def _list_ranges(starts: Indexes, ends: Indexes) -> Indexes:
 
 
 _STAGES: Final = (
-    (status.NEEDS_DECIDED_AMOUNT, _add_decided_amounts),
-    (status.NEEDS_RESERVATION, _add_reservation_totals),
-    (status.NEEDS_REVERSED, _add_reversed_amounts),
-    (status.NEEDS_RELEASED_AMOUNT, _add_released_amounts),
-    (status.NEEDS_CALLER_LEG, _renumber_legs),
+    (NEEDS_DECIDED_AMOUNT, _add_decided_amounts),
+    (NEEDS_RESERVATION, _add_reservation_totals),
+    (NEEDS_REVERSED, _add_reversed_amounts),
+    (NEEDS_RELEASED_AMOUNT, _add_released_amounts),
+    (NEEDS_CALLER_LEG, _renumber_legs),
 )
 """The stages after the outcomes, in the order in which they depend on one another."""

@@ -1,6 +1,7 @@
 """Computes the current status of stored transfers in compiled loops, for `engine.storage.transfer_lookup`.
 
-A *status* is one row of 64-bit words per transfer, with the columns below. An amount takes two words, low word first.
+`engine.core.formats.status_columns` describes a status.
+
 Each loop also records in `NEEDS` which further data a transfer needs, so that a batch skips the stages that none of
 its transfers needs.
 """
@@ -14,6 +15,34 @@ from engine.core.batch_io import ReservationEnd
 from engine.core.compiler.jit import entry, helper
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import AMOUNT, ID, LAST_WORD, TIMESTAMP, VARIABLE_FLAGS, Kind, Words
+from engine.core.formats.status_columns import (
+    ADJUSTED_TOTAL,
+    COMMITTED,
+    ENDING_POSITION,
+    ENDING_ROW_COUNT,
+    GIVEN_BACK,
+    KNOWN,
+    KNOWS_ADJUSTMENT,
+    KNOWS_COMMITTED,
+    KNOWS_EXPIRY_EVERYWHERE,
+    KNOWS_GIVEN_BACK,
+    KNOWS_MOVED,
+    KNOWS_RESERVATION,
+    KNOWS_REVERSED,
+    LEG,
+    MOVED,
+    NEEDS,
+    NEEDS_CALLER_LEG,
+    NEEDS_DECIDED_AMOUNT,
+    NEEDS_ENDING,
+    NEEDS_OWNER,
+    NEEDS_RELEASED_AMOUNT,
+    NEEDS_RESERVATION,
+    NEEDS_REVERSED,
+    OUTCOME,
+    REMAINING,
+    RESERVATION_END,
+)
 from engine.core.kernel.u128 import ALL_ONES, ZERO, add, subtract
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.storage.journal.compact_block import Indexes
@@ -29,46 +58,6 @@ from engine.storage.journal.row_reader import (
     extract_bits,
 )
 from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION
-
-OUTCOME: Final = 0
-"""The outcome as far as this group knows it, or 0 if it is undecided.
-
-A participant reports any refusal as CHAIN_FAILED, because the coordinator may know an earlier reason.
-"""
-LEG: Final = 1
-MOVED: Final = 2
-REVERSED: Final = 4
-REMAINING: Final = 6
-COMMITTED: Final = 8
-GIVEN_BACK: Final = 10
-ADJUSTED_TOTAL: Final = 12
-ADJUSTED_DEADLINE_NS: Final = 14
-RESERVATION_END: Final = 15
-ENDING_POSITION: Final = 16
-"""For a prepared transfer, the position of the step that committed or aborted it, or 0."""
-ENDING_ROW_COUNT: Final = 17
-KNOWN: Final = 18
-"""The bits below, which say which columns are valid. A group leaves out any value that only other groups know."""
-NEEDS: Final = 19
-STATUS_WORDS: Final = 20
-
-KNOWS_MOVED: Final = np.uint64(1)
-KNOWS_REVERSED: Final = np.uint64(2)
-KNOWS_RESERVATION: Final = np.uint64(4)
-"""Covers `RESERVATION_END` and `REMAINING`."""
-KNOWS_COMMITTED: Final = np.uint64(8)
-KNOWS_GIVEN_BACK: Final = np.uint64(16)
-KNOWS_ADJUSTMENT: Final = np.uint64(32)
-KNOWS_EXPIRY_EVERYWHERE: Final = np.uint64(64)
-
-NEEDS_OWNER: Final = 1
-"""The row does not own the id, because two ids share a fingerprint or because its attempt was withdrawn."""
-NEEDS_ENDING: Final = 2
-NEEDS_DECIDED_AMOUNT: Final = 4
-NEEDS_REVERSED: Final = 8
-NEEDS_RESERVATION: Final = 16
-NEEDS_RELEASED_AMOUNT: Final = 32
-NEEDS_CALLER_LEG: Final = 64
 
 _POST, _RESERVE, _COMMIT = int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT)
 _RELEASE, _ADJUST = int(Kind.RELEASE), int(Kind.ADJUST)

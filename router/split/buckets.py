@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import chain
@@ -33,6 +34,8 @@ from engine.rpc.driver.transaction import RECALL_UNAVAILABLE
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
 from engine.rpc.group_client import ROUTER_CALLER, epoch_metadata
 from engine.rpc.tcp_transport.frames import Metadata
+from engine.rpc.upgrade_gate.levels import LEVEL_7
+from engine.rpc.upgrade_gate.peer_gate import PeerGate
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
@@ -84,8 +87,7 @@ class BucketManager:
         self._refresh_task: asyncio.Task[None] | None = None
         self._known_buckets = set[tuple[int, bytes]]()
         """The (group, account) pairs that are known to have a bucket. Buckets are never deleted."""
-        self._recalling_groups = set[int]()
-        """The groups that have reported that all of their replicas can recall buckets."""
+        self._gates = defaultdict[int, PeerGate](PeerGate)
 
     def posting_services(self) -> SplitAccountServices:
         """Return the current map of split accounts together with the operations that posting a batch needs."""
@@ -100,7 +102,7 @@ class BucketManager:
             self.read_limited_account,
             self.require_recalls,
             self.read_flags,
-            self._recalling_groups.issuperset(self._directory.clients),
+            all(map(self.can_recall, self._directory.clients)),
         )
 
     # ---- The directory of split accounts ----
@@ -286,15 +288,15 @@ class BucketManager:
     async def require_recalls(self, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Raise `CallFailed` if one of the accounts is split, and one of their homes cannot recall buckets yet."""
         homes = set(self._directory.placement.groups_of_ids(accounts).tolist()) if accounts else set()
-        reports = {} if homes <= self._recalling_groups else await self.read_at_home(accounts, deadline_s)
-        if homes - self._recalling_groups and any(
+        reports = {} if all(map(self.can_recall, homes)) else await self.read_at_home(accounts, deadline_s)
+        if not all(map(self.can_recall, homes)) and any(
             report.presence is AccountPresence.BUCKET for report in reports.values()
         ):
             raise CallFailed(RECALL_UNAVAILABLE)
 
     def can_recall(self, group: int) -> bool:
         """Return whether a group has reported that its leader recalls buckets."""
-        return group in self._recalling_groups
+        return self._gates[group].allows(LEVEL_7)
 
     def home_group(self, account: bytes) -> int:
         """Return the home group of an account."""
@@ -322,7 +324,8 @@ class BucketManager:
         epoch = self._directory.placement.epoch if request.ids else None
         response = ReadBucketsResponse.FromString(await self._call(group, READ_BUCKETS, request, deadline_s, epoch))
         self._seen_ns = max(self._seen_ns, response.as_of)
-        self._recalling_groups.update([group] if response.allows_marks else ())
+        if response.allows_marks:
+            self._gates[group].note_used(LEVEL_7)
         return response
 
     async def _call(self, group: int, method: str, request: Message, until_s: float, epoch: int | None = None) -> bytes:

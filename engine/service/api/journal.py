@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from engine.core.reshard_history import list_group_lineage
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, outcome_unknown, unreadable
 from engine.rpc.grpc.server import Context, deadline_s
-from engine.rpc.message_parts import encode_varint
+from engine.rpc.wire.journal import encode_page
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.archive.cold_prefix import list_cold_objects
@@ -31,8 +31,6 @@ PAGE_BYTES_MAX: Final = 3 << 20
 """Maximum journal data per response. A node's messages are limited to 4 MiB."""
 SAVE_WAIT_S: Final = 0.25
 RAW_JOURNAL_METHODS: Final = frozenset({"ReadJournal"})
-_BLOCKS_TAG: Final = b"\x0a"
-"""The protobuf tag of the `blocks` field in ReadJournalResponse."""
 
 _Request: TypeAlias = MarkTimeRequest | ReadJournalRequest | NoteBackupRequest
 
@@ -143,7 +141,4 @@ def _serialize_page(journal: Journal, cursor: JournalCopyCursor, path: tuple[int
         other_fields = ReadJournalResponse(
             saved_log_index=page.saved_log_index, saved_position=page.saved_position, path=path
         )
-        data = b"".join(
-            (_BLOCKS_TAG, encode_varint(sum(map(len, page.blocks))), *page.blocks, other_fields.SerializeToString())
-        )
-        return _SerializedPage(data, not page.blocks, page.saved_log_index)
+        return _SerializedPage(encode_page(page.blocks, other_fields), not page.blocks, page.saved_log_index)

@@ -8,7 +8,7 @@ from typing import Final
 from engine.core.formats.records import AccountFlag
 from engine.host.shared_tasks import join_shared_task
 from engine.rpc.reads.queue import LOOKUPS, DivideBatch, Read, ReadQueue
-from engine.service.reading.account_encoding import AccountSnapshot, encode_accounts
+from engine.rpc.wire.accounts import AccountSnapshot, encode_accounts
 from engine.service.reading.accounts import (
     SHORT_IDS_MAX,
     copy_accounts,

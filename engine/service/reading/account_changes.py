@@ -22,7 +22,7 @@ from engine.rpc.account_codec import REDACTED_SETTINGS, decode_command_settings,
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.message_codec import id_or_empty, ids_to_words
 from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
-from engine.service.reading.account_encoding import placed_elsewhere_fault
+from engine.rpc.wire.accounts import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import parse_integer_cursor, to_monotonic
 from engine.service.reading.statements import StatementReader, account_not_found_fault, require_account_id

@@ -32,7 +32,7 @@ from engine.rpc.faults import (
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.texts import expand_texts
-from engine.service.reading.account_encoding import AccountSnapshot, LimitPeriods, encode_accounts
+from engine.rpc.wire.accounts import AccountSnapshot, LimitPeriods, encode_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_atomically
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine

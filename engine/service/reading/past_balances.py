@@ -1,15 +1,12 @@
 """Serves GetBalanceAt (`view_batches`): the balances at points in time, or right after transfers."""
 
-import struct
 from functools import partial
 from typing import Final
 
-import numpy as np
-
 from engine.core.formats.record_objects import NO_ID
-from engine.core.formats.records import Words
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.rpc.wire.balances import encode_past_balances
 from engine.service.reading.finality import Attempt, FinalAccounts
 from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.reading.statements import StatementReader, parse_basis, require_account_id, require_found
@@ -24,7 +21,6 @@ from engine.storage.views.queries.query_types import (
     ViewsProgress,
     encode_side_totals,
 )
-from engine.storage.views.queries.statements import subtract_amounts
 from engine.storage.views.views import Views
 from postingengine.amounts import uint128
 from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, GetBalanceAtResponse
@@ -33,8 +29,6 @@ from postingengine.v1.types_pb2 import Consistency
 
 OLDER_POINTS_MAX: Final = 128
 """Maximum number of points before the views' tail that one batch computes, because each reads journal rows."""
-_BALANCE: Final = struct.Struct("<5sQcQ 3sQcQ 3sQcQ")
-"""GetBalanceAtResponse.balance with its first three amounts, each as tags and two words."""
 
 
 class _BalanceQuery(HistoryQuery, kw_only=True):
@@ -85,7 +79,7 @@ class BalanceBatchReader(ViewBatchReader[GetBalanceAtRequest, _BalanceQuery]):
         if reserved is not None:
             debits, credits = map(uint128, reserved)
             ending.balance.CopyFrom(PostedBalance(debits_reserved=debits, credits_reserved=credits))
-        balances, has_entry, responses = _encode_balances(result.totals), result.has_entry.tolist(), {}
+        balances, has_entry, responses = encode_past_balances(result.totals), result.has_entry.tolist(), {}
         is_split = accounts.mask_split().tolist()
         for item in result.is_computed.nonzero()[0].tolist():
             ending.is_split = is_split[item]
@@ -133,15 +127,3 @@ async def compute_short_totals(statements: StatementReader, points: BalancePoint
         for items, _, _ in plan_jobs((item, depth, None) for item in remaining.tolist()):
             await statements.run_short(partial(fill, items=items))
     return result
-
-
-def _encode_balances(totals: Words) -> list[bytes]:
-    """Return a serialized GetBalanceAtResponse with only a balance for each row of `totals`, shape (n, 4)."""
-    return [
-        _BALANCE.pack(
-            b"\x0a\x3c\x0a\x12\x09", words[0], b"\x11", words[1],
-            b"\x12\x12\x09", words[2], b"\x11", words[3],
-            b"\x1a\x12\x09", words[4], b"\x11", words[5],
-        )
-        for words in np.hstack((totals, subtract_amounts(totals[:, 2:], totals[:, :2]))).tolist()
-    ]  # fmt: skip

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError
 
+from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import CALLER_TRANSFER_KINDS
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
@@ -26,7 +27,6 @@ from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.storage.transfer_lookup import look_up_ids
 from engine.storage.views.queries.past_totals import BalancePoints
-from engine.storage.views.queries.statements import subtract_amounts
 from postingengine.v1.posting_service_pb2 import GetTransferBalancesRequest, GetTransfersRequest, GetTransfersResponse
 
 _ROW: Final = struct.Struct("<16s16s16s16s40xQI6xBxH2x")

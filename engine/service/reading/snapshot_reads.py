@@ -18,13 +18,14 @@ import numpy as np
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind, to_signed
+from engine.core.formats.status_columns import ADJUSTED_DEADLINE_NS
 from engine.core.kernel.reservations import REMAINING
 from engine.core.outcomes import took_effect
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.message_codec import ids_to_words
-from engine.service.reading.account_encoding import AccountSnapshot
+from engine.rpc.wire.accounts import AccountSnapshot
 from engine.service.reading.accounts import (
     build_accounts_response,
     read_accounts,
@@ -38,7 +39,6 @@ from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION, compute_uncommitted_amounts
 from engine.storage.transfer_lookup import look_up_ids
-from engine.storage.transfer_status import ADJUSTED_DEADLINE_NS
 from postingengine.amounts import int128, uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance

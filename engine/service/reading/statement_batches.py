@@ -14,8 +14,8 @@ from engine.rpc.page_tokens import (
     resolve_page_size,
     statement_token_arguments,
 )
+from engine.rpc.wire.entries import encode_entries
 from engine.service.reading.atomic_reads import fill_in_texts
-from engine.service.reading.entry_encoding import encode_entries
 from engine.service.reading.finality import Attempt, FinalAccounts
 from engine.service.reading.inherited_references import fill_in_inherited_references
 from engine.service.reading.packed_entries import pack_entries
@@ -184,7 +184,10 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
 
     def _encode(self, query: _StatementQuery, lines: StatementPage, pages: _Pages) -> _StatementPages:
         group_at = self._replica.machine.ledger_state.group_at
-        return _StatementPages(lines, pages, None if query.is_packed else encode_entries(lines, group_at))
+        if query.is_packed:
+            return _StatementPages(lines, pages, None)
+        entries = encode_entries(lines.rows, lines.positions, lines.debited, lines.posted, group_at)
+        return _StatementPages(lines, pages, entries)
 
 
 def _parse_cursor(token: str, arguments: tuple[object, ...]) -> StatementCursor | None:

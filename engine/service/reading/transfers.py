@@ -17,17 +17,27 @@ from engine.core.formats.records import (
     TIMESTAMP,
     Words,
 )
+from engine.core.formats.status_columns import (
+    COMMITTED,
+    KNOWN,
+    KNOWS_ADJUSTMENT,
+    KNOWS_GIVEN_BACK,
+    KNOWS_RESERVATION,
+    NEEDS_RESERVATION,
+    OUTCOME,
+    RESERVATION_END,
+    REVERSED,
+    STATUS_WORDS,
+)
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.u128 import ALL_ONES
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.message_codec import ids_to_words
-from engine.rpc.message_parts import encode_field_header
+from engine.rpc.wire.transfers import TransferColumns, encode_records, encode_result_header
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier, wait_for_expiry
-from engine.service.reading.packed_transfers import encode_records
 from engine.service.replica import Replica
-from engine.storage import transfer_status as status
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_prepared_until
 from engine.storage.journal.row_reader import COORDINATOR, RowBuffers
 from engine.storage.transfer_lookup import TransferRecords, look_up_ids, look_up_positions
@@ -87,7 +97,7 @@ class EncodedTransfers(NamedTuple):
     @property
     def is_undecided(self) -> npt.NDArray[np.bool_]:
         """Whether each transfer is prepared here, and still awaits its coordinator's decision."""
-        return self._arrange_by_item(self.records.statuses[:, status.OUTCOME] == 0, 0).astype(np.bool_)
+        return self._arrange_by_item(self.records.statuses[:, OUTCOME] == 0, 0).astype(np.bool_)
 
     @property
     def may_expire_remotely(self) -> npt.NDArray[np.bool_]:
@@ -128,8 +138,10 @@ def encode_transfers_at(
 
 
 def _encode(replica: Replica, records: TransferRecords, item_count: int) -> EncodedTransfers:
+    items, positions, rows, requested, is_last_leg, details, statuses = records
+    columns = TransferColumns(items, positions, rows, requested, is_last_leg, details[:, COORDINATOR].copy(), statuses)
     messages = encode_records(
-        records, item_count, replica.identity.group, replica.machine.store.texts.read_stored_values
+        columns, item_count, replica.identity.group, replica.machine.store.texts.read_stored_values
     )
     ledger_state = replica.machine.ledger_state
     overdue = _find_overdue(replica, records) if ledger_state.tables.counters[REMOTE_DEADLINE_COUNT] else _NO_REFERENCES
@@ -151,8 +163,8 @@ def _find_locks(replica: Replica, records: TransferRecords) -> dict[int, OpenRef
 
 def _mask_remote_reservations(records: TransferRecords, group: int) -> npt.NDArray[np.bool_]:
     """Return which records are open reservations that `group` runs and another group coordinates."""
-    is_selected: npt.NDArray[np.bool_] = records.statuses[:, status.KNOWN] & status.KNOWS_RESERVATION != 0
-    is_selected &= records.statuses[:, status.RESERVATION_END] == ReservationEnd.OPEN
+    is_selected: npt.NDArray[np.bool_] = records.statuses[:, KNOWN] & KNOWS_RESERVATION != 0
+    is_selected &= records.statuses[:, RESERVATION_END] == ReservationEnd.OPEN
     is_selected &= records.details[:, COORDINATOR] != group
     return is_selected
 
@@ -161,7 +173,7 @@ def _find_overdue(replica: Replica, records: TransferRecords) -> OpenReferences:
     machine, now_ns = replica.machine, replica.now_ns()
     if not machine.ledger_state.has_overdue_remote_reservation(now_ns):
         return _NO_REFERENCES
-    if not len(records.select_needing(status.NEEDS_RESERVATION)):
+    if not len(records.select_needing(NEEDS_RESERVATION)):
         return _NO_REFERENCES
     rows = records.rows[_mask_remote_reservations(records, replica.identity.group)]
     accounts = machine.ledger_state.find_accounts(rows[:, DEBIT : CREDIT + 2].copy().reshape(-1, 2))
@@ -172,15 +184,10 @@ def encode_results(messages: Iterable[bytes], first_item: int = 0) -> bytes:
     """Return a serialized GetTransfersResponse, without its read point, given `EncodedTransfers.messages`."""
     return b"".join(
         [
-            _encode_result_header(len(message)) + message if message else _encode_not_found(item)
+            encode_result_header(len(message)) + message if message else _encode_not_found(item)
             for item, message in enumerate(messages, first_item)
         ]
     )
-
-
-@cache  # A result has less than 16 KiB.
-def _encode_result_header(length: int) -> bytes:
-    return encode_field_header(1, length)
 
 
 @cache  # A request has at most 8190 items.
@@ -302,10 +309,10 @@ def read_reserved_total(reservation: StoredTransfer) -> int:
     return unsigned(reservation.adjusted_amount if reservation.HasField("adjusted_amount") else reservation.moved)
 
 
-_DEPENDENT_BITS: Final = np.zeros(status.STATUS_WORDS, np.uint64)
+_DEPENDENT_BITS: Final = np.zeros(STATUS_WORDS, np.uint64)
 """The bits of a transfer's status that only a dependent transfer or an expiry sets."""
-_DEPENDENT_BITS[[status.REVERSED, status.REVERSED + 1, status.COMMITTED, status.COMMITTED + 1]] = ALL_ONES
-_DEPENDENT_BITS[status.KNOWN] = status.KNOWS_GIVEN_BACK | status.KNOWS_ADJUSTMENT
+_DEPENDENT_BITS[[REVERSED, REVERSED + 1, COMMITTED, COMMITTED + 1]] = ALL_ONES
+_DEPENDENT_BITS[KNOWN] = KNOWS_GIVEN_BACK | KNOWS_ADJUSTMENT
 _NO_REFERENCES: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
 _NOT_FOUND: Final = Fault(
     NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored in this group", field="ids"

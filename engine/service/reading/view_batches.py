@@ -20,7 +20,7 @@ from engine.core.kernel.u128 import ALL_ONES
 from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.reads.queue import Read, ReadResult
-from engine.service.reading.account_encoding import placed_elsewhere_fault
+from engine.rpc.wire.accounts import placed_elsewhere_fault
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import get_snapshot_ns, parse_batches
 from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts

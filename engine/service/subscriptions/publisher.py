@@ -22,8 +22,8 @@ from engine.rpc.account_codec import build_control_changes, decode_command_setti
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
 from engine.rpc.grpc.server import Context
 from engine.rpc.message_codec import ID_BYTES
-from engine.rpc.message_parts import encode_varint
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
+from engine.rpc.wire.journal import encode_events
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import RESERVATION_LOOKUP_TIMEOUT_S, JournalFeed
@@ -172,11 +172,6 @@ READ_INTERVAL_S_MIN: Final = 0.01
 """Minimum interval between journal reads. An idle group's events go out immediately, and a busy group's are batched."""
 CODE_MAX: Final = 0xFFFF
 POSITION_MAX: Final = (1 << 63) - 1
-
-
-_PACKED_TAG: Final = b"\x12"
-_POSITIONS_TAG: Final = b"\x1a"
-"""The protobuf tag of the `positions` field in SubscribeResponse."""
 
 
 class _ParsedSubscription(NamedTuple):
@@ -355,9 +350,7 @@ class EventPublisher:
         ).SerializeToString()
         if not events.packed:
             return other_fields
-        positions = events.positions.astype("<u8").tobytes()
-        packed_field = (_PACKED_TAG, encode_varint(len(events.packed)), events.packed)
-        return b"".join((*packed_field, _POSITIONS_TAG, encode_varint(len(positions)), positions, other_fields))
+        return encode_events(events.packed, events.positions.astype("<u8").tobytes(), other_fields)
 
     def _to_group_position(self, cursor: JournalEventCursor) -> GroupPosition:
         return GroupPosition(group=self._replica.identity.group, position=cursor.position, time=cursor.before_ns)

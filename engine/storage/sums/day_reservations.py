@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
+from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.records import (
     AMOUNT,
     FOLLOWED,
@@ -168,7 +169,7 @@ def compute_uncommitted_amounts(loader: BatchLoader, reservation_ids: Words, fir
     """Return each reservation's first amount, plus its adjustments, minus its commits. All shapes are (k, 2)."""
     committed_amounts = loader.ids.read_committed_amounts(reservation_ids)
     changes = loader.ids.read_adjustments(reservation_ids).changes
-    return _subtract_amounts(first_amounts, _subtract_amounts(committed_amounts, changes))
+    return subtract_amounts(first_amounts, subtract_amounts(committed_amounts, changes))
 
 
 def complete_ending_events(
@@ -202,10 +203,3 @@ def complete_ending_events(
         adjusted=tuple((int(new_indexes[index]), change) for index, change in events.adjusted),
         booked=tuple((int(new_indexes[index]), time_ns) for index, time_ns in events.booked),
     )
-
-
-def _subtract_amounts(amounts: Words, others: Words) -> Words:
-    """Subtract two arrays of 128-bit amounts, each of shape (k, 2) with the low word first."""
-    low = amounts[:, 0] - others[:, 0]
-    high = amounts[:, 1] - others[:, 1] - (amounts[:, 0] < others[:, 0])
-    return np.stack((low, high), axis=1)

@@ -1,10 +1,15 @@
 """Closes the upgrade gates of replicas that run in the test's process."""
 
 from engine.rpc.faults import Reason, refused
-from engine.service.upgrade_gate import UpgradeGate
+from engine.rpc.upgrade_gate.levels import LEVEL_4
+from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 
 
 def close_gates(monkeypatch, group=None):
     """Make one group, or every group, behave as if one of its replicas reported no format level."""
     fault = refused(Reason.CALL_UNKNOWN, "a replica runs an earlier release")
-    monkeypatch.setattr(UpgradeGate, "find_fault", lambda gate, *_: fault if group in (None, gate._group) else None)
+    monkeypatch.setattr(
+        UpgradeGate,
+        "find_fault",
+        lambda gate, _, level: fault if level > LEVEL_4 and group in (None, gate._group) else None,
+    )

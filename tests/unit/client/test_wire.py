@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from engine.core.batch_io import RESULT_DTYPE
-from engine.rpc.message_parts import encode_varint
 from engine.rpc.responses import BatchResponse, serialize_post_response
+from engine.rpc.wire.fields import encode_varint
 from postingengine.results import PACKED_RESULT
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import decode_single_result

@@ -11,6 +11,7 @@ import numpy as np
 from numba import types
 
 from engine.core.compiler.prefetch import prefetch
+from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.records import AMOUNT, Words
 from engine.core.kernel.u128 import add, subtract
 from engine.exit_codes import ExitCode, require
@@ -22,7 +23,6 @@ from engine.storage.read_ahead import read_ahead
 from engine.storage.views.index.run import SUMMED_ENTRIES_MIN, RunSection, RunSections, U32Array
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.short_amounts import read_short_amounts
-from engine.storage.views.queries.statements import subtract_amounts
 
 ACCOUNTS_PER_STEP: Final = 1 << 12
 _PREFETCH_DISTANCE: Final = 24

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.records import ID, TIMESTAMP, Words
 from engine.storage.journal.journal import Journal
 from engine.storage.views.index.entry_loops import ABANDONED, I64Array, U64Array, sum_later_entries
@@ -22,7 +23,7 @@ from engine.storage.views.queries.query_types import (
     ViewsSnapshot,
     encode_side_totals,
 )
-from engine.storage.views.queries.statements import StatementReader, fill_running_totals, subtract_amounts
+from engine.storage.views.queries.statements import StatementReader, fill_running_totals
 
 UNDONE_ENTRIES_MAX: Final = 1 << 14
 """Maximum number of one account's entries that a short job subtracts, in addition to one per point."""

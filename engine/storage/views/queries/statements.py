@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.records import AMOUNT, EFFECTIVE_AT, TIMESTAMP, Words
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.storage.jit import entry
@@ -84,13 +85,6 @@ def fill_running_totals(total: U64Array, rows: Words, is_debit: npt.NDArray[np.b
         add_to_side(total, 0 if is_debit[line] else 1, rows[line, AMOUNT], rows[line, AMOUNT + 1])
         for word in range(4):
             sums[line, word] = total[word]
-
-
-def subtract_amounts(minuends: Words, subtrahends: Words) -> Words:
-    """Subtract 128-bit amounts modulo 2^128. Each pair of columns holds a low and a high word."""
-    differences = minuends - subtrahends
-    differences[:, 1::2] -= minuends[:, ::2] < subtrahends[:, ::2]
-    return differences
 
 
 def fill_page_totals(

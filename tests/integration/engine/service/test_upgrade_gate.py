@@ -11,12 +11,13 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.core.formats.records import Kind
 from engine.core.runs.request import NO_ROWS, NO_RUNS, RunRequest
-from engine.rpc.batch import SINGLE_RECORD_PREFIX
 from engine.rpc.faults import CallFailed
 from engine.rpc.group_client import EPOCH_KEY, GroupClient, create_group_client
-from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
+from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
-from engine.service import upgrade_gate
+from engine.rpc.upgrade_gate import log_gate
+from engine.rpc.upgrade_gate.rejections import means_runs_unsupported
+from engine.rpc.wire.post_requests import SINGLE_RECORD_PREFIX
 from postingengine.v1.admin_service_pb2 import NoteBackupRequest
 from tests.support.clusters.running_node import CLUSTER_ID, Node, cluster, running_node
 from tests.support.service.peer_groups import EPOCH, running, send_runs
@@ -50,9 +51,9 @@ async def test_batched_cross_group_log_format_is_disabled_until_an_older_backup_
         await report_as_earlier_release(node)
         assert not await accepts_runs(node)
         await report_as_earlier_release(node)
-        monkeypatch.setattr(upgrade_gate, "OUTDATED_BACKUP_S", 0.0)
+        monkeypatch.setattr(log_gate, "OUTDATED_BACKUP_S", 0.0)
         assert await accepts_runs(node)
-    assert caplog.messages.count(upgrade_gate.OUTDATED_BACKUP_MESSAGE) == 1
+    assert caplog.messages.count(log_gate.OUTDATED_BACKUP_MESSAGE) == 1
 
 
 async def test_backup_by_the_current_release_does_not_disable_the_batched_cross_group_log_format(

@@ -245,7 +245,7 @@ async def test_no_history_moves_to_cold_storage_while_an_older_backup_tool_is_ru
         assert storage is not None
         await until(lambda: "a backup of an earlier release" in str(storage.problems), "the move is delayed")
         assert not site.objects.list_history()
-        monkeypatch.setattr("engine.service.upgrade_gate.OUTDATED_BACKUP_S", 0.0)
+        monkeypatch.setattr("engine.rpc.upgrade_gate.log_gate.OUTDATED_BACKUP_S", 0.0)
         await site.until_dropped()
 
 

@@ -5,16 +5,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from engine.core.formats import status_columns
 from engine.core.formats.record_objects import NO_ID, Event, pack
 from engine.core.formats.records import Flag, Kind, as_words
 from engine.core.formats.texts import TextKind, encode_description, encode_reference_text, resolve_reference
 from engine.core.outcomes import Outcome, took_effect
 from engine.rpc.message_codec import id_or_empty
 from engine.rpc.texts import expand_texts
-from engine.service.reading.packed_transfers import TRANSFER_BYTES_MAX, encode_records
-from engine.storage import transfer_status as status
-from engine.storage.journal.row_reader import COORDINATOR, DETAIL_WORDS
-from engine.storage.transfer_lookup import TransferRecords
+from engine.rpc.wire.transfers import TRANSFER_BYTES_MAX, TransferColumns, encode_records
 from postingengine.amounts import uint128
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, Transfer, TransferFlag
@@ -35,12 +33,12 @@ TEXTS = {
     b"\x87" * 16: bytes([TextKind.NEW_DESCRIPTION]) + NO_ID + b"of an account",
 }
 OPTIONAL_AMOUNTS = {
-    "moved": (status.KNOWS_MOVED, status.MOVED),
-    "reversed": (status.KNOWS_REVERSED, status.REVERSED),
-    "remaining": (status.KNOWS_RESERVATION, status.REMAINING),
-    "committed": (status.KNOWS_COMMITTED, status.COMMITTED),
-    "given_back": (status.KNOWS_GIVEN_BACK, status.GIVEN_BACK),
-    "adjusted_amount": (status.KNOWS_ADJUSTMENT, status.ADJUSTED_TOTAL),
+    "moved": (status_columns.KNOWS_MOVED, status_columns.MOVED),
+    "reversed": (status_columns.KNOWS_REVERSED, status_columns.REVERSED),
+    "remaining": (status_columns.KNOWS_RESERVATION, status_columns.REMAINING),
+    "committed": (status_columns.KNOWS_COMMITTED, status_columns.COMMITTED),
+    "given_back": (status_columns.KNOWS_GIVEN_BACK, status_columns.GIVEN_BACK),
+    "adjusted_amount": (status_columns.KNOWS_ADJUSTMENT, status_columns.ADJUSTED_TOTAL),
 }
 EVENTS = st.builds(
     Event,
@@ -60,17 +58,23 @@ EVENTS = st.builds(
 def build_records(rows, seed=0):
     """Return records with random statuses for every second item of a request."""
     rng, count, words = np.random.default_rng(seed), len(rows), np.array(WORDS, np.uint64)
-    statuses, details = rng.choice(words, (count, status.STATUS_WORDS)), np.zeros((count, DETAIL_WORDS), np.uint64)
-    statuses[:, status.OUTCOME] = rng.choice([0, Outcome.POSTED, Outcome.CHAIN_FAILED, 45, 300], count)
-    statuses[:, status.LEG], details[:, COORDINATOR] = rng.choice([0, 1, 8189], count), rng.choice([0, 700], count)
-    statuses[:, status.RESERVATION_END], statuses[:, status.KNOWN] = rng.choice(4, count), rng.choice(128, count)
+    statuses = rng.choice(words, (count, status_columns.STATUS_WORDS))
+    statuses[:, status_columns.OUTCOME] = rng.choice([0, Outcome.POSTED, Outcome.CHAIN_FAILED, 45, 300], count)
+    statuses[:, status_columns.LEG] = rng.choice([0, 1, 8189], count)
+    coordinators = rng.choice([0, 700], count).astype(np.uint64)
+    statuses[:, status_columns.RESERVATION_END], statuses[:, status_columns.KNOWN] = (
+        rng.choice(4, count),
+        rng.choice(128, count),
+    )
     items, is_last_leg = 2 * np.arange(count) + 1, rng.random(count) < 0.5
-    return TransferRecords(items, rng.choice(words, count), rows, rows[:, 6:8].copy(), is_last_leg, details, statuses)
+    return TransferColumns(
+        items, rng.choice(words, count), rows, rows[:, 6:8].copy(), is_last_leg, coordinators, statuses
+    )
 
 
 def build_expected(event, records, index):
     words = records.statuses[index].tolist()
-    outcome, leg, known = words[status.OUTCOME], words[status.LEG], words[status.KNOWN]
+    outcome, leg, known = words[status_columns.OUTCOME], words[status_columns.LEG], words[status_columns.KNOWN]
     chain_state = ChainState.CHAIN_STATE_POSTED if took_effect(outcome) else ChainState.CHAIN_STATE_REFUSED
     if not outcome:
         chain_state = ChainState.CHAIN_STATE_OPEN
@@ -96,11 +100,11 @@ def build_expected(event, records, index):
         for name, (bit, column) in OPTIONAL_AMOUNTS.items()
         if known & bit
     }
-    if known & status.KNOWS_RESERVATION:
-        state = ("OPEN", "COMMITTED", "RELEASED", "EXPIRED")[words[status.RESERVATION_END]]
+    if known & status_columns.KNOWS_RESERVATION:
+        state = ("OPEN", "COMMITTED", "RELEASED", "EXPIRED")[words[status_columns.RESERVATION_END]]
         fields["reservation_state"] = f"RESERVATION_STATE_{state}"
-        fields["expired_everywhere"] = bool(known & status.KNOWS_EXPIRY_EVERYWHERE)
-        fields["adjusted_deadline"] = words[status.ADJUSTED_DEADLINE_NS]
+        fields["expired_everywhere"] = bool(known & status_columns.KNOWS_EXPIRY_EVERYWHERE)
+        fields["adjusted_deadline"] = words[status_columns.ADJUSTED_DEADLINE_NS]
     return StoredTransfer(
         transfer=transfer,
         outcome=outcome,
@@ -109,7 +113,7 @@ def build_expected(event, records, index):
         position=records.positions[index],
         leg=leg,
         chain_state=chain_state,
-        coordinator=records.details[index, COORDINATOR],
+        coordinator=records.coordinators[index],
         **fields,
     )
 
@@ -130,8 +134,8 @@ def test_largest_possible_transfer_encodes_within_the_per_transfer_buffer_limit(
     rows[:, 15] = 0xFFFF_0001_FF02_FFFF  # A RESERVE with every flag.
     records = build_records(rows)
     records.statuses[:] = records.positions[:] = WORDS[-1]
-    records.statuses[0, [status.OUTCOME, status.LEG, status.RESERVATION_END]] = 65535, 8189, 3
-    records.details[:, COORDINATOR] = 1023
+    records.statuses[0, [status_columns.OUTCOME, status_columns.LEG, status_columns.RESERVATION_END]] = 65535, 8189, 3
+    records.coordinators[:] = 1023
     _, message = encode_records(records, 2, 1023, lambda _: {})
     assert TransferAnswer.FromString(message).stored.coordinator == 1023
     assert len(message) < TRANSFER_BYTES_MAX

@@ -5,11 +5,13 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
 
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.formats.amount_arrays import subtract_amounts
 from engine.core.formats.record_objects import NO_ID
-from engine.core.formats.records import Kind
-from engine.rpc.message_parts import encode_field_header, encode_varint
-from engine.storage.views.queries.query_types import StatementPage
-from engine.storage.views.queries.statements import subtract_amounts
+from engine.core.formats.records import Kind, Words
+from engine.rpc.wire.fields import encode_field_header, encode_varint
 from postingengine.v1.posting_service_pb2 import ListEntriesResponse
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -23,12 +25,20 @@ _FOLLOWED_HEADER: Final = encode_field_header(Entry.FOLLOWED_FIELD_NUMBER, len(N
 _REVERSE: Final = int(Kind.REVERSE)
 
 
-def encode_entries(page: StatementPage, group_at: Callable[[int], int]) -> ListEntriesResponse:
-    """Return a response with the page's entries, without texts. `group_at` returns the group that logged a position."""
-    balances, parts = subtract_amounts(page.posted[:, 2:], page.posted[:, :2]).tolist(), list[bytes]()
-    lines = zip(
-        _ROW.iter_unpack(page.rows.tobytes()), page.positions.tolist(), page.debited.tolist(), balances, strict=True
-    )
+def encode_entries(
+    rows: Words,
+    positions: npt.NDArray[np.uint64],
+    debited: npt.NDArray[np.bool_],
+    posted: Words,
+    group_at: Callable[[int], int],
+) -> ListEntriesResponse:
+    """Return a response with the entries of these journal rows, shape (n, 16), without texts.
+
+    `posted` holds the account's debits and credits after each entry, shape (n, 4). `group_at` returns the group that
+    logged a position.
+    """
+    balances, parts = subtract_amounts(posted[:, 2:], posted[:, :2]).tolist(), list[bytes]()
+    lines = zip(_ROW.iter_unpack(rows.tobytes()), positions.tolist(), debited.tolist(), balances, strict=True)
     for row, position, is_debit, (balance_low, balance_high) in lines:
         transfer_id, debit, credit, low, high, followed, reference, value_ns, booked_ns, ledger, code, kind = row
         entry = _FIXED_FIELDS.pack(

@@ -1,60 +1,12 @@
-"""Encodes and decodes the hot-path messages by hand, because the generated classes would copy the payload."""
+"""Encodes the requests and decodes the responses of PostTransfers and StreamTransfers."""
 
 import re
 import struct
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 
-SERVICE: Final = "/postingengine.v1.PostingService/"
-POST_TRANSFERS: Final = SERVICE + "PostTransfers"
-STREAM_TRANSFERS: Final = SERVICE + "StreamTransfers"
-CREATE_ACCOUNTS: Final = SERVICE + "CreateAccounts"
-UPDATE_ACCOUNTS: Final = SERVICE + "UpdateAccounts"
-GET_ACCOUNTS: Final = SERVICE + "GetAccounts"
-GET_TRANSFERS: Final = SERVICE + "GetTransfers"
-GET_TRANSFER_HISTORY: Final = SERVICE + "GetTransferHistory"
-GET_CHAIN: Final = SERVICE + "GetChain"
-LIST_ENTRIES: Final = SERVICE + "ListEntries"
-GET_BALANCE_AT: Final = SERVICE + "GetBalanceAt"
-GET_TRANSFER_BALANCES: Final = SERVICE + "GetTransferBalances"
-LIST_TRANSFERS: Final = SERVICE + "ListTransfers"
-LIST_ACCOUNTS: Final = SERVICE + "ListAccounts"
-LIST_ACCOUNT_CHANGES: Final = SERVICE + "ListAccountChanges"
-GET_TOTALS: Final = SERVICE + "GetTotals"
-LIST_LEDGERS: Final = SERVICE + "ListLedgers"
-MAKE_IDS: Final = SERVICE + "MakeIds"
-KEEP_PLACE: Final = SERVICE + "KeepPlace"
-SUBSCRIBE: Final = SERVICE + "Subscribe"
-ADMIN_SERVICE: Final = "/postingengine.v1.AdminService/"
-DESCRIBE_CLUSTER: Final = ADMIN_SERVICE + "DescribeCluster"
-READ_DAYS: Final = ADMIN_SERVICE + "ReadDays"
-CLOSE_DAY: Final = ADMIN_SERVICE + "CloseDay"
-REPORT_DAY: Final = ADMIN_SERVICE + "ReportDay"
-HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
+from postingengine.wire.fields import varint
 
-PROCESS_KEY: Final = "postingengine-process"
-"""Key of the response header with which a router identifies its process, in health checks and posting streams.
-
-The value is the cluster id, the number of processes behind the port and the process's id, separated by spaces.
-"""
-PROCESS_QUERY: Final = b"\x00"
-"""A first message on the binary transport, to which a router with several processes responds with its process id.
-
-It is not valid protobuf, so it cannot be mistaken for a batch.
-"""
-ROUTES_KEY: Final = "postingengine-routes"
-"""Key of the response header with which a router of several groups says where each group's leader accepts posts.
-
-The value holds the cluster id, the placement epoch, the hash seed, the hash version and one entry per group, separated
-by spaces. An entry such as `1/2048-3071,4000-4095/a:7301,b:7301` holds the group, its slots and its replicas.
-"""
-PLACEMENT_KEYS_KEY: Final = "postingengine-placement-keys"
-"""Key of the response header which says that ids with a placement key are an exception to the hash in `ROUTES_KEY`."""
-ACCEPTS_KEY: Final = "postingengine-stream"
-ACCEPTS: Final = "timeout_ms"
-"""Initial metadata with which a server announces per-batch timeouts on its streams (see posting_service.proto)."""
-
-_BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 _PACKED_TAG: Final = b"\x12"
 """PostTransfersRequest.packed: field 2, length-delimited."""
 _ATTEMPT_TAG: Final = b"\x18"
@@ -63,7 +15,7 @@ _SHARED: Final = b"\x20\x01"
 """PostTransfersRequest.shared: field 4, true."""
 STRICT_ORDER: Final = b"\x38\x01"
 """The serialized field `PostTransfersRequest.strict_order`."""
-_BATCH_NUMBER_TAG: Final = b"\x08"
+BATCH_NUMBER_TAG: Final = b"\x08"
 """StreamTransfersRequest.batch_number: field 1, varint."""
 _BATCH_TAG: Final = b"\x12"
 """StreamTransfersRequest.batch: field 2, length-delimited."""
@@ -97,11 +49,6 @@ SingleResult: TypeAlias = tuple[tuple[int, int, int, int, int], list[tuple[int, 
 """The fields of one transfer's packed result, with the number and log index of each group that applied it."""
 
 
-def leader_greeting_number(group: int, placement_epoch: int) -> int:
-    """Return the number that binds a connection's greeting to one of several groups and to a placement epoch."""
-    return 1 << 31 | placement_epoch << 10 | group
-
-
 def packed_request(
     packed: bytes | bytearray, attempt: int, *, is_shared: bool = False, texts: Iterable[bytes] = ()
 ) -> bytes:
@@ -120,14 +67,14 @@ def direct_posts_field(entries: bytes) -> bytes:
 
 def single_request(number: int, record: bytes | bytearray, timeout_ms: int) -> bytes:
     """Serialize the `StreamTransfersRequest` for the first attempt of one transfer without texts."""
-    return b"".join((_BATCH_NUMBER_TAG, varint(number), _SINGLE_HEAD, record, _SINGLE_TAIL, varint(timeout_ms)))
+    return b"".join((BATCH_NUMBER_TAG, varint(number), _SINGLE_HEAD, record, _SINGLE_TAIL, varint(timeout_ms)))
 
 
 def numbered_request(
     number: int, request: bytes, timeout_ms: int, traceparent: str = "", *, in_parts: bool = False
 ) -> bytes:
     """Wrap a serialized `PostTransfersRequest` in a serialized `StreamTransfersRequest`."""
-    head, tail = _BATCH_NUMBER_TAG + varint(number), _TIMEOUT_MS_TAG + varint(timeout_ms)
+    head, tail = BATCH_NUMBER_TAG + varint(number), _TIMEOUT_MS_TAG + varint(timeout_ms)
     if traceparent:
         tail += _TRACEPARENT_TAG + varint(len(traceparent)) + traceparent.encode()
     if in_parts:
@@ -145,7 +92,7 @@ def decode_single_result(message: bytes, number: int) -> SingleResult | None:
 
 def encode_response_head(number: int) -> bytes:
     """Return the bytes with which the successful response to the batch `number` starts."""
-    return _BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
+    return BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
 
 
 def decode_result_after(message: bytes, head: bytes) -> SingleResult | None:
@@ -164,16 +111,3 @@ def decode_result_after(message: bytes, head: bytes) -> SingleResult | None:
             log_index = log_index << 7 | byte & _BYTE_VARINT_MAX
         log_indexes.append((entry[2], log_index))
     return (fields, log_indexes) if fields[2] else None
-
-
-def varint(number: int) -> bytes:
-    """Encode a non-negative integer as a protobuf varint."""
-    if number <= 0x7F:
-        return _BYTES[number]
-    if number <= 0x3FFF:
-        return _BYTES[number & 0x7F | 0x80] + _BYTES[number >> 7]
-    encoded_bytes = b""
-    while number > 0x7F:
-        encoded_bytes += _BYTES[number & 0x7F | 0x80]
-        number >>= 7
-    return encoded_bytes + _BYTES[number]

@@ -12,12 +12,12 @@ from engine.core.formats.records import AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
 from engine.rpc.message_codec import LIMIT_FIELDS
+from engine.rpc.wire.fields import encode_varint
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState, Allowance, Balances, Limits
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import GetAccountsResponse
 from postingengine.v1.types_pb2 import ReadPoint
-from postingengine.wire import varint
 
 _NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
 _REDACTED: Final = AccountState(redacted=True).SerializeToString()
@@ -86,8 +86,8 @@ def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: li
     for item, row_index in zip(item_numbers, row_indexes, strict=True):
         if row_index >= 0:
             state = _encode_state(snapshot, row_index, next(rows))
-            result = b"".join((_FIELD_1, varint(len(state)), state, read_at))
-            results.append(_FIELD_1 + varint(len(result)) + result)
+            result = b"".join((_FIELD_1, encode_varint(len(state)), state, read_at))
+            results.append(_FIELD_1 + encode_varint(len(result)) + result)
         else:
             fault = placed_elsewhere_fault(snapshot.read_at.group, "ids") if row_index < -1 else _NOT_FOUND
             failure = AccountAnswer(fault=fault_to_status(with_item_index(fault, item)), read_at=snapshot.read_at)
@@ -142,7 +142,16 @@ def _encode_state(snapshot: AccountSnapshot, row_index: int, words: tuple[int, .
     )  # fmt: skip
     created = _pack_created_at(_CREATED_AT_TAG, created_at)
     return b"".join(
-        (_FIELD_1, varint(len(account)), account, version, created, _FIELD_4, varint(len(balances)), balances)
+        (
+            _FIELD_1,
+            encode_varint(len(account)),
+            account,
+            version,
+            created,
+            _FIELD_4,
+            encode_varint(len(balances)),
+            balances,
+        )
     )
 
 

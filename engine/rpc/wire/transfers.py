@@ -5,8 +5,9 @@ posts.
 """
 
 from collections.abc import Callable, Collection, Mapping
+from functools import cache
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -29,11 +30,7 @@ from engine.core.formats.records import (
     Kind,
     Words,
 )
-from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, may_have_texts
-from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
-from engine.storage.journal.row_reader import COORDINATOR
-from engine.storage.transfer_lookup import TransferRecords
-from engine.storage.transfer_status import (
+from engine.core.formats.status_columns import (
     ADJUSTED_DEADLINE_NS,
     ADJUSTED_TOTAL,
     COMMITTED,
@@ -53,6 +50,9 @@ from engine.storage.transfer_status import (
     RESERVATION_END,
     REVERSED,
 )
+from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, may_have_texts
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.rpc.wire.fields import encode_field_header
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState
 
 Bytes = npt.NDArray[np.uint8]
@@ -92,6 +92,19 @@ _OPTIONAL_AMOUNTS: Final = (
 )
 """For each amount of a StoredTransfer: the bit that marks it as known, its field number, and its column in a status."""
 _NO_TEXTS: Final = np.empty(0, np.uint8)
+
+
+class TransferColumns(NamedTuple):
+    """The contiguous arrays that describe the m transfers of a lookup."""
+
+    items: npt.NDArray[np.int64]
+    """The index of each transfer in the request, ascending."""
+    positions: npt.NDArray[np.uint64]
+    rows: Words
+    requested: Words
+    is_last_leg: npt.NDArray[np.bool_]
+    coordinators: npt.NDArray[np.uint64]
+    statuses: Words
 
 
 # -- Protobuf encoding. A field starts with a tag: the field number, and the wire type in the lowest three bits.
@@ -272,7 +285,7 @@ def _write_known_amounts(buffer: Bytes, end: int, status: Words) -> int:
 
 
 @entry(
-    "void(i8[::1], u8[::1], u8[:, ::1], u8[:, ::1], b1[::1], u8[:, ::1], u8[:, ::1], u8, u1[::1], i8[:, ::1], "
+    "void(i8[::1], u8[::1], u8[:, ::1], u8[:, ::1], b1[::1], u8[::1], u8[:, ::1], u8, u1[::1], i8[:, ::1], "
     "u1[::1], i8[::1])"
 )
 def _write_transfers(
@@ -281,7 +294,7 @@ def _write_transfers(
     rows: Words,
     requested: Words,
     is_last_leg: npt.NDArray[np.bool_],
-    details: Words,
+    coordinators: npt.NDArray[np.uint64],
     statuses: Words,
     group: int,
     texts: Bytes,
@@ -310,13 +323,13 @@ def _write_transfers(
         end = _write_varint_field(buffer, end, 8, _chain_state(status[OUTCOME], is_alone))
         end = _write_known_amounts(buffer, end, status)
         buffer[end] = np.uint8(13 << 3)
-        end = _write_message_header(buffer, begin, 1, _write_varint(buffer, end + 1, details[index, COORDINATOR]))
+        end = _write_message_header(buffer, begin, 1, _write_varint(buffer, end + 1, coordinators[index]))
         offsets[items[index] + 1] = end
     for item in range(1, len(offsets)):
         offsets[item] = max(offsets[item], offsets[item - 1])
 
 
-def encode_records(records: TransferRecords, item_count: int, group: int, read_texts: ReadTexts) -> list[bytes]:
+def encode_records(records: TransferColumns, item_count: int, group: int, read_texts: ReadTexts) -> list[bytes]:
     """Return a StoredTransfer as field 1 of an enclosing message for each item of a lookup, or b"" if it has none."""
     packed_texts, text_lengths = _NO_TEXTS, np.zeros((len(records.rows), 2), np.int64)
     (indexes,) = records.rows[:, REFERENCE].nonzero()  # The key of a text has its version in this word.
@@ -336,3 +349,9 @@ def encode_records(records: TransferRecords, item_count: int, group: int, read_t
     _write_transfers(*records, group, packed_texts, text_lengths, buffer, offsets)
     data = buffer[: offsets.item(-1)].tobytes()
     return [data[start:end] for start, end in pairwise(offsets.tolist())]
+
+
+@cache  # A result has less than 16 KiB.
+def encode_result_header(length: int) -> bytes:
+    """Return the bytes that precede a result of this length in `GetTransfersResponse.transfers`."""
+    return encode_field_header(1, length)

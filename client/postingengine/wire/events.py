@@ -1,0 +1,21 @@
+"""Decodes the responses of Subscribe."""
+
+from typing import Final
+
+from postingengine.v1.event_pb2 import SubscribeResponse
+from postingengine.wire.fields import locate_first_field
+
+_PACKED_TAG: Final = b"\x12"
+"""Protobuf tag of `SubscribeResponse.packed`. Servers serialize this field first."""
+
+
+def read_answer(data: bytes) -> tuple[SubscribeResponse, bytes]:
+    """Decode a `SubscribeResponse`, returning its packed records separately because protobuf would copy them twice.
+
+    Raises `google.protobuf.message.DecodeError`.
+    """
+    packed_offset, size = locate_first_field(data) if data.startswith(_PACKED_TAG) else (0, 0)
+    if not packed_offset or packed_offset + size > len(data):
+        response = SubscribeResponse.FromString(data)
+        return response, response.packed
+    return SubscribeResponse.FromString(data[packed_offset + size :]), data[packed_offset : packed_offset + size]

@@ -1,0 +1,125 @@
+"""Keeps a format out of a group's log until every reader of that log supports it.
+
+The readers are the group's replicas and the backup processes that copy its journal. Each reports the format level of
+its release (`levels`). During a reversible upgrade, the format pin stands for the release to which the group may be
+rolled back.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
+
+from engine.core.accounts.controls import COPIED_BLOCK_FLAGS
+from engine.core.format_pin import NamedCursor, find_pinned_level
+from engine.core.formats.records import LAST_WORD, Words, extract_flags
+from engine.rpc.faults import CallFailed, Fault, Reason, refused
+from engine.rpc.texts import Texts, has_block_reasons, has_metadata
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_4, LEVEL_7, LEVEL_8, LEVEL_9, infer_level
+
+LOG: Final = logging.getLogger(__name__)
+OUTDATED_BACKUP_S: Final = 300.0
+"""How long a backup of an earlier release is presumed to be running after its last report.
+
+`backup --follow` reports every few seconds, but not while it waits for a group that is restarting.
+"""
+OUTDATED_BACKUP_MESSAGE: Final = (
+    "a backup of an earlier release is running, so this group keeps to the formats of that release: "
+    "upgrade the standbys, then restart every backup process with this release"
+)
+
+
+class ReplicaLevels(Protocol):
+    """The part of a group's log that knows the releases of the other replicas."""
+
+    def read_peer_levels(self) -> dict[str, int]:
+        """Return the level of each other replica (`infer_level`)."""
+
+
+class UpgradeGate:
+    """Decides which format levels a group's leader may log. Use it only on the event loop."""
+
+    def __init__(
+        self,
+        group: int,
+        log: ReplicaLevels,
+        now_s: Callable[[], float],
+        read_cursors: Callable[[], Sequence[NamedCursor]] = tuple,
+    ) -> None:
+        """Read the replicas' levels from `log` and the pin from `read_cursors`. `now_s` times the backups' reports."""
+        self._group, self._log, self._now_s = group, log, now_s
+        self._read_cursors = read_cursors
+        self._scanned_cursors: Sequence[NamedCursor] = ()
+        self._pinned_level: int | None = None
+        self._backup_reported_s: dict[int, float] = {}
+        """The time of the latest report by a backup, for each level below this release's."""
+
+    def allows(self, level: int) -> bool:
+        """Return whether the next log record may use the formats of `level`."""
+        return self.find_fault("newer formats", level) is None
+
+    def is_pinned_below(self, level: int) -> bool:
+        """Return whether a reversible upgrade keeps this group from using `level`."""
+        if (cursors := self._read_cursors()) is not self._scanned_cursors:  # Each change makes a new tuple.
+            self._scanned_cursors, self._pinned_level = cursors, find_pinned_level(cursors)
+        return self._pinned_level is not None and self._pinned_level < level
+
+    def find_fault(self, feature: str, level: int) -> Fault | None:
+        """Return the fault that refuses `feature`, which needs the formats of `level`, or None if it may be logged."""
+        if self.is_pinned_below(level):
+            message = (
+                f"group {self._group} can still be rolled back to a release that does not support {feature}: "
+                "run `posting-engine upgrade --finalize`, and retry with the same ids"
+            )
+            return refused(Reason.CALL_UNKNOWN, message)
+        for peer, peer_level in self._log.read_peer_levels().items():
+            if peer_level < level:
+                message = (
+                    f"replica {peer} of group {self._group} is not known to support {feature}: "
+                    "start it, or finish `posting-engine upgrade`, and retry"
+                )
+                return refused(Reason.CALL_UNKNOWN, message)
+        if self._has_backup_below(level):
+            message = (
+                f"group {self._group} is copied by a backup of an earlier release, which does not support {feature}: "
+                f"restart every backup process with this release, and retry after {OUTDATED_BACKUP_S:.0f} s"
+            )
+            return refused(Reason.CALL_UNKNOWN, message)
+        return None
+
+    def require(self, feature: str, level: int) -> None:
+        """Raise `CallFailed` unless `feature`, which needs the formats of `level`, may be logged."""
+        if fault := self.find_fault(feature, level):
+            raise CallFailed(fault)
+
+    def require_texts(self, texts: Texts) -> None:
+        """Raise `CallFailed` if `texts` holds metadata or block reasons that may not be logged yet."""
+        if has_metadata(texts):
+            self.require("metadata and updates of descriptions", LEVEL_7)
+            if has_block_reasons(texts):
+                self.require_controls()
+
+    def require_names_and_limits(self) -> None:
+        """Raise `CallFailed` unless account names and velocity limits may be logged."""
+        self.require("account names and velocity limits", LEVEL_4)
+
+    def require_controls(self) -> None:
+        """Raise `CallFailed` unless account controls (`engine.core.accounts.controls`) may be logged."""
+        self.require("blocks, maximum balances, added balance limits and redaction", LEVEL_8)
+
+    def require_bucket_rows(self, rows: Words) -> None:
+        """Raise `CallFailed` if BUCKET rows, shape (n, 16), copy blocks that may not be logged yet."""
+        if (extract_flags(rows[:, LAST_WORD]) & COPIED_BLOCK_FLAGS).any():
+            self.require("blocks on split accounts", LEVEL_9)
+
+    def note_backup(self, level: int) -> None:
+        """Record that a backup process of a release with this format level is copying the journal."""
+        if level < FORMAT_LEVEL:
+            if not self._has_backup_below(FORMAT_LEVEL):
+                LOG.warning(OUTDATED_BACKUP_MESSAGE)
+            self._backup_reported_s[infer_level(level)] = self._now_s()
+
+    def _has_backup_below(self, level: int) -> bool:
+        return any(
+            backup_level < level and self._now_s() < reported_s + OUTDATED_BACKUP_S
+            for backup_level, reported_s in self._backup_reported_s.items()
+        )
