@@ -85,9 +85,9 @@ class StepwiseViews(Views):
         return super().catch_up(log_index, is_short=is_short)
 
     def wait(self, log_index: int, deadline_s: float) -> bool:
-        while self._index_next_blocks():
+        while self.indexer._index_next_blocks():
             pass
-        return self._covered.log_index >= log_index
+        return self.covered.log_index >= log_index
 
 
 class Replica(Node):

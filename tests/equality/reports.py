@@ -64,8 +64,8 @@ def store_runs(player: Player) -> None:
 
     def store_run(views: Views) -> None:
         views.wait(0, 0.0)
-        if views._tail_has_rows(1):
-            assert views._make_run()
+        if views.indexer._tail_has_rows(1):
+            assert views.indexer._make_run()
 
     for node in player.cluster.begun:
         node.replica.machine.save()

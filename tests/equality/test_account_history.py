@@ -7,7 +7,7 @@ import pytest
 from engine.rpc.faults import Reason
 from engine.service.reading.list_batches import ListBatchReader
 from engine.service.reading.statement_batches import StatementBatchReader
-from engine.storage.views import views
+from engine.storage.views import indexer
 from engine.storage.views.index.run_store import ViewStore
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.finding_pb2 import ListTransfersRequest
@@ -114,8 +114,10 @@ def test_history_shows_controls_and_hides_all_texts_after_a_redaction():
 
 
 def test_runs_of_an_earlier_release_are_indexed_once_when_a_history_needs_them(monkeypatch):
-    indexed_runs, read_updates = [], views.read_updates
-    monkeypatch.setattr(views, "read_updates", lambda run, *rest: indexed_runs.append(run) or read_updates(run, *rest))
+    indexed_runs, read_updates = [], indexer.read_updates
+    monkeypatch.setattr(
+        indexer, "read_updates", lambda run, *rest: indexed_runs.append(run) or read_updates(run, *rest)
+    )
 
     async def test(player: Player) -> None:
         with monkeypatch.context() as patch:

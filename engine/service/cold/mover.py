@@ -29,7 +29,8 @@ from engine.storage.cold.moves import (
 )
 from engine.storage.cold.records import AddObject
 from engine.storage.store import Store
-from engine.storage.views.views import PackedRun, Views
+from engine.storage.views.indexer import PackedRun, ViewsIndexer
+from engine.storage.views.views import Views
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
@@ -223,22 +224,24 @@ class HistoryMover:
         for name, chunk in list(self.storage.damaged_chunks.items()):
             if f"/{VIEWS_FOLDER}/" in name:
                 await self._require_earlier_history()  # A rebuild is pointless while all objects are unreadable.
-                if await self._store_run(partial(Views.repack_run, chunk=chunk, folder=folder)):
+                if await self._store_run(partial(ViewsIndexer.repack_run, chunk=chunk, folder=folder)):
                     LOG.warning(
                         "the damaged object %s in cold storage was replaced from the journal; no data was lost", name
                     )
                 self.storage.damaged_chunks.pop(name, None)
-        return await self._store_run(partial(Views.pack_droppable_run, folder=folder))
+        return await self._store_run(partial(ViewsIndexer.pack_droppable_run, folder=folder))
 
-    async def _store_run(self, pack: Callable[[Views], PackedRun | None]) -> bool:
+    async def _store_run(self, pack: Callable[[ViewsIndexer], PackedRun | None]) -> bool:
         """Write the run that `pack` returns, read it back and drop the local copy. Return whether there was a run."""
-        if (packed := await asyncio.to_thread(self._statements.run_on_views, pack)) is None:
+        if (
+            packed := await asyncio.to_thread(self._statements.run_on_views, lambda views: pack(views.indexer))
+        ) is None:
             return False
         if packed.data:
             await self._require_earlier_history()
             await run_detached(partial(self.storage.write_verified, packed.cold_run.chunks[0].name, packed.data))
         failpoints.reach(Failpoint.COLD_AFTER_RUN_WRITTEN)
-        await asyncio.to_thread(self._statements.run_on_views, partial(Views.drop_run, packed=packed))
+        await asyncio.to_thread(self._statements.run_on_views, lambda views: views.indexer.drop_run(packed))
         failpoints.reach(Failpoint.COLD_AFTER_RUN_DROPPED)
         return True
 

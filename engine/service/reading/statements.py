@@ -110,7 +110,7 @@ class StatementReader:
         """Notify the read models that the store has saved new records. Safe to call from any thread."""
         views = self._views
         if views is not None:
-            views.wake()
+            views.indexer.wake()
 
     def lag(self) -> int:
         """Return the number of journal rows that the read models have not processed yet.
@@ -123,12 +123,15 @@ class StatementReader:
     def store_views_past(self, position: int) -> bool:
         """Return whether the read models are stored beyond `position`, and otherwise make them store it soon."""
         views = self._views
-        return views is not None and views.store_past(position)
+        return views is not None and views.indexer.store_past(position)
 
     @contextlib.contextmanager
     def open_views_copy(self) -> Iterator[CopyEnvironment | None]:
-        """Yield the result of `Views.open_copy`, or None if the read models are closed. Any thread may call this."""
-        with self._use_views() as views, contextlib.nullcontext() if views is None else views.open_copy() as copy:
+        """Yield the result of `ViewsIndexer.open_copy`, or None if the views are closed. Any thread may call this."""
+        with (
+            self._use_views() as views,
+            contextlib.nullcontext() if views is None else views.indexer.open_copy() as copy,
+        ):
             yield copy
 
     def read_store(self, job: Callable[[Store], T]) -> T | None:
@@ -145,7 +148,7 @@ class StatementReader:
     def run_on_views(self, job: Callable[[Views], T]) -> T | None:
         """Run `job` on the calling thread, or return None if the read models are closed or indexing is failing."""
         with self._use_views() as views:
-            return None if views is None or views.failure is not None else job(views)
+            return None if views is None or views.indexer.failure is not None else job(views)
 
     # -- Reads
 
@@ -218,7 +221,7 @@ class StatementReader:
 
         Raises `CallFailed`.
         """
-        if (current := self._views) is not None and current.is_caught_up(log_index):
+        if (current := self._views) is not None and current.indexer.is_caught_up(log_index):
             return True
         try:
             return bool(

@@ -19,6 +19,7 @@ from engine.storage.verify.report import build_mismatch_error, expect
 from engine.storage.views.index.carried_totals import add_run
 from engine.storage.views.index.cold_runs import LOCAL_SECTIONS, ColdRun, encode_slices
 from engine.storage.views.index.run import RunSection, RunSections
+from engine.storage.views.index.run_builder import rebuild_run
 from engine.storage.views.index.run_list import (
     RunList,
     RunPage,
@@ -29,7 +30,6 @@ from engine.storage.views.index.run_list import (
     has_search_index,
 )
 from engine.storage.views.index.run_store import ViewRunReader, ViewStore
-from engine.storage.views.views import rebuild_run
 
 _EMPTY_SECTION: Final = np.empty(0, np.uint64)
 

@@ -1,63 +1,30 @@
-"""The read models of one replica: a thread that indexes the journal, and the statement and search queries.
-
-Any thread may run the queries. The thread indexes blocks after they are saved, and a query that needs newer blocks adds
-them to the tail itself (`Views.catch_up`). A run is stored only after its blocks are saved, because the views would
-otherwise be ahead of the journal after a crash, and would be rebuilt from scratch.
-"""
+"""The queries on one replica's read models. Each query reads one snapshot of the indexes that `indexer` builds."""
 
 import contextlib
-import logging
-import threading
-import time
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Generator, Iterable, Iterator
-from itertools import groupby, islice
+from collections.abc import Iterable, Iterator
+from itertools import groupby
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-import msgspec
 import numpy as np
 
-from engine.core.cross_group.states import Step
-from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import Flag, Kind, Words, to_signed
+from engine.core.formats.records import Words
 from engine.core.kernel.tables import find_rows
 from engine.core.ledger_state import LedgerState
-from engine.core.outcomes import took_effect
 from engine.core.reshard_history import POSITION_INFINITY
-from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.host import threads
-from engine.storage.cold.cold_storage import ColdStorageFailed
+from engine.exit_codes import ExitCode, require
 from engine.storage.cold.records import Chunk
-from engine.storage.environment import CopyEnvironment, build_damaged_error
-from engine.storage.journal.block_span import SPAN_BYTES, join_blocks
-from engine.storage.journal.journal import Journal
-from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.views.index.account_updates import (
-    UpdatesNotIndexed,
     find_stored_updates,
-    pack_updates,
-    read_updates,
 )
-from engine.storage.views.index.block_rows import BlockRows, describe_spans
-from engine.storage.views.index.carried_totals import TotalsCarrier
-from engine.storage.views.index.cold_runs import ColdRun, pack_run
-from engine.storage.views.index.run import RunSection, RunSections, U64Array, build_run
+from engine.storage.views.index.run import RunSections, U64Array
 from engine.storage.views.index.run_list import (
-    NOT_RECORDED,
-    SEARCH_INDEX_VERSION,
-    RunList,
     ViewRunInfo,
-    ViewsManifest,
     has_search_index,
 )
-from engine.storage.views.index.run_store import ViewRunReader, ViewStore, delete_views, open_views
-from engine.storage.views.index.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries
-from engine.storage.views.index.short_amounts import pack_short_amounts
-from engine.storage.views.index.tail import RUN_ROWS, ViewsTail
-from engine.storage.views.index.tail_links import ROWS_PER_STEP
-from engine.storage.views.index.text_index import TextIndexTail, ViewsTailWithTexts
+from engine.storage.views.index.tail import RUN_ROWS
+from engine.storage.views.indexer import TAIL_ROWS_MAX, ViewsIndexer
 from engine.storage.views.queries.account_pages import (
     AccountPageReader,
     AccountRanges,
@@ -66,6 +33,7 @@ from engine.storage.views.queries.account_pages import (
     have_plain_history,
 )
 from engine.storage.views.queries.journal_scan import scan_journal
+from engine.storage.views.queries.past_reservations import compute_reserved_at
 from engine.storage.views.queries.past_totals import (
     UNDONE_ENTRIES_MAX,
     BalancePoints,
@@ -93,119 +61,12 @@ from engine.storage.views.queries.transfer_search import (
     TransferSearchQuery,
 )
 
-# An account's reserved amount at a past time is the reservations made by then, minus what had ended them.
-
-RESERVED_SEARCH_ROWS_MAX: Final = 8192
-"""Maximum number of journal rows read by each of the two searches that compute an account's past reserved amount.
-
-The first finds the account's reservations, releases and refusals. The second finds the commits, releases and expiries
-of those reservations.
-"""
-
-
-def compute_reserved_at(searcher: TransferSearcher, account: bytes, to_ns: int) -> SideTotals | None:
-    """Return an account's reserved debits and credits just before `to_ns`.
-
-    Returns None if computing them would read too many journal rows.
-    """
-    account_rows = searcher.find_indexed_rows([account], ACCOUNT_SALT, to_ns, RESERVED_SEARCH_ROWS_MAX)
-    if account_rows is None:
-        return None
-    reservations = [
-        event
-        for event in unpack(account_rows.tobytes())
-        if event.kind == Kind.RESERVE and took_effect(event.outcome) and account in (event.debit, event.credit)
-    ]
-    dependents = searcher.find_indexed_rows(
-        [event.id for event in reservations], ORIGINAL_SALT, to_ns, RESERVED_SEARCH_ROWS_MAX
-    )
-    if dependents is None:
-        return None
-    remaining_amounts = _compute_remaining(reservations, unpack(dependents.tobytes()))
-    return SideTotals(
-        sum(remaining_amounts[event.id] for event in reservations if event.debit == account),
-        sum(remaining_amounts[event.id] for event in reservations if event.credit == account),
-    )
-
-
-def _compute_remaining(reservations: Iterable[Event], dependents: Iterable[Event]) -> dict[bytes, int]:
-    """Return the remaining amount of each reservation, by id, after the transfers and expiries in `dependents`.
-
-    Those may be in any order.
-    """
-    remaining_amounts, ended_ids = {event.id: event.amount for event in reservations}, set[bytes]()
-    for event in dependents:
-        if event.kind == Kind.EXPIRE:
-            ended_ids.add(event.id)
-        elif event.followed in remaining_amounts and took_effect(event.outcome) and event.step != Step.RESERVE:
-            if event.kind == Kind.ADJUST:
-                remaining_amounts[event.followed] += to_signed(event.amount)
-                continue
-            remaining_amounts[event.followed] -= event.amount
-            if event.kind != Kind.COMMIT or not event.flags & Flag.KEEP_REST:
-                ended_ids.add(event.followed)
-    return {
-        reservation_id: 0 if reservation_id in ended_ids else amount
-        for reservation_id, amount in remaining_amounts.items()
-    }
-
-
-LOG: Final = logging.getLogger(__name__)
-
-POLL_INTERVAL_S: Final = 0.05
-"""Interval between polls of the journal while no query waits. Indexing many blocks at once is cheaper."""
-IDLE_WAIT_S: Final = 1.0
-QUIET_PERIOD_S: Final = 0.2
-"""After this long without new journal blocks, the in-memory statement index is written to disk if it is half full.
-
-Under load it fills up completely first, because sorting it takes a processor away from payments.
-"""
-PAUSE_S_MAX: Final = 0.05
-PAUSE_FACTOR: Final = 2
-"""Ratio of pause time to work time while the statement index is sorted and written, unless a query is waiting.
-
-A group's replicas do that work at the same time, often on one machine, and would otherwise delay payments together.
-"""
-PAUSING_LAG_ROWS_MAX: Final = 1 << 17
-"""The indexing thread stops pausing if it lags the journal by more rows than this.
-
-Rows that are twice as old have left the in-memory cache and must be read from LMDB.
-"""
-STEP_BYTES: Final = 96 << 10
-"""Bytes of cached blocks that are indexed between two pauses, which is about 256 single payments."""
-SMALL_BLOCK_ROWS: Final = 64
-"""Log records count as small if they have fewer rows than this on average."""
-SHORT_CATCH_UP_BLOCKS: Final = 256
-SHORT_CATCH_UP_PARTS: Final = 16
-SHORT_CATCH_UP_BYTES: Final = 256 << 10
-"""The numbers of blocks, joined parts and bytes above which the event loop leaves indexing to another thread."""
-TAIL_RECORDS_MAX: Final = 1 << 19
-"""Number of log records at which the tail becomes a run even if it has few rows, because a start reads them all."""
-TAIL_ROWS_MAX: Final = 2 * RUN_ROWS
-"""The size of the tail at which queries stop extending it, and wait until the indexing thread has stored a run."""
 STATEMENT_LINES_MAX: Final = 8190
 """Maximum number of lines on one statement page."""
-_RETRIES_MAX: Final = 100
-RETRY_S_MIN: Final = 1.0
-"""Initial delay before indexing is retried after a transient failure. It doubles until a write to disk succeeds."""
-RETRY_S_MAX: Final = 60.0
-"""Upper bound on the delay before indexing for statements and searches is retried after a transient failure."""
-_TRANSIENT_FAILURE_MESSAGES: Final = {
-    ExitCode.DISK_FULL: "no space is left for {folder}: free some",
-    ExitCode.SYNC_FAILED: "a write to {folder} failed: check the disk",
-    ExitCode.FAILED: "{failure}",
-}
-"""Messages for the indexing failures that may clear without a restart, by exit code.
-
-Retrying is safe, because the read models are derived from the journal.
-"""
 
 
 class Views:
-    """Serves statements, past balances and searches from read models that a background thread builds.
-
-    Any thread may query.
-    """
+    """Serves statements, past balances and searches from the indexes of its `indexer`. Any thread may query."""
 
     def __init__(
         self,
@@ -216,159 +77,47 @@ class Views:
         map_bytes_max: int = MAP_BYTES_MAX,
         run_rows: int = RUN_ROWS,
     ) -> None:
-        """Open the statement and search indexes in `folder`, dropping them if they were built from another journal.
-
-        Raises `EngineStopped`.
-        """
-        self._journal, self._texts = store.journal, store.texts
-        self._folder, self._map_bytes_max = folder, map_bytes_max
-        self._ledger_state, self._run_rows = ledger_state, run_rows
-        self._store, manifest = open_views(folder, store.journal, map_bytes_max)
-        self._changed = threading.Condition()
-        self._tail_lock = threading.Lock()
-        """Held while the tail or the list of runs changes. It is taken before `_changed`."""
-        self._updates_lock = threading.Lock()
-        """Held while a query indexes the account updates of a run that an earlier release wrote."""
-        self._waiting_queries = self._readers = 0
-        self._saved = threading.Event()
-        self._urgent = threading.Event()
-        self._stopping = False
-        self._worked_since_s = 0.0
-        self._wanted_position = -1
-        """A journal position that the stored runs should cover soon, because its block is about to be dropped."""
-        self._retries = 0
-        self._retry_delay_s = RETRY_S_MIN
-        self.failure: EngineStopped | None = None
-        """The error that currently prevents queries, or None."""
-        self._reset_to_manifest(manifest)
-        self._thread = threads.create_thread("views", self._run, gives_way=True)
-
-    def _reset_to_manifest(self, manifest: ViewsManifest) -> None:
-        """Discard the in-memory part of the statement index, so that indexing resumes where the stored part ends."""
-        self._use_manifest(manifest)
-        last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
-        self._tail = ViewsTailWithTexts(manifest.end_position, self._texts, self._run_rows)
-        self._publish(ViewsProgress(manifest.log_index, manifest.end_position, last_ns))
-        self._next_run: tuple[ViewsTail, ViewsProgress] | None = None
-        """The rows that become a run after they are saved, and their end."""
-        self._carrier = TotalsCarrier(self._store, self._journal) if self._journal.may_drop_blocks else None
-
-    def _use_manifest(self, manifest: ViewsManifest) -> None:
-        self._manifest, self._runs = manifest, RunList(manifest, self._store.read_page)
-
-    # Lifecycle.
+        """Open the read models in `folder`. Raises `EngineStopped`."""
+        self.indexer = ViewsIndexer(folder, store, ledger_state, map_bytes_max, run_rows)
+        self._folder, self._journal, self._texts, self._ledger_state = folder, store.journal, store.texts, ledger_state
 
     def start(self) -> None:
-        """Start the thread that indexes the journal."""
-        self._thread.start()
+        """Start indexing the journal."""
+        self.indexer.start()
 
     def stop(self) -> None:
-        """Stop the indexing thread and close the read models. The journal's store must still be open."""
-        with self._changed:
-            self._stopping = True
-            self._changed.notify_all()
-        self._saved.set()
-        self._urgent.set()
-        if self._thread.is_alive():
-            self._thread.join()
-        self._store.close()
+        """Stop indexing, and close the read models. The journal's store must still be open."""
+        self.indexer.stop()
 
-    def wake(self) -> None:
-        """Notify the indexing thread that the store saved new blocks.
+    def wait(self, log_index: int, deadline_s: float) -> bool:
+        """Wait until queries cover `log_index`. See `ViewsIndexer.wait`."""
+        return self.indexer.wait(log_index, deadline_s)
 
-        Any thread may call this, and it does not block.
-        """
-        self._saved.set()
-
-    def store_past(self, position: int) -> bool:
-        """Return whether stored runs and carried totals cover `position`, and otherwise store them soon."""
-        self._wanted_position = position
-        self.wake()
-        return self._carrier is not None and self._carrier.stored_position > position
-
-    # Queries, which any thread may run.
+    def catch_up(self, log_index: int, *, is_short: bool = False) -> bool:
+        """Make queries cover `log_index` without waiting. See `ViewsIndexer.catch_up`."""
+        return self.indexer.catch_up(log_index, is_short=is_short)
 
     @property
     def covered(self) -> ViewsProgress:
-        """How much of the journal the statement and search indexes cover."""
-        return self._covered
+        """How much of the journal the queries cover."""
+        return self.indexer.covered
 
     @property
     def run_count(self) -> int:
         """The number of stored runs."""
-        return len(self._snapshot.runs)
+        return len(self.indexer.snapshot.runs)
 
     def find_runs_dated_after(self, time_ns: int) -> tuple[list[ViewRunInfo], int]:
         """Return the runs that have an entry with a later value date, and the position at which all runs end."""
-        with self._open_snapshot() as (snapshot, _):
+        with self.indexer.open_snapshot() as (snapshot, _):
             return list(snapshot.runs.select(lambda run: run.last_value_ns > time_ns)), snapshot.tail_position
 
     @contextlib.contextmanager
     def open_run(self, position: int) -> Iterator[tuple[ViewRunInfo | None, RunSections | None]]:
         """Yield the stored run that holds a journal position, if there is one, and its arrays unless it is cold."""
-        with self._open_snapshot() as (snapshot, reader):
+        with self.indexer.open_snapshot() as (snapshot, reader):
             run = snapshot.runs.find(position)
             yield run, None if run is None or reader.is_cold(run) else reader.sections(run)
-
-    def is_caught_up(self, log_index: int) -> bool:
-        """Return whether `catch_up` has nothing to do. This reads only memory, so the views may be closed."""
-        snapshot = self._snapshot
-        is_linked = snapshot.links[0].row_count >= len(snapshot.tail.offsets)
-        is_linked &= snapshot.links[1].row_count >= len(snapshot.search_entries.words)
-        return is_linked and snapshot.covered.log_index >= log_index
-
-    def catch_up(self, log_index: int, *, is_short: bool = False) -> bool:
-        """Index and link the blocks up to `log_index`, which must be applied, on the calling thread.
-
-        Returns False if the indexing thread must act first, or if `is_short` is set and the work is not short. If
-        indexing has failed, raises its error.
-        """
-        self._raise_if_failed()
-        while (progress := self._covered).log_index < log_index:
-            blocks = self._journal.recent.blocks_after(progress.log_index) or []
-            blocks = blocks[: bisect_right(blocks, log_index, key=lambda block: block.log_index)]
-            if not blocks or self._tail_has_rows(TAIL_ROWS_MAX):
-                return False
-            if is_short and (
-                len(blocks) > SHORT_CATCH_UP_BLOCKS or sum(len(block.data) for block in blocks) > SHORT_CATCH_UP_BYTES
-            ):
-                return False
-            spans = join_blocks([block.data for block in blocks], STEP_BYTES)
-            for count, block in enumerate(describe_spans(spans, self._ledger_state)):
-                if is_short and (self._tail_lock.locked() or count == SHORT_CATCH_UP_PARTS):
-                    return False
-                with self._tail_lock:
-                    if self._covered is not progress:  # Another thread has indexed some of these blocks.
-                        break
-                    if self._starts_new_run(block) or not self._append(block):
-                        return False
-                    progress = self._covered
-        for entries in (self._snapshot.by_account, self._snapshot.by_term):
-            if is_short and entries.unlinked_count > ROWS_PER_STEP:
-                return False
-            entries.link()
-        return True
-
-    def wait(self, log_index: int, deadline_s: float) -> bool:
-        """Wait until the statement and search indexes cover the saved journal up to `log_index`.
-
-        Returns False if `deadline_s`, a `time.monotonic` value, passes first. If indexing has failed, raises its error.
-        """
-        if self._covered.log_index >= log_index:  # The usual case, which need not wake the thread.
-            self._raise_if_failed()
-            return True
-        with self._changed:
-            self._waiting_queries += 1
-            self._urgent.set()
-            self._saved.set()
-            try:
-                while self._covered.log_index < log_index and self.failure is None:
-                    if not self._changed.wait(max(0.0, deadline_s - time.monotonic())):
-                        return self._covered.log_index >= log_index
-            finally:
-                self._waiting_queries -= 1
-        self._raise_if_failed()
-        return True
 
     def balance_at(
         self, account_id: bytes, basis: StatementBasis, time_ns: int, row_position: int = POSITION_INFINITY
@@ -387,9 +136,9 @@ class Views:
     def compute_past_totals(self, points: BalancePoints, known: KnownTotals, *, is_short: bool = False) -> PastTotals:
         """Return the posted totals at points in booking order. With `is_short`, expensive points are not computed."""
         plain = known._replace(rows=np.where(have_plain_history(self._ledger_state, points.accounts), known.rows, -1))
-        self._raise_if_failed()
+        self.indexer.raise_if_failed()
         steps_max = UNDONE_ENTRIES_MAX if is_short else TAIL_ROWS_MAX
-        result = compute_fresh_totals(self._snapshot, self._journal, points, plain, steps_max)
+        result = compute_fresh_totals(self.indexer.snapshot, self._journal, points, plain, steps_max)
         if not is_short:
             remaining = np.flatnonzero(~result.is_computed & (known.rows >= 0))
             remaining = remaining[np.lexsort((points.times_ns[remaining], known.rows[remaining]))]
@@ -403,7 +152,7 @@ class Views:
         self, depth: int, points: BalancePoints, known: KnownTotals, items: list[int], result: PastTotals
     ) -> None:
         """Add to the result of a short `compute_past_totals`. See `fill_from_later_rows`."""
-        with self._open_snapshot() as (snapshot, reader):
+        with self.indexer.open_snapshot() as (snapshot, reader):
             pages = AccountPageReader(snapshot, reader, self._journal, self._ledger_state)
             fill_from_later_rows(pages, depth, points, known, items, result)
 
@@ -411,7 +160,7 @@ class Views:
         self, ranges: AccountRanges, depth: int, source: RowSource = RowSource.TRANSFERS, *, newest_first: bool = False
     ) -> AccountRows:
         """Return the first rows of many accounts' ranges. See `AccountPageReader.read`."""
-        with self._open_snapshot() as (snapshot, reader):
+        with self.indexer.open_snapshot() as (snapshot, reader):
             pages = AccountPageReader(snapshot, reader, self._journal, self._ledger_state)
             return pages.read(ranges, depth, source, newest_first=newest_first)
 
@@ -459,8 +208,10 @@ class Views:
         Raises `SearchIndexNotReady`.
         """
         if query.account is None and query.reference is None and not query.metadata:
-            self._raise_if_failed()
-            return scan_journal(self._journal, self._texts, self._ledger_state, self._covered, query, page_request)
+            self.indexer.raise_if_failed()
+            return scan_journal(
+                self._journal, self._texts, self._ledger_state, self.indexer.covered, query, page_request
+            )
         account = self._find_account_row(query.account) if query.account and not query.is_by_reference else 0
         if account is None:
             return None
@@ -471,7 +222,7 @@ class Views:
         self, searches: list[SearchTerms], criteria: TransferSearchQuery
     ) -> tuple[TermMatches | None, ViewsProgress]:
         """Return the result of `TermSearcher.find`, or None while the index is being built, and the views' progress."""
-        with self._open_snapshot() as (snapshot, reader):
+        with self.indexer.open_snapshot() as (snapshot, reader):
             searcher = TermSearcher(snapshot, reader, self._journal, self._ledger_state, self._texts)
             return None if snapshot.runs.unindexed else searcher.find(searches, criteria), snapshot.covered
 
@@ -483,7 +234,7 @@ class Views:
         The result also has the next cursor, or None at the end, and the views' progress. Raises `SearchIndexNotReady`.
         """
         with self._open_searcher() as searcher:
-            return *searcher.find_accounts(references, after_position, limit), self._covered
+            return *searcher.find_accounts(references, after_position, limit), self.indexer.covered
 
     def find_dependents(self, transfer_id: bytes, limit: int) -> tuple[Words, U64Array]:
         """Return up to `limit` commits, releases, reversals and expiries of a transfer, and their journal positions.
@@ -499,7 +250,7 @@ class Views:
         `account` is its row in the account table. Raises `UpdatesNotIndexed` if runs of an earlier release must be
         indexed first and `until_s`, a `time.monotonic` value, passes. The runs indexed by then stay indexed.
         """
-        with self._open_snapshot() as (snapshot, reader):
+        with self.indexer.open_snapshot() as (snapshot, reader):
             positions: U64Array = snapshot.account_updates[snapshot.account_updates[:, 0] == account, 1]
             positions = positions[positions < end_position]
             for index in reversed(range(len(snapshot.runs))):
@@ -508,77 +259,23 @@ class Views:
                 run = snapshot.runs[index]
                 earlier = find_stored_updates(run, reader.read_account_updates(run), account)
                 if earlier is None:
-                    earlier = find_stored_updates(run, self._index_account_updates(run, until_s), account)
+                    earlier = find_stored_updates(run, self.indexer.index_account_updates(run, until_s), account)
                 if earlier is not None and len(earlier):
                     positions = np.concatenate((earlier[earlier < end_position], positions))
         message = f"{self._folder} is missing updates of an account: stop this replica, delete that folder and restart"
         require(len(positions) >= count, ExitCode.DATA_DAMAGED, message)
         return positions[len(positions) - count :]
 
-    def _index_account_updates(self, run: ViewRunInfo, until_s: float) -> Words:
-        """Build, store and return a run's array of account updates. Raises `UpdatesNotIndexed`."""
-        if time.monotonic() >= until_s or not self._updates_lock.acquire(blocking=False):
-            raise UpdatesNotIndexed
-        try:
-            words = pack_updates(run, read_updates(run, self._journal, self._ledger_state))
-            self._store.write_account_updates(run, words)
-        finally:
-            self._updates_lock.release()
-        return words
-
-    @contextlib.contextmanager
-    def open_copy(self) -> Iterator[CopyEnvironment | None]:
-        """Yield a function that copies the read models as they are stored now, or None while indexing is failing."""
-        with contextlib.ExitStack() as stack:
-            try:
-                stack.enter_context(self._open_snapshot())  # This keeps the environment from being reopened.
-                copy = stack.enter_context(self._store.open_copy())
-            except EngineStopped:
-                copy = None
-            yield copy
-
-    # Moving runs to cold storage, which one other thread at a time may do.
-
-    def pack_droppable_run(self, folder: str) -> "PackedRun | None":
-        """Pack the oldest run that is not cold yet, if all of its journal rows have left this replica.
-
-        The carried totals no longer need such a run, because rows leave only after totals are stored beyond them.
-        """
-        end = min(self._journal.hot_start.position, self._carrier.stored_position if self._carrier else 0)
-        with self._open_snapshot() as (snapshot, reader):
-            index = bisect_left(snapshot.runs, True, key=lambda run: not reader.is_cold(run))
-            if index == len(snapshot.runs) or (run := snapshot.runs[index]).end_position > end:
-                return None
-            return PackedRun(
-                self._store, run, *pack_run(reader.sections(run), run.first_position, run.end_position, folder)
-            )
-
-    def repack_run(self, chunk: Chunk, folder: str) -> "PackedRun | None":
-        """Rebuild the run with a damaged `chunk` from the journal, or return None if no run refers to that chunk."""
-        with self._open_snapshot() as (_, reader):
-            store = self._store
-            run = RunList(self._manifest, store.read_page, as_stored=True).find(chunk.start.position)
-            if run is None or not reader.is_cold(run) or chunk not in reader.read_cold_run(run).chunks:
-                return None
-        _, sections = rebuild_run(run, self._journal, self._texts, self._ledger_state)
-        return PackedRun(store, run, *pack_run(sections, run.first_position, run.end_position, folder))
-
-    def drop_run(self, packed: "PackedRun") -> None:
-        """Read a run from its object from now on. The caller must have read that object back."""
-        with self._open_snapshot():
-            # A snapshot or a rebuild may have replaced the runs during the upload.
-            if packed.store is self._store:
-                self._store.write_cold_run(packed.run.first_position, packed.cold_run)
-
     def find_cold_chunks(self, position: int) -> tuple[Chunk, ...]:
         """Return the slices of the run that covers a journal position, or none if that run is not cold."""
-        with self._open_snapshot() as (snapshot, reader):
+        with self.indexer.open_snapshot() as (snapshot, reader):
             run = snapshot.runs.find(position)
             return reader.read_cold_run(run).chunks if run is not None and reader.is_cold(run) else ()
 
     @contextlib.contextmanager
     def _open_searcher(self, account_id: bytes | None = None) -> Iterator[TransferSearcher]:
-        with self._open_snapshot(account_id) as (snapshot, reader):
+        with self.indexer.open_snapshot() as (complete, reader):
+            snapshot = self._clip_to_reported(complete, account_id)
             runs = snapshot.runs
             # `unindexed` also counts runs that the snapshot omits, which are the oldest and are indexed last.
             if runs.unindexed and (indexed_runs := sum(map(has_search_index, runs))) < len(runs):
@@ -589,29 +286,9 @@ class Views:
     def _open_statement_reader(
         self, account_id: bytes, row_position: int = POSITION_INFINITY
     ) -> Iterator[tuple[StatementReader, ViewsSnapshot]]:
-        with self._open_snapshot(account_id, row_position) as (snapshot, reader):
+        with self.indexer.open_snapshot() as (complete, reader):
+            snapshot = self._clip_to_reported(complete, account_id, row_position)
             yield StatementReader(snapshot, reader, self._journal), snapshot
-
-    @contextlib.contextmanager
-    def _open_snapshot(
-        self, account_id: bytes | None = None, row_position: int = POSITION_INFINITY
-    ) -> Iterator[tuple[ViewsSnapshot, ViewRunReader]]:
-        with self._changed:
-            self._raise_if_failed()
-            snapshot = self._snapshot
-            self._readers += 1
-        try:
-            reshard_history = self._ledger_state.reshard_view
-            if account_id and reshard_history is not None:
-                first_position = reshard_history.first_reported_position(account_id_to_words(account_id))
-                snapshot = snapshot.from_position(first_position) if first_position <= row_position else snapshot
-            with self._store.open_reader() as reader:
-                yield snapshot, reader
-        finally:
-            with self._changed:
-                self._readers -= 1
-                if self.failure is not None:
-                    self._changed.notify_all()
 
     def _find_account_row(self, account_id: bytes) -> int | None:
         # Read this once, because the apply thread replaces the whole object when a table grows.
@@ -620,271 +297,15 @@ class Views:
         find_rows(tables.account_slots, tables.accounts, ids, np.uint64(self._ledger_state.hash_seed), rows)
         return None if rows[0] < 0 else int(rows[0])
 
-    def _raise_if_failed(self) -> None:
-        if self.failure is not None:
-            raise self.failure
-
-    # The indexing thread.
-
-    def _run(self) -> None:
-        while not self._stopping:
-            try:
-                if self.failure is not None:
-                    self._reopen()
-                self._index_until_stopped()
-            except EngineStopped as engine_error:
-                failure = engine_error
-            except ColdStorageFailed as error:
-                failure = EngineStopped(
-                    ExitCode.FAILED,
-                    "the read models are being rebuilt, but old history cannot be fetched, so statements and "
-                    f"searches must wait: {error}",
-                )
-            except Exception as error:  # An unexpected error pauses the views but must not stop payments.
-                failure = EngineStopped(
-                    ExitCode.FAILED,
-                    f"the read models failed to index the journal for statements and searches ({error!r}): report "
-                    "this as a bug",
-                )
-            else:
-                return
-            if not self._handle_failure(failure):
-                return
-
-    def _index_until_stopped(self) -> None:
-        """Index new journal blocks for statements and searches until `stop` is called."""
-        while not self._stopping:
-            self._saved.clear()
-            require(
-                not self._store.is_damaged,
-                ExitCode.DATA_DAMAGED,
-                "a query read a damaged index page of the read models",
-            )
-            while (self._carry_totals() | self._index_next_blocks()) and not self._stopping:
-                pass
-            if self._tail.first_position <= self._wanted_position < self._tail.end_position and self._make_run():
-                continue
-            if self._tail_has_rows(self._run_rows // 2):
-                if not self._saved.wait(QUIET_PERIOD_S):
-                    self._make_run()
-            elif not self._index_older_run():
-                self._saved.wait(IDLE_WAIT_S)
-            self._pause(POLL_INTERVAL_S)
-
-    def _carry_totals(self) -> bool:
-        return self._carrier is not None and self._carrier.advance(self._runs, self._wanted_position)
-
-    def _handle_failure(self, failure: EngineStopped) -> bool:
-        """Record an indexing failure so that queries raise it, and return whether indexing should be retried.
-
-        For a transient failure, this waits for the retry delay and returns True.
-        """
-        template = _TRANSIENT_FAILURE_MESSAGES.get(failure.code, "")
-        if self._store.is_damaged:
-            template = "{folder} is damaged, and is rebuilt from the journal"
-        if template:
-            message = template.format(folder=self._folder, failure=failure)
-            failure = EngineStopped(failure.code, f"{message}; the read models are tried again within a minute")
-        LOG.warning("%s", failure)
-        with self._changed:
-            self.failure = failure
-            self._changed.notify_all()
-            if template:
-                self._changed.wait_for(lambda: self._stopping, self._retry_delay_s)
-                self._changed.wait_for(lambda: self._stopping or not self._readers)  # Reads are short.
-                self._retry_delay_s = min(2 * self._retry_delay_s, RETRY_S_MAX)
-        return bool(template)
-
-    def _reopen(self) -> None:
-        """Reopen the LMDB environment of the statement index, and resume indexing where its stored data ends.
-
-        After a failed write, LMDB may refuse all writes until it is reopened.
-        """
-        self._store.close()
-        if self._store.is_damaged:
-            delete_views(self._folder)
-        self._store, manifest = open_views(self._folder, self._journal, self._map_bytes_max)
-        with self._tail_lock, self._changed:
-            self._reset_to_manifest(manifest)
-            self._retries, self.failure = 0, None
-        LOG.info("the read models resume from position %d", manifest.end_position)
-
-    def _index_next_blocks(self) -> bool:
-        """Index the next few blocks, and return whether any progress was made."""
-        progress = previous_progress = self._covered
-        rows_max = self._tail_rows_missing(self._run_rows)
-        with contextlib.closing(self._read_blocks_after(progress, rows_max)) as blocks:
-            for block in blocks:
-                if self._starts_new_run(block):
-                    return self._make_run()
-                with self._tail_lock:
-                    if self._covered is not progress:  # A query has indexed some of these blocks.
-                        break
-                    is_appended, progress = self._append(block), self._covered
-                if not is_appended:
-                    self._wait_for_account(block.header.first_position)
-                    return False
-                if self._tail_has_rows(self._run_rows) or self._stopping:
-                    break
-        has_many_records = self._covered.log_index - self._manifest.log_index >= TAIL_RECORDS_MAX
-        if self._tail_has_rows(1 if has_many_records else self._run_rows):
-            self._make_run()
-        return self._covered is not previous_progress
-
-    def _starts_new_run(self, block: BlockRows) -> bool:
-        """Return whether a cutover separates a block from the tail. See `ViewsSnapshot.from_position`."""
-        history = self._ledger_state.reshard_view
-        return history is not None and history.has_cutover_between(
-            self._tail.first_position, block.header.first_position
-        )
-
-    def _append(self, block: BlockRows) -> bool:
-        """Add the next block to the tail, or return False if an account is not visible yet. Hold `_tail_lock`."""
-        if not self._tail.append(block, self._ledger_state):
-            return False
-        last_ns = block.last_ns or self._covered.timestamp_ns
-        self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
-        return True
-
-    def _read_blocks_after(self, progress: ViewsProgress, rows_max: int) -> Generator[BlockRows, None, None]:
-        """Yield the next span of saved blocks, up to the block with which it reaches `rows_max` rows."""
-        recent = self._journal.recent
-        recent.note_progress("read models", progress.log_index)
-        bytes_max = SPAN_BYTES if progress.log_index < recent.cached.preceding_log_index else STEP_BYTES
-        with contextlib.closing(
-            self._journal.spans_after(progress.position, progress.log_index, bytes_max=bytes_max, needs_hashes=False)
-        ) as spans:
-            wanted = (span.slice(0, max(1, int(span.row_starts.searchsorted(rows_max)))) for span in islice(spans, 1))
-            yield from self._pace_blocks(describe_spans(wanted, self._ledger_state))
-
-    def _tail_has_rows(self, rows: int) -> bool:
-        """Return whether the in-memory part of the statement index covers at least `rows` journal rows."""
-        return self._tail_rows_missing(rows) <= 0
-
-    def _tail_rows_missing(self, rows: int) -> int:
-        """Return the number of journal rows that the in-memory statement index must still add to hold `rows` rows."""
-        return rows - (self._tail.end_position - self._tail.first_position)
-
-    def _pace_blocks(self, blocks: Iterable[BlockRows]) -> Iterator[BlockRows]:
-        """Yield journal blocks for indexing, pausing between small ones unless a query is waiting or indexing lags.
-
-        A joined block counts as small if its log records are small on average.
-        """
-        time_slicer, log_index = threads.TimeSlicer(), self._covered.log_index
-        for block in blocks:
-            yield block
-            record_count, log_index = block.header.log_index - log_index, block.header.log_index
-            is_caught_up = self._ledger_state.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX
-            if (
-                block.header.row_count < SMALL_BLOCK_ROWS * record_count
-                and is_caught_up
-                and not (self._waiting_queries or self._stopping)
-            ):
-                time_slicer.pause_if_due()
-
-    def _publish(self, progress: ViewsProgress) -> None:
-        """Show the current tail and runs to queries. Hold `_tail_lock`."""
-        tail = self._tail
-        entries = tail.snapshot_movements(), tail.snapshot_search_entries()
-        with self._changed:
-            self._snapshot = ViewsSnapshot(
-                self._runs, *entries, tail.first_position, tail.first_ns, progress, tail.links, tail.account_updates
-            )
-            self._covered = progress
-            self._retries = 0
-            if self._waiting_queries:
-                self._changed.notify_all()
-
-    def _wait_for_account(self, position: int) -> None:
-        """Sleep briefly, so that an account that a journal block refers to can become visible to the indexing thread.
-
-        Raises `EngineStopped` after too many tries.
-        """
-        self._retries += 1
-        if self._retries > _RETRIES_MAX:
-            raise EngineStopped(
-                ExitCode.DATA_DAMAGED,
-                f"a block from position {position} on names an account that the ledger state does not have: "
-                "run `verify` on this replica",
-            )
-        time.sleep(POLL_INTERVAL_S)
-
-    def _make_run(self) -> bool:
-        """Store the tail's rows as a run, or return False if they are not saved yet.
-
-        The next call then stores the same rows, because queries may keep the tail ahead of every save.
-        """
-        with self._tail_lock:
-            self._next_run = self._next_run or (self._tail.freeze(), self._covered)
-        prefix, progress = self._next_run
-        if self._journal.recent.saved_index < progress.log_index:
-            return False
-        self._next_run, self._worked_since_s = None, time.monotonic()
-        if (last_block := self._journal.block_for_log_index(progress.log_index)) is None:
-            raise build_damaged_error(f"the journal has no block for log index {progress.log_index}")
-        record_count = progress.log_index - self._manifest.log_index
-        are_small = prefix.end_position - prefix.first_position < SMALL_BLOCK_ROWS * record_count
-        info, sections = make_run(prefix, progress.timestamp_ns, self._pause_between_steps, stores_amounts=are_small)
-        manifest = ViewsManifest(
-            (*self._manifest.runs, info), progress.log_index, last_block.header.hash, pages=self._manifest.pages
-        )
-        self._store.write_account_updates(info, pack_updates(info, prefix.account_updates))
-        manifest = self._store.write_run(manifest, sections, pause=self._pause_between_steps)
-        self._retry_delay_s = RETRY_S_MIN
-        with self._tail_lock:
-            self._use_manifest(manifest)
-            self._tail.drop_prefix(prefix)
-            self._publish(self._covered)
-        return True
-
-    def _pause_between_steps(self) -> None:
-        """Pause between two steps of building an index run, to leave the processor and the disk to payments.
-
-        There is no pause if a query is waiting or indexing lags.
-        """
-        if self._ledger_state.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX:
-            self._pause(min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - self._worked_since_s)))
-        self._worked_since_s = time.monotonic()
-
-    def _pause(self, pause_s: float) -> None:
-        """Sleep for `pause_s`, or until a query starts waiting."""
-        self._urgent.clear()  # Clear this first, so that any query that arrives from now on ends the pause.
-        if not (self._waiting_queries or self._stopping):
-            self._urgent.wait(pause_s)
-
-    def _index_older_run(self) -> bool:
-        """Build the transfer search index for the newest stored index run in which it is missing or outdated.
-
-        Return whether there was such a run.
-        """
-        unindexed_runs = self._runs.unindexed
-        if not unindexed_runs:
-            return False
-        run, tail = self._manifest.runs[unindexed_runs[-1]], TextIndexTail(self._texts)
-        with contextlib.closing(
-            self._journal.spans_from(run.first_position, run.end_position, needs_hashes=False)
-        ) as spans:
-            for block in describe_spans(spans, self._ledger_state):
-                tail.append(block, block.header.first_position - run.first_position, self._ledger_state)
-        runs = [*self._manifest.runs]
-        runs[unindexed_runs[-1]], sections = add_search_index(run, tail.snapshot())
-        manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
-        manifest = self._store.write_run(manifest, sections, unindexed_runs[-1])
-        with self._tail_lock:
-            self._use_manifest(manifest)
-            self._publish(self._covered)
-        return True
-
-
-class PackedRun(NamedTuple):
-    """A run whose entries are ready to be written to cold storage."""
-
-    store: ViewStore
-    """The store that the run was read from. The entries of a run never change while its store is open."""
-    run: ViewRunInfo
-    cold_run: ColdRun
-    data: bytes
-    """The bytes of the object, which are empty if the run has no entries."""
+    def _clip_to_reported(
+        self, snapshot: ViewsSnapshot, account_id: bytes | None, row_position: int = POSITION_INFINITY
+    ) -> ViewsSnapshot:
+        """Omit the runs before the cutover from which this group reports an account, unless the row is among them."""
+        reshard_history = self._ledger_state.reshard_view
+        if not account_id or reshard_history is None:
+            return snapshot
+        first_position = reshard_history.first_reported_position(account_id_to_words(account_id))
+        return snapshot.from_position(first_position) if first_position <= row_position else snapshot
 
 
 class SearchIndexNotReady(Exception):
@@ -900,58 +321,3 @@ class SearchIndexNotReady(Exception):
 def account_id_to_words(account_id: bytes) -> Words:
     """Convert a 16-byte account id to two 64-bit words, shape (1, 2), as the ledger's tables store it."""
     return np.frombuffer(account_id, np.uint64).reshape(1, 2).copy()
-
-
-def make_run(
-    tail: ViewsTail, last_ns: int, pause: Callable[[], None] = lambda: None, *, stores_amounts: bool = False
-) -> tuple[ViewRunInfo, RunSections]:
-    """Convert the in-memory part of the statement and search indexes into an immutable run that can be stored.
-
-    `last_ns` is the timestamp of its last journal row. `pause` is called between steps. `stores_amounts` adds the
-    section `SHORT_AMOUNTS`.
-    """
-    movements = tail.snapshot_movements()
-    value_bounds, booking_bounds = (_time_bounds(times) for times in (movements.value_ns, movements.booked_ns))
-    run = ViewRunInfo(tail.first_position, tail.end_position, *value_bounds, last_ns, *booking_bounds)
-    run, search_entries = add_search_index(run, tail.snapshot_search_entries())
-    pause()
-    sections = build_run(movements, pause, tail.is_system_owned) | search_entries
-    if stores_amounts:
-        pause()
-        row_count = run.end_position - run.first_position
-        sections[RunSection.SHORT_AMOUNTS] = pack_short_amounts(movements, sections, row_count)
-    return run, sections
-
-
-def rebuild_run(
-    run: ViewRunInfo, journal: Journal, texts: StoredTexts, ledger_state: LedgerState, *, stores_amounts: bool = False
-) -> tuple[ViewRunInfo, RunSections]:
-    """Build a stored run again from the journal. Raises `EngineStopped(CHECK_FAILED)` if an account is unknown."""
-    tail, last_ns = ViewsTailWithTexts(run.first_position, texts), 0
-    with contextlib.closing(journal.spans_from(run.first_position, run.end_position, needs_hashes=False)) as spans:
-        for block in describe_spans(spans, ledger_state):
-            if block.header.row_count:
-                message = (
-                    f"a block from position {block.header.first_position} on names an unknown account: run `verify` on "
-                    "this replica"
-                )
-                require(tail.append(block, ledger_state), ExitCode.CHECK_FAILED, message)
-                last_ns = block.last_ns
-    info, sections = make_run(tail, last_ns, stores_amounts=stores_amounts)
-    if run.first_booked_ns == NOT_RECORDED:
-        info = msgspec.structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
-        sections |= {section: words[:0] for section, words in sections.items() if section.name.startswith("BOOKED")}
-    return info, sections
-
-
-def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:
-    """Sort the search entries for one index run, and return the run's updated description and the arrays to store."""
-    indexed_run = msgspec.structs.replace(
-        run, mentions=SEARCH_INDEX_VERSION, first_mentioned_ns=search_entries.first_ns()
-    )
-    words, times = search_entries.sorted_by_hash()
-    return indexed_run, {RunSection.MENTIONS: words, RunSection.MENTION_TIMES: times}
-
-
-def _time_bounds(times: U64Array) -> tuple[int, int]:
-    return (int(times.min()), int(times.max())) if len(times) else (0, 0)

@@ -116,8 +116,8 @@ def delete_id_checks(machine: StateMachine) -> None:
 def carry_past(views: Views, position: int) -> None:
     """Wait until the stored runs and carried totals cover `position`."""
     deadline_s = time.monotonic() + WAIT_S_MAX
-    while not views.store_past(position):
-        assert time.monotonic() < deadline_s and views.failure is None
+    while not views.indexer.store_past(position):
+        assert time.monotonic() < deadline_s and views.indexer.failure is None
         time.sleep(0.01)
 
 
@@ -125,10 +125,10 @@ def move_view_runs(machine: StateMachine, views: Views) -> int:
     """Move every droppable view run, as each replica does, and return their number."""
     assert machine.store.cold_storage is not None
     count = 0
-    while (packed := views.pack_droppable_run("views")) is not None:
+    while (packed := views.indexer.pack_droppable_run("views")) is not None:
         if packed.data:
             machine.store.cold_storage.write_verified(packed.cold_run.chunks[0].name, packed.data)
-        views.drop_run(packed)
+        views.indexer.drop_run(packed)
         count += 1
     return count
 

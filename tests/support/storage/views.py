@@ -47,7 +47,7 @@ def views_of(machine: StateMachine, folder: Path, run_rows: int = RUN_ROWS) -> I
 
 def covering(views: Views, machine: StateMachine) -> Views:
     machine.save()
-    views.wake()
+    views.indexer.wake()
     assert views.wait(machine.synced_log_index, time.monotonic() + 20)
     return views
 

@@ -60,7 +60,10 @@ class ColdSite:
 
     async def until_runs_moved(self) -> None:
         """Wait until no replica has a view run left that may move."""
-        pack = partial(Views.pack_droppable_run, folder="unused")
+
+        def pack(views: Views) -> object:
+            return views.indexer.pack_droppable_run("unused")
+
         await until(lambda: not any(reader.run_on_views(pack) for reader in self.readers.values()), "the runs move")
 
     async def until_dropped(self) -> None:

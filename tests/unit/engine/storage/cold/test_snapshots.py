@@ -41,7 +41,7 @@ def source(tmp_path: Path, objects: MemoryObjects) -> Iterator[StateMachine]:
             assert machine.store.cold_storage is not None
             apply_cold(machine, split_into_pieces(chunk, machine.store.cold_storage.fetch([chunk])[0])[0])
             machine.save()
-            with views.open_copy() as copy_views:
+            with views.indexer.open_copy() as copy_views:
                 assert copy_views is not None
 
                 def advance_and_copy(descriptor: int) -> None:

@@ -52,7 +52,7 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for record in [*history.first_records(), *(history.record() for _ in range(RECORDS))]:
             apply_all(machine, [record])
             machine.save()
-        views.wake()
+        views.indexer.wake()
         assert views.wait(machine.applied_index, time.monotonic() + 20)
         views.stop()
         assert machine._checkpoints.manifest.log_index < machine.applied_index

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from engine.storage.verify.derived import check_views
-from engine.storage.views import views as views_module
+from engine.storage.views import indexer
 from engine.storage.views.queries.past_totals import BalancePoints, KnownTotals
 from engine.storage.views.queries.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.queries.transfer_search import SearchPageRequest, TransferSearchQuery
@@ -33,7 +33,7 @@ def machine(history, tmp_path):
 def views(machine, tmp_path):
     """Views whose thread does not run."""
     views = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=16)
-    with closing(views._store):
+    with closing(views.indexer._store):
         yield views
 
 
@@ -62,18 +62,18 @@ def test_unflushed_transfers_appear_in_statements_and_time_range_searches(histor
 def test_statement_index_is_persisted_only_after_the_journal_flush_but_serves_reads_before(history, machine, views):
     post_and_catch_up(history, machine, views)
     run_end = machine.ledger_state.next_position
-    assert not views._make_run()
-    assert not views._store.read_manifest().runs
+    assert not views.indexer._make_run()
+    assert not views.indexer._store.read_manifest().runs
     machine.save()
     post_and_catch_up(history, machine, views)
-    assert views._make_run()
-    assert views._manifest.end_position == run_end < views.covered.position
+    assert views.indexer._make_run()
+    assert views.indexer._manifest.end_position == run_end < views.covered.position
     check_statements(history, machine, views)
     check_account_rows(views, machine, Random(2))
     check_past_totals(views, machine)
     machine.save()
-    assert views._make_run()
-    assert check_views(views._store, machine.store, machine.ledger_state) == machine.ledger_state.next_position
+    assert views.indexer._make_run()
+    assert check_views(views.indexer._store, machine.store, machine.ledger_state) == machine.ledger_state.next_position
 
 
 @pytest.mark.long
@@ -82,13 +82,13 @@ def test_each_journal_block_is_indexed_once_if_queries_race_the_background_index
         for _ in range(40):
             machine.apply(machine.applied_index + 1, 1, history.record())
             machine.save()
-            views.wake()
+            views.indexer.wake()
             post_and_catch_up(history, machine, views, 1)
         check_statements(history, machine, covering(views, machine))
 
 
 def test_read_model_catch_up_with_a_small_work_budget_declines_a_large_backlog(history, machine, views, monkeypatch):
-    monkeypatch.setattr(views_module, "SHORT_CATCH_UP_BYTES", 100)
+    monkeypatch.setattr(indexer, "SHORT_CATCH_UP_BYTES", 100)
     assert not views.catch_up(machine.applied_index, is_short=True)
     assert views.catch_up(machine.applied_index)
     assert views.catch_up(machine.applied_index, is_short=True)

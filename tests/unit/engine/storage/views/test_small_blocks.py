@@ -15,7 +15,8 @@ from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.views.index.block_rows import BlockRows, describe_block, describe_spans
 from engine.storage.views.index.tail import ViewsTail
-from engine.storage.views.views import SMALL_BLOCK_ROWS, Views
+from engine.storage.views.indexer import SMALL_BLOCK_ROWS
+from engine.storage.views.views import Views
 from tests.support.core.single_step_histories import SingleStepHistory, record_general_path
 from tests.support.core.step_histories import OURS
 from tests.support.storage.histories import TINY, History, apply_all, opened, texts_record
@@ -73,19 +74,19 @@ def test_read_model_indexer_yields_after_merged_small_blocks_but_not_after_a_bul
         spans = join_blocks(block.data for block in machine.store.journal.recent.unsaved_blocks())
         (block,) = describe_spans(spans, machine.ledger_state)
         assert block.header.row_count >= SMALL_BLOCK_ROWS
-        with patch.object(TimeSlicer, "pause_if_due") as pause, patch.object(views, "_stopping", False):
-            list(views._pace_blocks([block]))
+        with patch.object(TimeSlicer, "pause_if_due") as pause, patch.object(views.indexer, "_stopping", False):
+            list(views.indexer._pace_blocks([block]))
         assert pause.called == should_pause
 
 
 def test_tail_with_few_rows_becomes_a_run_after_many_records(tmp_path, monkeypatch):
-    monkeypatch.setattr("engine.storage.views.views.TAIL_RECORDS_MAX", 20)
+    monkeypatch.setattr("engine.storage.views.indexer.TAIL_RECORDS_MAX", 20)
     with opened(tmp_path / "data") as machine:
         apply_all(machine, [*History(1).first_records(), *[texts_record([])] * 20])
         machine.save()
         views = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26)
         try:
-            views._index_next_blocks()
+            views.indexer._index_next_blocks()
             assert views.run_count == 1
         finally:
             views.stop()

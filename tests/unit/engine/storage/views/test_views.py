@@ -15,13 +15,14 @@ import pytest
 from engine.core.formats.records import RECORD_DTYPE, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.state_machine import StateMachine
-from engine.storage.views import views as module
+from engine.storage.views import indexer
 from engine.storage.views.index import run_store
 from engine.storage.views.index.run import RunSection, _sort_by_time, build_run, find_account_entries
 from engine.storage.views.index.run_list import ViewRunInfo, ViewsManifest
 from engine.storage.views.index.run_store import ViewStore
 from engine.storage.views.index.search_index import SearchEntries
 from engine.storage.views.index.tail import Movements
+from engine.storage.views.indexer import ViewsIndexer
 from engine.storage.views.queries.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.views import Views
 from tests.support.storage.histories import ROOMY, History, apply_all, opened, record_of
@@ -50,7 +51,7 @@ def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[S
         for record in [*history.first_records(), *(history.record() for _ in range(RECORDS))]:
             apply_all(machine, [record])
             machine.save()
-            views.wake()
+            views.indexer.wake()
         yield Sample(machine, covering(views, machine), history, folder)
 
 
@@ -60,8 +61,8 @@ def times_to_ask(lines: list[Line]) -> list[int]:
 
 
 def test_statement_fixture_has_on_disk_in_memory_and_backdated_index_entries(sample: Sample) -> None:
-    assert len(sample.views._runs) >= 5
-    assert len(sample.views._tail.snapshot_movements().offsets) > 0
+    assert len(sample.views.indexer._runs) >= 5
+    assert len(sample.views.indexer._tail.snapshot_movements().offsets) > 0
     lines = lines_of(sample.machine, sample.history.accounts[1], StatementBasis.VALUE)
     assert [line.position for line in lines] != sorted(line.position for line in lines)
 
@@ -188,7 +189,7 @@ def test_read_models_of_another_journal_are_discarded(sample: Sample, tmp_path: 
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(RECORDS))])
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
-            assert views._runs
+            assert views.indexer._runs
     with views_of(sample.machine, tmp_path / "views") as views:
         covering(views, sample.machine)
         account = sample.history.accounts[1]
@@ -214,7 +215,7 @@ def test_waiting_reader_wakes_after_the_read_models_catch_up(tmp_path: Path) -> 
         reader.start()
         apply_all(machine, [*history.first_records(), history.record()])
         machine.save()
-        views.wake()
+        views.indexer.wake()
         reader.join()
         assert told == [True]
 
@@ -223,23 +224,23 @@ def test_waiting_reader_wakes_after_the_read_models_catch_up(tmp_path: Path) -> 
 def test_waiting_reader_interrupts_the_indexer_throttling_pause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "PAUSE_S_MAX", 3600.0)
-    monkeypatch.setattr(module, "PAUSE_FACTOR", 1e12)
-    history, rests, pause = History(4, accounts=6), threading.Event(), Views._pause
+    monkeypatch.setattr(indexer, "PAUSE_S_MAX", 3600.0)
+    monkeypatch.setattr(indexer, "PAUSE_FACTOR", 1e12)
+    history, rests, pause = History(4, accounts=6), threading.Event(), ViewsIndexer._pause
 
-    def told_pause(views: Views, pause_s: float) -> None:
+    def told_pause(views: ViewsIndexer, pause_s: float) -> None:
         if pause_s == 3600.0:
             rests.set()
         pause(views, pause_s)
 
-    monkeypatch.setattr(Views, "_pause", told_pause)
+    monkeypatch.setattr(ViewsIndexer, "_pause", told_pause)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=10) as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(9))])
         machine.save()
-        views.wake()
+        views.indexer.wake()
         assert rests.wait(20)
         assert views.wait(machine.synced_log_index, time.monotonic() + 20)
-        assert views._runs
+        assert views.indexer._runs
 
 
 def test_partially_written_statement_index_segment_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

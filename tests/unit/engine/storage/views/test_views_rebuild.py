@@ -13,7 +13,7 @@ import pytest
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import DATA_FILE
 from engine.storage.state_machine import StateMachine
-from engine.storage.views import views as module
+from engine.storage.views import indexer
 from engine.storage.views.index import run_store
 from engine.storage.views.index.run_store import MANIFEST_KEY, ViewStore
 from engine.storage.views.queries.statements import TIME_MAX, StatementBasis
@@ -29,7 +29,7 @@ LMDB_CORRUPTED = -30796
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StateMachine]:
-    monkeypatch.setattr(module, "RETRY_S_MIN", 0.001)
+    monkeypatch.setattr(indexer, "RETRY_S_MIN", 0.001)
     history = History(5, accounts=6)
     with opened(tmp_path, ROOMY) as made:
         apply_all(made, [*history.first_records(), *(history.record() for _ in range(60))])
@@ -88,7 +88,7 @@ def test_read_models_recover_after_disk_space_is_freed(
                 f"no space is left for {folder}: free some; the read models are tried again within a minute"
             )
         require_whole(views, machine)
-        assert len(views._runs) > 1
+        assert len(views.indexer._runs) > 1
     finally:
         views.stop()
 
@@ -105,12 +105,12 @@ def test_read_models_reopen_after_an_unexpected_error_once_readers_finish(
         raise MemoryError("once")
 
     def note(store: ViewStore) -> None:
-        reading.append(views._readers)
+        reading.append(views.indexer._readers)
         close(store)
 
     monkeypatch.setattr(ViewStore, "write_run", fail_once)
     monkeypatch.setattr(ViewStore, "close", note)
-    with views._open_snapshot():
+    with views.indexer.open_snapshot():
         views.start()
         assert "MemoryError('once')" in str(failure_of(views))
     try:
@@ -126,7 +126,7 @@ def test_read_models_found_corrupt_at_startup_are_rebuilt(what: str, machine: St
     folder = tmp_path / "views"
     with views_of(machine, folder) as views:
         require_whole(views, machine)
-        assert views._runs
+        assert views.indexer._runs
     if what == "file":
         (folder / DATA_FILE).write_bytes(b"no LMDB file" * 10_000)
     else:
@@ -153,7 +153,7 @@ def test_read_models_found_corrupt_during_a_write_are_rebuilt(
         run_store.delete_views(folder)
 
     monkeypatch.setattr(ViewStore, "_put", fail_once)
-    monkeypatch.setattr(module, "delete_views", discard)
+    monkeypatch.setattr(indexer, "delete_views", discard)
     with views_of(machine, tmp_path / "views") as views:
         require_whole(views, machine)
         assert discarded == [tmp_path / "views"]

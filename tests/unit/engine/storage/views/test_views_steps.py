@@ -48,7 +48,7 @@ def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: P
     views.start()
     try:
         assert views.wait(machine.synced_log_index, time.monotonic() + 20)
-        assert len(views._runs) > 0
+        assert len(views.indexer._runs) > 0
         for row in machine.ledger_state.account_rows():
             posted = [int(row[word]) | int(row[word + 1]) << 64 for word in (2, 4)]
             for basis in StatementBasis:
@@ -168,11 +168,11 @@ def share_of(ledger_state: LedgerState, share: bytes) -> tuple[int, int]:
 def test_merged_journal_blocks_each_count_toward_the_indexers_per_iteration_limit(
     lived: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.storage.views.views.STEP_BYTES", 1)
+    monkeypatch.setattr("engine.storage.views.indexer.STEP_BYTES", 1)
     machine = lived.machines[0]
     views = Views(tmp_path, machine.store, machine.ledger_state, map_bytes_max=1 << 26)
     try:
-        covered = [views.covered.log_index for _ in iter(views._index_next_blocks, False)]
+        covered = [views.covered.log_index for _ in iter(views.indexer._index_next_blocks, False)]
     finally:
         views.stop()
     assert covered == [block.header.log_index for block in machine.store.journal.blocks_after(0, 0)]

@@ -103,13 +103,13 @@ def list_booking_times(sample: Sample, account: bytes) -> list[int]:
 def test_statement_index_stores_a_time_sorted_entry_list_only_for_busy_customer_accounts(sample: Sample) -> None:
     views = sample.with_ranges
     busy_row, _, transit_row = map(views._find_account_row, sample.accounts)
-    assert len(views._runs) >= 3
-    with views._store.open_reader() as reader:
-        for sections in map(reader.sections, list(views._runs)[:3]):
+    assert len(views.indexer._runs) >= 3
+    with views.indexer._store.open_reader() as reader:
+        for sections in map(reader.sections, list(views.indexer._runs)[:3]):
             assert sections[RunSection.BOOKED_ACCOUNTS].tolist() == [busy_row]
             assert sections[RunSection.BOOKED_RANGE_ACCOUNTS].tolist() == [transit_row]
-    with sample.without_ranges._store.open_reader() as reader:
-        assert len(reader.sections(sample.without_ranges._runs[1])[RunSection.BOOKED_ACCOUNTS]) == 3
+    with sample.without_ranges.indexer._store.open_reader() as reader:
+        assert len(reader.sections(sample.without_ranges.indexer._runs[1])[RunSection.BOOKED_ACCOUNTS]) == 3
 
 
 @pytest.mark.long
@@ -157,7 +157,7 @@ def test_verify_rebuilds_identical_statement_index_segments_with_range_encoded_b
 ) -> None:
     monkeypatch.setattr(run, "find_booking_ranges", find_booking_ranges)
     views, machine = sample.with_ranges, sample.machine
-    assert check_views(views._store, machine.store, machine.ledger_state) >= 3 * RUN_ROWS
+    assert check_views(views.indexer._store, machine.store, machine.ledger_state) >= 3 * RUN_ROWS
 
 
 def test_account_searches_are_the_same_with_and_without_range_encoded_booking_times(sample: Sample) -> None:

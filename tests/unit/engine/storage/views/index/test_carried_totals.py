@@ -112,6 +112,6 @@ def test_verify_detects_wrong_carried_forward_account_totals_in_the_read_models(
         post_history(machine)
         with views_of(machine, tmp_path / "views", 600) as views:
             carry_past(covering(views, machine), end := machine.head.next_position - 1)
-            views._store.write_totals(end + 1, np.ones((len(ACCOUNTS), 4), np.uint64), 0)
+            views.indexer._store.write_totals(end + 1, np.ones((len(ACCOUNTS), 4), np.uint64), 0)
     with pytest.raises(EngineStopped, match="the totals of the read models"):
         verify(tmp_path, outcomes=False)

@@ -90,8 +90,8 @@ def test_statement_index_moved_to_cold_storage_gives_the_same_results_and_frees_
         expected = [read_account(views, account, times_ns) for account in ACCOUNTS]
         assert move_view_runs(machine, views) == 4
         assert len(views.find_cold_chunks(0)) > 3 and not views.find_cold_chunks(COLD_END)
-        with views._store.open_reader() as reader:
-            assert not len(reader.sections(views._runs[0])[RunSection.ENTRIES])
+        with views.indexer._store.open_reader() as reader:
+            assert not len(reader.sections(views.indexer._runs[0])[RunSection.ENTRIES])
         assert [read_account(views, account, times_ns) for account in ACCOUNTS] == expected
     views_bytes = data_file_bytes(tmp_path / "views")
     shrink_store(tmp_path)
@@ -119,7 +119,7 @@ def test_corrupt_statement_index_in_cold_storage_is_reported_and_rebuilt_from_th
         intact, objects.objects[chunk.name] = objects.objects[chunk.name], bytes(len(objects.objects[chunk.name]))
         with pytest.raises(ColdStorageFailed, match=f"{chunk.name}.* is damaged"):
             read_account(views, BUSY, [GENESIS_NS + 6000])
-        packed = views.repack_run(chunk, "views")
+        packed = views.indexer.repack_run(chunk, "views")
         assert packed is not None and (packed.cold_run.chunks[0], packed.data) == (chunk, intact)
     with pytest.raises(EngineStopped, match=f"{chunk.name}.* is damaged"):
         verify(tmp_path, outcomes=False, cold_storage=objects.connect())
@@ -131,8 +131,8 @@ def test_verify_detects_a_cold_storage_object_that_holds_the_wrong_statement_ind
 ) -> None:
     with open_history(tmp_path, objects) as (machine, views):
         move_view_runs(machine, views)
-        with views._store.open_reader() as reader:
-            views._store.write_cold_run(0, reader.read_cold_run(views._runs[1]))
+        with views.indexer._store.open_reader() as reader:
+            views.indexer._store.write_cold_run(0, reader.read_cold_run(views.indexer._runs[1]))
     with pytest.raises(EngineStopped, match="differ in cold storage"):
         verify(tmp_path, outcomes=False, cold_storage=objects.connect())
 
@@ -142,10 +142,10 @@ def test_statement_index_segment_rebuilt_during_its_cold_storage_upload_stays_on
     tmp_path: Path, objects: MemoryObjects
 ) -> None:
     with open_history(tmp_path, objects) as (machine, views):
-        packed = views.pack_droppable_run("views")
+        packed = views.indexer.pack_droppable_run("views")
         assert packed is not None
         with views_of(machine, tmp_path / "other-views", 300) as other_views:
-            covering(other_views, machine).drop_run(packed)
+            covering(other_views, machine).indexer.drop_run(packed)
             assert not other_views.find_cold_chunks(0)
 
 

@@ -57,7 +57,7 @@ def open_unstarted(machine: StateMachine, folder: Path) -> Views:
 
 
 def index_journal(views: Views) -> None:
-    while views._carry_totals() | views._index_next_blocks():
+    while views.indexer._carry_totals() | views.indexer._index_next_blocks():
         pass
 
 
@@ -77,7 +77,7 @@ def machine(tmp_path: Path, history: History, monkeypatch: pytest.MonkeyPatch) -
         views = open_unstarted(machine, tmp_path)
         index_journal(views)
         views.stop()
-        assert views._manifest.pages[0].run_count >= 16
+        assert views.indexer._manifest.pages[0].run_count >= 16
         yield machine
 
 
@@ -141,21 +141,25 @@ def test_routine_read_model_operations_load_no_catalog_page_of_old_index_segment
     monkeypatch.setattr(run_store, "CACHED_PAGES_MAX", 0)
     monkeypatch.setattr(run_list, "MANIFEST_RUNS_MAX", 4)
     views = open_unstarted(machine, tmp_path)
-    with closing(views._store) as store:
+    with closing(views.indexer._store) as store:
         index_journal(views)
-        assert views._manifest.pages and store.read_page.cache_info().misses == 0, "start"
-        assert not (views._carry_totals() or views._index_next_blocks() or views._index_older_run())
+        assert views.indexer._manifest.pages and store.read_page.cache_info().misses == 0, "start"
+        assert not (
+            views.indexer._carry_totals() or views.indexer._index_next_blocks() or views.indexer._index_older_run()
+        )
         assert store.read_page.cache_info().misses == 0, "idle poll"
-        earlier_pages = views._manifest.pages
+        earlier_pages = views.indexer._manifest.pages
         apply_all(machine, [history.record() for _ in range(30)])
         machine.save()
         index_journal(views)
-        assert views._manifest.pages != earlier_pages and store.read_page.cache_info().misses == 0, "new runs"
-        views.list_entries(ACCOUNT, StatementBasis.BOOKED, views._runs[-1].last_ns, TIME_MAX, 10)
-        views.find_transfers(TransferSearchQuery(ACCOUNT, from_ns=views._runs[-1].last_ns), SearchPageRequest(True, 9))
+        assert views.indexer._manifest.pages != earlier_pages and store.read_page.cache_info().misses == 0, "new runs"
+        views.list_entries(ACCOUNT, StatementBasis.BOOKED, views.indexer._runs[-1].last_ns, TIME_MAX, 10)
+        views.find_transfers(
+            TransferSearchQuery(ACCOUNT, from_ns=views.indexer._runs[-1].last_ns), SearchPageRequest(True, 9)
+        )
         assert store.read_page.cache_info().misses == 0, "recent queries"
         views.list_entries(ACCOUNT, StatementBasis.BOOKED, 0, TIME_MAX, 1)
-        assert 0 < store.read_page.cache_info().misses < len(views._runs) // 4, "oldest line"
+        assert 0 < store.read_page.cache_info().misses < len(views.indexer._runs) // 4, "oldest line"
 
 
 class EarlierManifest(msgspec.Struct):
@@ -202,7 +206,7 @@ def test_verify_detects_wrong_recorded_bounds_of_a_read_model_catalog_page(
 def test_corrupt_read_model_catalog_page_fails_the_query_and_triggers_a_rebuild(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.storage.views.views.RETRY_S_MIN", 0.001)
+    monkeypatch.setattr("engine.storage.views.indexer.RETRY_S_MIN", 0.001)
     with database(tmp_path, b"entries", "views") as cursor:
         assert cursor.set_range(run_store._PAGE_PREFIX)
         cursor.put(bytes(cursor.key()), b"damaged" * 9)

@@ -11,10 +11,10 @@ from engine.exit_codes import EngineStopped
 from engine.storage.journal import range_reader
 from engine.storage.views.index import run_totals
 from engine.storage.views.index.run import SUMMED_ENTRIES_MIN, RunSection
+from engine.storage.views.index.run_builder import rebuild_run
 from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_totals import RunTotals
 from engine.storage.views.queries.query_types import StatementBasis, decode_side_totals
-from engine.storage.views.views import rebuild_run
 from tests.support.storage.histories import GENESIS_NS, TINY, apply_all, number_id, opened, record_of, settings_record
 from tests.support.storage.views import lines_of, posted
 

@@ -113,7 +113,7 @@ WANTED: list[tuple[str, dict[str, Any], Callable[[Event, bytes], bool]]] = [
 def test_paginated_search_returns_all_matching_transfers_of_an_account_in_order(
     sample: Sample, newest_first: bool, asked: dict[str, Any], passes: Callable[[Event, bytes], bool]
 ) -> None:
-    assert len(sample.views._runs) >= 5
+    assert len(sample.views.indexer._runs) >= 5
     total = 0
     for account in sample.accounts:
         named = [row for row in sample.rows if row.kind in TRANSFERS and account in (row.debit, row.credit)]
@@ -260,9 +260,9 @@ def test_transfer_without_a_reference_adds_no_index_entry(tmp_path: Path) -> Non
         rows["kind"], rows["amount_low"] = Kind.POST, 1
         apply_all(machine, [*history.first_records(), record_bytes(rows, history)])
         covering(views, machine)
-        until(lambda: bool(views._runs))
-        with views._store.open_reader() as reader:
-            assert sum(len(reader.sections(run)[RunSection.MENTIONS]) for run in views._runs) == 0
+        until(lambda: bool(views.indexer._runs))
+        with views.indexer._store.open_reader() as reader:
+            assert sum(len(reader.sections(run)[RunSection.MENTIONS]) for run in views.indexer._runs) == 0
 
 
 @pytest.mark.quick_cases(1)
@@ -276,7 +276,7 @@ def test_older_data_folder_is_reindexed_while_serving_reads(tmp_path: Path, firs
             covering(views, machine)
             expected = find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True))
         # Read after the thread of the views has stopped, because it may write one more run until then.
-        old_runs = [(run.first_position, run.end_position) for run in views._runs]
+        old_runs = [(run.first_position, run.end_position) for run in views.indexer._runs]
         forget_from(tmp_path, first)
         machine.close()
     assert (verify(tmp_path).views_position or 0) > 0
@@ -287,8 +287,8 @@ def test_older_data_folder_is_reindexed_while_serving_reads(tmp_path: Path, firs
         unstarted._store.close()
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
-            until(lambda: all(run.mentions for run in views._runs))
-            runs = [(run.first_position, run.end_position) for run in views._runs]
+            until(lambda: all(run.mentions for run in views.indexer._runs))
+            runs = [(run.first_position, run.end_position) for run in views.indexer._runs]
             assert runs[: len(old_runs)] == old_runs  # The tail may have become a new run by now.
             assert find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True)) == expected
         machine.close()

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from engine.storage.state_machine import StateMachine
-from engine.storage.views import views as held
+from engine.storage.views.queries import past_reservations
 from engine.storage.views.views import account_id_to_words
 from tests.support.storage.histories import ROOMY, History, apply_all, opened
 from tests.support.storage.step_histories import GROUPS, World, group_of, opened_group
@@ -63,5 +63,5 @@ def test_historical_reserved_amount_is_unknown_if_its_scan_exceeds_the_row_limit
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(20))])
         covering(views, machine)
-        monkeypatch.setattr(held, "RESERVED_SEARCH_ROWS_MAX", 3)
+        monkeypatch.setattr(past_reservations, "RESERVED_SEARCH_ROWS_MAX", 3)
         assert views.reserved_at(history.accounts[0], machine.ledger_state.last_timestamp_ns) is None
