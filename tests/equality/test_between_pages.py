@@ -13,7 +13,7 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
 from engine.rpc.group_client import SNAPSHOT_TIME_KEY
-from engine.service.reading import history, transfer_batches, transfers
+from engine.service.reading import history, transfers
 from engine.service.reading.statements import StatementReader
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -532,7 +532,7 @@ def test_chunked_transfer_lookup_in_one_group_is_a_consistent_snapshot(monkeypat
 
     read_chunk = transfers.encode_current_transfers
     beginning = "reserve a h 5 id=t\npost a h 2 id=p\nreserve a h 3 id=t2\nrelease a h id=r of=t2"
-    with mock.patch.object(transfers, "IDS_PER_JOB_MAX", 4), mock.patch.object(transfer_batches, "SHORT_IDS_MAX", 4):
+    with mock.patch.object(transfers, "IDS_PER_JOB_MAX", 4), mock.patch.object(transfers, "SHORT_IDS_MAX", 4):
         told = lived(Layout(1), beginning, live)
     assert told[:3] == ["POSTED, moved 5, committed", "POSTED, moved 2, reversed 1", "POSTED, moved 1"]
 

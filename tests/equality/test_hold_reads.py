@@ -10,7 +10,7 @@ import pytest
 from engine.core.formats.record_objects import unpack
 from engine.rpc.faults import Reason
 from engine.rpc.reads.queue import Read
-from engine.service.reading.transfer_batches import build_transfers_handler
+from engine.service.reading.transfers import build_transfers_handler
 from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.sums.day_reservations import complete_ending_events, find_ending_events, read_ended_reservations
 from postingengine.amounts import uint128, unsigned

@@ -18,7 +18,7 @@ from engine.service.reading.list_batches import ListBatchReader
 from engine.service.reading.past_balances import BalanceBatchReader
 from engine.service.reading.statement_batches import StatementBatchReader
 from engine.service.reading.statements import StatementReader
-from engine.service.reading.transfer_batches import build_transfers_handler
+from engine.service.reading.transfers import build_transfers_handler
 from engine.service.replica import Replica
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, ListAccountChangesRequest
 

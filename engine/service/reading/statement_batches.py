@@ -1,12 +1,14 @@
 """Serves ListEntries (`view_batches`): pages of accounts' statements, with running balances."""
 
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from engine.core.formats.records import REFERENCE, Words
-from engine.core.formats.texts import may_have_texts
+from engine.core.formats.record_objects import NO_ID
+from engine.core.formats.records import LAST_WORD, LEDGER, REFERENCE, Words
+from engine.core.formats.texts import ResolvedReference, list_text_keys, may_have_texts
+from engine.core.formats.words import LOW_32_MASK
 from engine.rpc.page_tokens import (
     invalid_token_error,
     make_token,
@@ -15,10 +17,9 @@ from engine.rpc.page_tokens import (
     statement_token_arguments,
 )
 from engine.rpc.wire.entries import encode_entries
-from engine.service.reading.atomic_reads import fill_in_texts
+from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
 from engine.service.reading.finality import Attempt, FinalAccounts
 from engine.service.reading.inherited_references import fill_in_inherited_references
-from engine.service.reading.packed_entries import pack_entries
 from engine.service.reading.past_balances import compute_short_totals
 from engine.service.reading.statements import StatementReader, parse_basis, require_account_id, require_found
 from engine.service.reading.view_batches import HistoryQuery, ViewBatchReader, plan_jobs
@@ -37,9 +38,11 @@ from engine.storage.views.queries.query_types import (
 from engine.storage.views.queries.statements import fill_page_totals
 from engine.storage.views.views import Views
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
+from postingengine.v1.transfer_pb2 import PackedText
 
 _Pages: TypeAlias = dict[int, tuple[slice, StatementCursor | None]]
 """The lines and the next cursor of each query that has a page, by index."""
+_CODE_AND_KIND_MASK: Final = np.uint64(0xFFFFFF)
 
 
 class _StatementQuery(HistoryQuery, kw_only=True):
@@ -123,7 +126,7 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
         is_split = accounts.mask_split().tolist()
         for item, (page, cursor) in pages.items():
             if encoded is None:
-                response = await pack_entries(replica, lines.rows[page], attempt.deadline_s)
+                response = await _pack_entries(replica, lines.rows[page], attempt.deadline_s)
             else:
                 response = encoded if len(pages) == 1 else ListEntriesResponse(entries=encoded.entries[page])
             response.read_at.CopyFrom(read_at)
@@ -201,3 +204,37 @@ def _parse_cursor(token: str, arguments: tuple[object, ...]) -> StatementCursor 
     except (ValueError, IndexError):
         pass
     raise invalid_token_error()
+
+
+async def _pack_entries(replica: Replica, rows: Words, deadline_s: float) -> ListEntriesResponse:
+    """Return a response with a page's journal rows, shape (n, 16), and their texts. Raises `CallFailed`."""
+    texts_by_key = dict[bytes, ResolvedReference]()
+    if keys := list_text_keys(rows):
+        texts_by_key = await replica.read(
+            CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys)
+        )
+    return ListEntriesResponse(
+        packed=_mask_internal_fields(rows).tobytes(),
+        texts=[_build_packed_text(key, texts_by_key[key]) for key in keys if key in texts_by_key],
+    )
+
+
+def _mask_internal_fields(rows: Words) -> Words:
+    """Return a copy of journal rows, shape (n, 16), in which every field that a statement entry does not show
+    is zero.
+    """
+    entries = rows.copy()
+    entries[:, LEDGER] &= LOW_32_MASK
+    entries[:, LAST_WORD] &= _CODE_AND_KIND_MASK
+    return entries
+
+
+def _build_packed_text(key: bytes, texts: ResolvedReference) -> PackedText:
+    raw_reference = b"" if texts.reference_text or texts.reference == NO_ID else texts.reference
+    return PackedText(
+        key=key,
+        reference=raw_reference,
+        reference_text=texts.reference_text,
+        description=texts.description,
+        metadata=dict(texts.metadata),
+    )

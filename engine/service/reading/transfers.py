@@ -32,11 +32,14 @@ from engine.core.formats.status_columns import (
 from engine.core.kernel.arrays import REMOTE_DEADLINE_COUNT
 from engine.core.kernel.u128 import ALL_ONES
 from engine.rpc.faults import NOT_FOUND, Fault, Reason, fault_to_status, with_item_index
+from engine.rpc.group_client import ROUTER_CALLER
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.rpc.message_codec import ids_to_words
+from engine.rpc.reads.queue import BatchHandler, DivideBatch, Read
 from engine.rpc.wire.transfers import TransferColumns, encode_records, encode_result_header
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier, wait_for_expiry
+from engine.service.reading.batches import parse_batches, run_shared_job
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_prepared_until
 from engine.storage.journal.row_reader import COORDINATOR, RowBuffers
@@ -46,6 +49,9 @@ from postingengine.v1.finding_pb2 import ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
+
+BATCH_IDS_MAX: Final = 256
+"""Maximum number of transfers in one job, so that the job delays payments by only about a millisecond."""
 
 
 def join_words(words: Words | Sequence[int]) -> int:
@@ -123,7 +129,7 @@ def encode_transfers(replica: Replica, ids: Words) -> EncodedTransfers:
     return _encode(replica, look_up_ids(replica.machine, ids.copy()), len(ids))
 
 
-def encode_ignoring_locks(replica: Replica, ids: Words) -> EncodedTransfers:
+def _encode_ignoring_locks(replica: Replica, ids: Words) -> EncodedTransfers:
     """Do the work of `encode_transfers` for a router that plans a chain, which may itself hold the locks."""
     return encode_transfers(replica, ids)._replace(locks={})
 
@@ -199,10 +205,10 @@ def _encode_not_found(item: int) -> bytes:
 async def get_transfers(replica: Replica, request: GetTransfersRequest, deadline_s: float) -> GetTransfersResponse:
     """Look up transfers for another part of this replica, as GetTransfers would. Raises `CallFailed`."""
     require_ids(request.ids)
-    return GetTransfersResponse.FromString(await read_in_steps(replica, request, deadline_s))
+    return GetTransfersResponse.FromString(await _read_in_steps(replica, request, deadline_s))
 
 
-async def read_in_steps(
+async def _read_in_steps(
     replica: Replica, request: GetTransfersRequest, deadline_s: float, encode: Encode = encode_transfers
 ) -> bytes:
     """Return the response to a valid GetTransfers request that may need several jobs. Raises `CallFailed`."""
@@ -317,3 +323,36 @@ _NO_REFERENCES: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int6
 _NOT_FOUND: Final = Fault(
     NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer with that id is stored in this group", field="ids"
 )
+
+
+def build_transfers_handler(replica: Replica) -> BatchHandler:
+    """Return the batch handler of GetTransfers."""
+    return parse_batches(GetTransfersRequest, lambda request: require_ids(request.ids[:]), partial(_serve, replica))
+
+
+async def _serve(replica: Replica, reads: list[Read], requests: list[GetTransfersRequest]) -> None:
+    """Serve reads of one consistency. A read leaves the batch if it is large or must wait for another group."""
+    batch, ids, consistency = list[tuple[Read, GetTransfersRequest, slice]](), list[bytes](), requests[0].consistency
+    encode = _encode_ignoring_locks if ROUTER_CALLER in reads[0].metadata else encode_transfers
+    for read, request in zip(reads, requests, strict=True):
+        if len(own_ids := request.ids[:]) > SHORT_IDS_MAX:
+            read.continue_with(_read_in_steps(replica, request, read.deadline_s, encode))
+        else:
+            batch.append((read, request, slice(len(ids), len(ids) + len(own_ids))))
+            ids += own_ids
+    if len(ids) > BATCH_IDS_MAX:
+        raise DivideBatch
+    if not batch:
+        return
+    job = partial(encode, replica, ids_to_words(ids))
+    transfers = await run_shared_job(replica, [read for read, _, _ in batch], consistency, job)
+    read_at = GetTransfersResponse(read_at=[transfers.read_at]).SerializeToString()
+    must_wait = None
+    if transfers.may_be_outdated and not consistency.HasField("stale"):
+        must_wait = transfers.may_expire_remotely & bool(len(transfers.overdue))
+        must_wait[list(transfers.locks)] = True
+    for read, request, items in batch:
+        if must_wait is not None and must_wait[items].any():
+            read.continue_with(_read_in_steps(replica, request, read.deadline_s, encode))
+        else:
+            read.finish(encode_results(transfers.messages[items]) + read_at)

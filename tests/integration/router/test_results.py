@@ -19,7 +19,7 @@ from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
 from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.texts import Texts
 from engine.service.api.posting import PostingServicer
-from engine.service.reading import moved_amounts, transfer_batches
+from engine.service.reading import moved_amounts
 from engine.service.reading import transfers as transfer_reads
 from engine.service.reading.statements import StatementReader
 from postingengine.amounts import AMOUNT_ALL, signed, unsigned
@@ -230,7 +230,7 @@ async def test_post_still_returns_its_outcome_if_reading_the_resulting_balances_
     with monkeypatch.context() as patch:
         patch.setattr(StatementReader, "catch_up", fail)
         patch.setattr(transfer_reads, "_read_chunks", fail)
-        patch.setattr(transfer_batches, "run_shared_job", fail)
+        patch.setattr(transfer_reads, "run_shared_job", fail)
         patch.setattr(moved_amounts, "_copy_local_amounts", fail)
         request = api.PostTransfersRequest(transfers=batch, with_balances=True)
         payment, release = (await server.posting.PostTransfers(request, timeout=1.5)).results
