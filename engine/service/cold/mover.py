@@ -10,8 +10,8 @@ from typing import Final, TypeVar
 from engine import failpoints
 from engine.exit_codes import JournalDamaged
 from engine.failpoints import Failpoint
-from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, unavailable
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cold.fetching import FetchingApplier, run_detached
 from engine.service.cold.thawing import ThawingBatcher
