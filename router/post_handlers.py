@@ -24,7 +24,6 @@ from engine.rpc.driver.sender import StepFailpoints
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
 from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.grpc.server import Context
-from engine.rpc.message_parts import decode_varint
 from engine.rpc.moved_amounts import mask_open_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
@@ -32,6 +31,7 @@ from engine.rpc.short_calls import ShortCall
 from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
+from engine.rpc.wire.post_requests import split_direct_posts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 from router.directory import ClusterDirectory
@@ -70,8 +70,6 @@ FAILPOINTS: Final = StepFailpoints(
     after={Step.DECIDE: Failpoint.ROUTER_AFTER_DECIDE_SENT, Step.COMMIT: Failpoint.ROUTER_AFTER_COMMIT_SENT},
 )
 _DIRECT_POST: Final = np.dtype([("id", "<u8", 2), ("group", "<u2")])
-_ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
-"""An announcement has at most 16 KiB, so its length is a varint of at most this many bytes."""
 
 if _DIRECT_POST.itemsize != DIRECT_POST.size:
     raise AssertionError("the two layouts of a direct post differ")
@@ -156,13 +154,11 @@ class PostHandlers:
 
         A wrong entry costs only a lookup, because the router asks the group before it rejects a reused id.
         """
-        size, start = decode_varint(request, len(DIRECT_POSTS_TAG), _ANNOUNCEMENT_LENGTH_BYTES_MAX)
-        if size < 0 or size % _DIRECT_POST.itemsize or start + size > len(request):
-            return request
-        posts = np.frombuffer(request[start : start + size], _DIRECT_POST)
-        if self.state.recent and set(posts["group"].tolist()) <= self.directory.clients.keys():
+        entries, other_fields = split_direct_posts(request)
+        posts = np.frombuffer(entries, _DIRECT_POST)
+        if entries and self.state.recent and set(posts["group"].tolist()) <= self.directory.clients.keys():
             self.state.recent.check_and_record(posts["id"].copy(), posts["group"].repeat(2).reshape(-1, 2))
-        return request[start + size :]
+        return other_fields
 
     def post(
         self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None

@@ -34,9 +34,9 @@ from cli.options import server_options
 from engine.config import ClusterConfig, split_address
 from engine.core.format_pin import find_pinned_level
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.replication.interface import FORMAT_LEVEL
 from engine.rpc.grpc.server import CAUGHT_UP
 from engine.rpc.process.process import installed_version
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.service.store_size import is_store_limit
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,

@@ -11,8 +11,8 @@ from engine.core.cross_group.step_responses import StepResponses, StepResponsesD
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Reason, outcome_unknown
 from engine.rpc.group_client import GroupClient
-from engine.rpc.message_parts import prepend_field
 from engine.rpc.tcp_transport.frames import STEP, Metadata
+from engine.rpc.wire.steps import prepend_rows
 
 ANY_PLACEMENT: Final = 0
 """Placement epoch that tells a group not to check which version of the account placement the sender used.
@@ -66,7 +66,7 @@ async def send_steps(
         steps=encode_steps(record),
         attempt=options.attempt,
     )
-    request = prepend_field(StepRequest.ROWS_FIELD_NUMBER, record.rows, other_fields.SerializeToString())
+    request = prepend_rows(record.rows, other_fields)
     response = StepResponse.FromString(await client.call(STEP, request, deadline_s, options.caller))
     try:
         step_responses = decode_step_responses(response.answers)

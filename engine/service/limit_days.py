@@ -17,9 +17,9 @@ from engine.core.accounts.limit_zones import (
 from engine.core.business_days import Calendar, DayEnds
 from engine.core.settings_change import encode_change
 from engine.formatting import EPOCH
-from engine.replication.interface import LEVEL_7
 from engine.rpc.account_codec import ZONE_FIELD
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.service.replica import Replica
 from engine.settings.days import day_ends, is_known_zone
 from postingengine.v1.account_pb2 import Account, AccountUpdate

@@ -20,7 +20,7 @@ import msgspec
 import pytest
 
 from engine.core.formats.log_record import read_format_version
-from engine.replication.interface import LEVEL_8
+from engine.rpc.upgrade_gate.levels import LEVEL_8
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block

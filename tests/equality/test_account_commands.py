@@ -7,10 +7,10 @@ import pytest
 
 from engine.core.formats.log_record import ISOLATION_RULES, read_format_version
 from engine.core.outcomes import Outcome
-from engine.replication.interface import LEVEL_8
 from engine.rpc.account_codec import encode_updates
 from engine.rpc.faults import fault_from_status
 from engine.rpc.message_codec import transfers_to_rows
+from engine.rpc.upgrade_gate.levels import LEVEL_8
 from engine.service.api import account_commands, separate_labels
 from engine.service.api.post_requests import post
 from engine.service.writing.submission import Caller

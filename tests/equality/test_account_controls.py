@@ -10,8 +10,8 @@ import pytest
 from engine.core.formats.log_record import CONTROL_RULES, read_format_version
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
 from engine.core.outcomes import Outcome
-from engine.replication.interface import LEVEL_7, LEVEL_8
 from engine.rpc.faults import fault_from_status
+from engine.rpc.upgrade_gate.levels import LEVEL_7, LEVEL_8
 from postingengine.amounts import uint128
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.account_pb2 import Account, AccountResult, AccountState, AccountUpdate, Limits

@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 
 from engine.core.bounds import CHAIN_LEGS_MAX, LEGACY_CHAIN_LEGS_MAX
-from engine.replication.interface import LEVEL_8
+from engine.rpc.upgrade_gate.levels import LEVEL_8
 from engine.storage.cross_group import stored_responses
 from router.posting import transactions
 from tests.equality.cluster import OTHER_ROUTER

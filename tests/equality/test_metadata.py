@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from engine.core.outcomes import Outcome
-from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import fault_from_status
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.storage import account_texts
 from engine.storage.views.index import text_index
 from engine.storage.views.queries import transfer_search

@@ -8,7 +8,7 @@ from itertools import cycle, product
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.replication.interface import LEVEL_8
+from engine.rpc.upgrade_gate.levels import LEVEL_8
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of
 from tests.support.router.split_cluster import SplitCluster, run_scenario

@@ -7,7 +7,7 @@ import pytest
 
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import WITHDRAWAL_RULES, read_format_version
-from engine.replication.interface import LEVEL_7
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import SplitCluster, run_scenario
 

@@ -5,11 +5,11 @@ from collections.abc import Iterator
 import msgspec
 
 from engine.core.accounts.amounts import has_amounts
-from engine.replication.interface import LEVEL_9
 from engine.rpc.account_codec import AccountCommands
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import Fault, with_item_index
 from engine.rpc.responses import BatchResponse, empty_results
+from engine.rpc.upgrade_gate.levels import LEVEL_9
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item, post
 from engine.service.api.separate_labels import post_with_separate_labels
 from engine.service.replica import Replica

@@ -8,14 +8,7 @@ from engine.config import ReplicaConfig, SecurityConfig, metrics_address, settin
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.replication.interface import (
-    FORMAT_LEVEL,
-    LogStatus,
-    MembershipChangeRefused,
-    NotProposed,
-    ReplicaStatus,
-    Role,
-)
+from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
@@ -33,6 +26,7 @@ from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.process.process import REVERSIBLE_MARK, installed_version
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.security.certificates import unprotected_port_warnings
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.service.api.callers import caller_identity
 from engine.service.health_monitors import LAST_CONTACT_S_MAX
 from engine.service.hot_accounts.statistics import ActivityWindow, SplitAdvice

@@ -14,8 +14,8 @@ from engine.core.placement import compute_account_slots
 from engine.core.runs.request import is_run_payload
 from engine.core.settings_change import RequireUniqueIds, encode_change
 from engine.core.split.buckets import INTERNAL_PREFIX
-from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, stale_placement
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 

@@ -38,10 +38,10 @@ from engine.core.formats.records import (
 )
 from engine.core.kernel.accounts import CREDIT_LIMITED, DEBIT_LIMITED
 from engine.core.outcomes import Outcome
-from engine.replication.interface import LEVEL_8
 from engine.rpc.account_codec import AccountCommands
 from engine.rpc.faults import Reason, refused, with_item_index
 from engine.rpc.responses import BatchResponse
+from engine.rpc.upgrade_gate.levels import LEVEL_8
 from engine.service.api.account_commands import post_commands
 from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica

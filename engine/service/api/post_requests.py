@@ -15,7 +15,6 @@ from engine.core.formats import versions
 from engine.core.formats.records import Words, find_adjustments
 from engine.core.settings import owns_all_slots
 from engine.core.variable_legs import find_variable_legs
-from engine.replication.interface import LEVEL_7
 from engine.rpc.batch import Batch, read_batch
 from engine.rpc.checks import find_item_faults, refuse_commands, spread_over_chains
 from engine.rpc.faults import CallFailed, Fault, stale_placement, with_item_index
@@ -30,6 +29,7 @@ from engine.rpc.responses import (
 )
 from engine.rpc.security.callers import denied_transfers
 from engine.rpc.texts import NO_TEXTS, Texts
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.service.api.buckets import defer_cross_group_retries, missing_buckets, redirect_items
 from engine.service.api.callers import (
     RequestMetadata,

@@ -11,8 +11,8 @@ from engine.core.cross_group.step_record import StepsDecodeError
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.core.runs.request import RunRequest, decode_runs, require_valid_runs
 from engine.core.validation import fault_text, faults_of
-from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.service.replica import Replica
 from engine.service.writing.prepare_gate import Mask
 from engine.service.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission

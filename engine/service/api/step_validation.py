@@ -16,8 +16,8 @@ from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, de
 from engine.core.formats import versions
 from engine.core.kernel.step_payload import are_single_transfer_steps
 from engine.core.validation import fault_text
-from engine.replication.interface import LEVEL_7, LEVEL_8
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.rpc.upgrade_gate.levels import LEVEL_7, LEVEL_8
 from engine.service.api.separate_labels import outdated_replicas
 from engine.service.replica import Replica
 from engine.service.writing.single_step import SingleStep

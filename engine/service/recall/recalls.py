@@ -14,8 +14,8 @@ from engine.core.split.bucket_scan import may_balance_or_force_bucket
 from engine.core.split.buckets import mask_debts
 from engine.core.split.marks import decode_marks
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
-from engine.replication.interface import LEVEL_7
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from engine.service.recall.needs import BucketUse, Mask, Need, Needs
 from engine.service.recall.pauses import read_local_states
 from engine.service.recall.peers import BucketPeers, Connections

@@ -12,8 +12,8 @@ from engine.core.format_pin import PIN_PREFIX
 from engine.core.outcomes import Outcome
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped
-from engine.replication.interface import FORMAT_LEVEL, LEVEL_7
 from engine.rpc.security.access import ROLE_REQUIREMENTS
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_7
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReadDaysResponse
 from postingengine.v1.event_pb2 import KeepPlaceRequest

@@ -6,7 +6,7 @@ from typing import Any
 import grpc
 
 from engine import failpoints
-from engine.replication.interface import FORMAT_LEVEL
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.simulation.groups.clients import Clients
 from tests.simulation.groups.misfortunes import Misfortunes

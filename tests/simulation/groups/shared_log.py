@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from engine.replication.interface import (
-    FORMAT_LEVEL,
     ApplyRecord,
     LoggedRecord,
     LogStatus,
@@ -22,6 +21,7 @@ from engine.replication.interface import (
     ReplicaStatus,
     Role,
 )
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from tests.simulation.groups.process import CURRENT, Process
 
 COMMIT_S_MAX = 0.004

@@ -17,12 +17,14 @@ from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest
 from engine.core.runs.results import RunResults
-from engine.replication.interface import LEVEL_7, ReplicaStatus, Role
+from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
-from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, means_runs_unsupported, send_steps
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
+from engine.rpc.upgrade_gate.levels import LEVEL_7
+from engine.rpc.upgrade_gate.log_gate import UpgradeGate
+from engine.rpc.upgrade_gate.rejections import means_runs_unsupported
 from engine.service.api.runs import handle_runs
 from engine.service.replica import Replica
-from engine.service.upgrade_gate import UpgradeGate
 from engine.service.writing.prepare_gate import PrepareGate
 from engine.service.writing.run_queue import RunSubmission
 from engine.service.writing.submission import Caller
