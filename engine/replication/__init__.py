@@ -1,5 +1,5 @@
 """The replicated log of one group. This is the only package that imports PySyncObj.
 
-`interface` defines the API that the service uses. `raft` implements it for several replicas, and `single_replica_log`
-for one. Both store their records in the write-ahead log (`wal`).
+`interface` defines the API that the service uses. `raft` implements it for a group of any size, and stores its
+records in the write-ahead log (`wal`).
 """

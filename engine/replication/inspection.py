@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import is_dir, is_file, list_matching
-from engine.replication.raft.boot import LOG_FOLDER, require_log_covers_store
+from engine.replication.raft.boot import CONVERSION_FOLDER, LOG_FOLDER, require_log_covers_store
 from engine.replication.raft.identity import (
     FEATURE_TAGS,
     IDENTITY_FILE,
@@ -72,9 +72,8 @@ class ReadOnlyDisk(Disk):
 def inspect_log(folder: Path, applied_index: int) -> LogReport:
     """Verify every record in a replica's `log` folder without changing it. `applied_index` comes from the store.
 
-    This works for both single-replica and Raft logs. No other process may have the folder open. Raises `EngineStopped`
-    with DATA_DAMAGED for corrupt bytes, or with DATA_MISSING if segments are missing or the log does not cover
-    `applied_index`.
+    No other process may have the folder open. Raises `EngineStopped` with DATA_DAMAGED for corrupt bytes, or with
+    DATA_MISSING if segments are missing or the log does not cover `applied_index`.
     """
     records = records_folder(folder)
     segments = list_matching(records, SEGMENT_FILES)
@@ -105,11 +104,8 @@ def is_unused(folder: Path) -> bool:
 
 
 def records_folder(folder: Path) -> Path:
-    """Return the folder that holds a replica's log segment files.
-
-    A single-replica log keeps them directly in its `log` folder.
-    """
-    return folder / LOG_FOLDER if is_dir(folder / LOG_FOLDER) else folder
+    """Return the folder that holds a replica's log segment files, even if `convert_to_raft_log` has not finished."""
+    return next(filter(is_dir, (folder / LOG_FOLDER, folder.with_name(CONVERSION_FOLDER))), folder)
 
 
 def _inspect_segments(records: Path, newest: Path) -> LogReport:
@@ -167,18 +163,16 @@ def create_restored_logs(
     }
     for name, folder in folders.items():
         disk.make_folder(folder)
-        records = folder if len(members) == 1 else folder / LOG_FOLDER
-        log = SegmentedLog.open(records, LogIdentity(cluster, group, name), disk=disk)
+        log = SegmentedLog.open(folder / LOG_FOLDER, LogIdentity(cluster, group, name), disk=disk)
         try:
             log.reset(log_index, term)
             log.save_vote(term, NO_VOTE)
         finally:
             log.close()
-        if len(members) > 1:  # a single-replica log needs no identity file
-            peers = {
-                peer: KnownPeer(identity.incarnation, identity.made_at_ns, len(FEATURE_TAGS))
-                for peer, identity in identities.items()
-                if peer != name
-            }
-            own_identity = msgspec.structs.replace(identities[name], voter=True, peers=peers)
-            DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encode_identity(own_identity))
+        peers = {
+            peer: KnownPeer(identity.incarnation, identity.made_at_ns, len(FEATURE_TAGS))
+            for peer, identity in identities.items()
+            if peer != name
+        }
+        own_identity = msgspec.structs.replace(identities[name], voter=True, peers=peers)
+        DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, encode_identity(own_identity))

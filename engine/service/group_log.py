@@ -1,6 +1,4 @@
-"""Builds a replica's log: a local log for a single-replica group, a Raft log for a larger group, or an archive log for
-a standby.
-"""
+"""Builds a replica's log: a Raft log, or an archive log for a standby."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -10,14 +8,12 @@ from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ComparedClock, ReplicatedLog
 from engine.replication.new_group_log import NewGroupLog, NewGroupSnapshotStore
-from engine.replication.raft.boot import ReplicaPlacement, convert_to_raft_log, has_peers, real_environment
+from engine.replication.raft.boot import ReplicaPlacement, convert_to_raft_log, real_environment
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore
-from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.transport.transport import AsyncioTransport, PeerSecurity
 from engine.replication.wal.disk import Disk
-from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.rpc.security.certificates import certificate_uris, node_name, spiffe_uri
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.snapshots import StoreSnapshots
@@ -45,36 +41,14 @@ def make_log(
     if group_config(place.config, place.group).splits is not None:
         new_group_snapshots = NewGroupSnapshotStore(snapshots, place.group)
         return NewGroupLog(
-            _build_own_log(place, members, folder, new_group_snapshots, failed, disk, clock), place.group
+            _build_raft_log(place, members, folder, new_group_snapshots, failed, disk, clock), place.group
         )
-    return _build_own_log(place, members, folder, snapshots, failed, disk, clock)
-
-
-def _build_own_log(
-    place: ReplicaIdentity,
-    members: GroupAddresses,
-    folder: DataFolder,
-    snapshots: SnapshotStore,
-    failed: FatalErrorHandler,
-    disk: Disk,
-    clock: ComparedClock,
-) -> ReplicatedLog:
-    if len(members.peers) == 1 and not has_peers(folder.path / LOG_FOLDER):
-        return _build_single_log(place, folder, failed, disk)
     return _build_raft_log(place, members, folder, snapshots, failed, disk, clock)
 
 
 def _choose_segment_bytes(place: ReplicaIdentity) -> int:
     """Return the configured size of a log segment, raised if necessary to hold the largest record and all headers."""
     return max(place.config.limits.segment_bytes, LOG_RECORD_BYTES_MAX + (16 << 10))
-
-
-def _build_single_log(
-    place: ReplicaIdentity, folder: DataFolder, failed: FatalErrorHandler, disk: Disk
-) -> SingleReplicaLog:
-    identity = LogIdentity(place.config.cluster_id, place.group, place.replica.id)
-    limits = SingleLogLimits(segment_bytes=_choose_segment_bytes(place))
-    return SingleReplicaLog(folder.path / LOG_FOLDER, identity, stopped=failed, limits=limits, disk=disk)
 
 
 def _build_raft_log(

@@ -25,7 +25,6 @@ from engine.core.formats.records import Kind, as_records
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped
 from engine.failpoints import FAILPOINT_VARIABLE, Failpoint
-from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.service.background_tasks import cancel_and_wait
 from engine.storage.batch_loader import BatchLoader
@@ -39,6 +38,7 @@ from tests.support.processes.caller import Books, Caller
 from tests.support.processes.calls import HEAL_S_MAX
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.recorded_writes import build_recorder
+from tests.support.replication.single_replica import build_log
 from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 from tests.support.storage.crash_images import Name
 
@@ -195,12 +195,8 @@ async def start_and_check(
     cold_storage = cold_config and ColdStorage(cold_config)
     with open_folder(image, FolderIdentity(cluster_id, 0, replica)) as folder:
         machine, _ = open_state_machine(folder, 0, StoreLimits(cold_storage=cold_storage))
-        log = SingleReplicaLog(
-            folder.path / "log",
-            LogIdentity(cluster_id, 0, replica),
-            stopped=failures.append,
-            limits=SingleLogLimits(segment_bytes=SEGMENT_BYTES),
-        )
+        owner = LogIdentity(cluster_id, 0, replica)
+        log = build_log(folder.path / "log", owner, failures.append, segment_bytes=SEGMENT_BYTES)
         await log.start(partial(apply_with, machine), machine.applied_index)
         confirmed = asyncio.get_running_loop().create_future()
         log.barrier(confirmed.set_result)

@@ -231,18 +231,14 @@ def _has_record(log: SegmentedLog, log_index: int, term: int) -> bool:
     return log.base_index <= log_index <= log.last_index and log.term_at(log_index) == term
 
 
-# Converting a single-replica log into a Raft log when the group gains replicas.
+# Releases up to 0.2.0 kept a single replica's segments directly in the log's folder, without an identity file. A
+# rollback needs no reverse conversion, because those releases run Raft on any folder that has the Raft layout.
 
 CONVERSION_FOLDER: Final = "log-alone"
 """Temporary folder for the segment files while a single-replica log is converted to a Raft log.
 
 After a crash, the next start resumes the conversion from this folder.
 """
-
-
-def has_peers(folder: Path) -> bool:
-    """Return whether the folder holds a Raft log, or a single-replica log that is being converted to one."""
-    return exists(folder / IDENTITY_FILE) or exists(folder.with_name(CONVERSION_FOLDER))
 
 
 def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -> None:
@@ -252,7 +248,7 @@ def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -
     """
     staging_folder = folder.with_name(CONVERSION_FOLDER)
     if not exists(staging_folder):
-        if has_peers(folder) or not list_matching(folder, "segment-*"):
+        if exists(folder / IDENTITY_FILE) or not list_matching(folder, "segment-*"):
             return
         disk.rename(folder, staging_folder)
         disk.sync_folder(folder.parent)

@@ -11,6 +11,8 @@ immediately and schedules a turn. Each turn does the following:
 
 A single small record on an idle log skips the turns (`single_record`).
 
+A replica without peers elects itself during `start`, opens no port, and ticks only for the write-ahead log's upkeep.
+
 A record is delivered to `apply` only after it is committed and also durable locally, so the store is never ahead of its
 own log. A fatal error is passed to `stop_process` as an `EngineStopped`, after which the log does nothing more.
 """
@@ -46,7 +48,7 @@ from engine.replication.raft.core import NO_OP, RaftCore
 from engine.replication.raft.follower_acks import StalenessTracker, StateHashes
 from engine.replication.raft.inbox import MessageDispatcher
 from engine.replication.raft.message_filter import PySyncObjMessage
-from engine.replication.raft.pysyncobj_log import PySyncObjLog
+from engine.replication.raft.pysyncobj_log import MAINTENANCE_INTERVAL_S, PySyncObjLog
 from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import TICK_S, TIMER_RESOLUTION_S, RaftSettings
 from engine.replication.raft.single_record import SingleRecordPath
@@ -319,14 +321,14 @@ class TurnScheduler:
         self._turned_at_s = self._next_tick_s = now()
         self._timer: asyncio.TimerHandle | None = None
 
-    def begin(self) -> None:
-        """Start running Raft processing passes on the current asyncio event loop whenever they are requested."""
-        self._loop = asyncio.get_running_loop()
+    def begin(self, tick_s: float) -> None:
+        """Start running the requested turns on the current event loop. `tick_s` is the interval between ticks."""
+        self._loop, self._tick_s = asyncio.get_running_loop(), tick_s
         self.running = True
 
     def tick(self) -> None:
         """Mark Raft's timers as due for a check, request a pass of the Raft event loop, and schedule the next tick."""
-        self._schedule_tick(TICK_S)
+        self._schedule_tick(self._tick_s)
         self._tick_is_due = True
         self.request_turn()
 
@@ -565,9 +567,29 @@ class RaftLog:
         self._core.restart_at(applied_index)
         self._backlog.begin(applied_index)
         self._wal.on_durable(self._became_durable, self._scheduler.halt)
-        self._scheduler.begin()
-        await self._transport.start(self._transport_listener, opened_log.membership)
+        if self._core.nodes:
+            self._scheduler.begin(TICK_S)
+            await self._transport.start(self._transport_listener, opened_log.membership)
+        else:
+            self._scheduler.begin(MAINTENANCE_INTERVAL_S)
+            self._lead_without_peers()
         self._scheduler.tick()
+
+    def _lead_without_peers(self) -> None:
+        """Win the election and deliver the recovered records, so that the first request finds a current leader."""
+        try:
+            self._core.campaign_at_next_tick()
+            self._tick()
+            self._wal.segmented_log.sync_now()
+            self._sender.update_quorum_index()
+            self._core.commit(self._sender.quorum_index)
+            while self._has_deliverable_records and not self._delivery.paused:
+                self._delivery.advance()
+        except EngineStopped:
+            self._scheduler.end()
+            self._wal.close()
+            raise
+        self._run_callbacks()
 
     async def stop(self) -> None:
         """Transfer leadership, report pending proposals as unknown, and close the transport and the log. Idempotent."""
@@ -629,6 +651,8 @@ class RaftLog:
             raise ValueError(f"a log record must have 2 to {LOG_RECORD_BYTES_MAX} bytes; got {len(record)}")
         self._require_leading()
         self._pending.require_capacity(len(record))
+        if self._sender.is_only_voter and self._wal.segmented_log.disk_full:  # No replica could take over the reads.
+            raise NotProposed("the disk is nearly full; free space, then retry", full=True)
         log_index, term = self._wal.last_index + 1, self._core.term
         if at_once and self._single.propose(record, log_index):
             if self._sender.is_only_voter:
@@ -655,11 +679,16 @@ class RaftLog:
 
         Records are retained for each follower that is missing at most `retained_bytes_max`. Records that follow a
         snapshot are retained until its recipient has caught up. Records that this replica has applied and that no
-        follower needs leave the cache at once, so that new records reuse their memory.
+        follower needs leave the cache at once, so that new records reuse their memory. A replica without peers
+        retains nothing, but discards only whole segments, because each discard costs a sync.
         """
         self._synced_index = max(self._synced_index, log_index)
         limit, match_indexes = min(self._synced_index, self._core.applied_index), self._list_match_indexes()
         self._wal.segmented_log.uncache_through(min(self._core.applied_index, *match_indexes))
+        if not self._core.nodes:
+            if self._scheduler.running and self._wal.segmented_log.frees_segments(limit):
+                self._wal.discard_through(limit, 0)
+            return
         for match_index in match_indexes:
             if self._wal.tail_fits(match_index, self._settings.retained_bytes_max):
                 limit = min(limit, match_index)
@@ -717,6 +746,8 @@ class RaftLog:
         """Return an upper bound on the age of this replica's state, or None if it is unknown or the log is not open."""
         if not self._built:
             return None
+        if not (self._core.nodes or self._has_deliverable_records):
+            return 0.0
         if self._core.is_leader:
             self._inbox.update_leader_staleness()
         return self._freshness.age_s()
@@ -805,11 +836,12 @@ class RaftLog:
             self._read_index.step()
         if self._read_index.rounds or self._pending.has_barriers:
             self._serve_barriers()
-        self._sender.send_records()
-        self._snapshots_out.send_pieces(self._core.term)
-        if is_tick or self._leadership_transfer.active:
-            self._leadership_transfer.step()
-        self._transport.flush()  # send first, so that the followers write in parallel with this replica
+        if self._core.nodes:
+            self._sender.send_records()
+            self._snapshots_out.send_pieces(self._core.term)
+            if is_tick or self._leadership_transfer.active:
+                self._leadership_transfer.step()
+            self._transport.flush()  # send first, so that the followers write in parallel with this replica
         self._wal.start_sync()
 
     def _serve_barriers(self) -> None:
@@ -953,6 +985,6 @@ class RaftLog:
 
     def _list_match_indexes(self) -> list[int]:
         """Return the index up to which each follower has the log, or this replica's progress if it has no followers."""
-        if not self._core.is_leader:
+        if not (self._core.is_leader and self._core.nodes):
             return [self._core.applied_index]
-        return [follower.match_index for follower in self._sender.followers.values()] or [self._synced_index]
+        return [follower.match_index for follower in self._sender.followers.values()]

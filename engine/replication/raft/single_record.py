@@ -44,9 +44,11 @@ class SingleRecordPath:
         if not (self._sender.is_idle() and self._log.can_append_now(len(record)) and short_path.is_taken()):
             return False
         checksum = crc32c(record)
-        self._sender.send_single(record, checksum)
+        if self._core.nodes:
+            self._sender.send_single(record, checksum)
         self._log.append_now(self._core.term, record, checksum)
-        self._sender.defer_single(log_index, len(record))
+        if self._core.nodes:
+            self._sender.defer_single(log_index, len(record))
         self._proposed_index = log_index
         return True
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from engine import short_path
 from engine.replication.interface import ReplicaStatus, Role
-from engine.replication.single_replica_log import SingleReplicaLog
+from engine.replication.raft.log import RaftLog
 from engine.rpc.streams import _Stream
 from engine.service.writing.batcher import Batcher
 from engine.storage.state_machine import StateMachine
@@ -75,7 +75,7 @@ async def test_card_payments_get_the_same_results_with_and_without_the_single_tr
 async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    status, peers = SingleReplicaLog.status, (ReplicaStatus("old", Role.FOLLOWER, 0, 0.0),)
+    status, peers = RaftLog.status, (ReplicaStatus("old", Role.FOLLOWER, 0, 0.0),)
     config = two_groups(tmp_path)
     with short_path.using(short_path.ALWAYS):
         async with running(config) as cluster, AsyncClient(config.routers[0].grpc, timeout_s=WAIT_S_MAX) as client:
@@ -83,7 +83,8 @@ async def test_a_single_post_with_metadata_is_refused_while_a_replica_is_outdate
             await client.create_accounts([Account(bank, 1), Account(card, 1)])
             for _ in range(20):  # The client opens its stream for single posts in the background.
                 assert (await client.post(bank, card, 1, ledger=1, metadata={"order": "17"})).posted
-            monkeypatch.setattr(SingleReplicaLog, "status", lambda log: status(log)._replace(peers=peers))
+            monkeypatch.setattr(RaftLog, "status", lambda log: status(log)._replace(peers=peers))
+            monkeypatch.setattr(RaftLog, "read_peer_levels", lambda log: log.status().peer_levels)
             with pytest.raises(Fault, match="replica old of group 0 is not known to support metadata") as refused:
                 await client.post(bank, card, 1, ledger=1, metadata={"order": "18"})
             assert not refused.value.outcome_unknown

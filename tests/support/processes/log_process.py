@@ -1,4 +1,4 @@
-"""A process for kill tests that runs the single-replica log under load, with a small LMDB store.
+"""A process for kill tests that runs a single replica's log under load, with a small LMDB store.
 
 Usage: `python -m tests.support.processes.log_process FOLDER SEED [FAULT]`
 
@@ -20,9 +20,9 @@ import uvloop
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped
-from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.wal.disk import Disk
 from engine.replication.wal.segment_format import LogOwner
+from tests.support.replication.single_replica import build_log
 
 OWNER: Final = LogOwner("ab" * 16, 3, "node-a")
 SEGMENT_BYTES: Final = 64 << 10
@@ -94,8 +94,7 @@ class Load:
         self.source = random.Random(seed)
         self.store = Store(folder / "store")
         self.ending = asyncio.Event()
-        limits = SingleLogLimits(segment_bytes=SEGMENT_BYTES, cache_bytes=SEGMENT_BYTES)
-        self.log = SingleReplicaLog(folder / "log", OWNER, stopped=end_process, limits=limits, disk=disk)
+        self.log = build_log(folder / "log", OWNER, end_process, segment_bytes=SEGMENT_BYTES, disk=disk)
 
     async def run(self) -> None:
         applied = self.store.applied_index

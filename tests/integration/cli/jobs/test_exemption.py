@@ -13,7 +13,7 @@ from apps.common.values import id_text
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.replication.interface import LogStatus, ReplicaStatus
 from engine.replication.interface import Role as ReplicaRole
-from engine.replication.single_replica_log import SingleReplicaLog
+from engine.replication.raft.log import RaftLog
 from engine.rpc.security.access import AccessControl
 from postingengine import Account, AccountFlag, AsyncClient, Fault, Flag, Kind, Limits, Outcome, Transfer
 from tests.support.apps.fee_job import charge
@@ -63,13 +63,14 @@ async def bank(tmp_path: Path) -> AsyncIterator[Bank]:
 @contextmanager
 def older_replica() -> Iterator[None]:
     """Give every group a follower of the release before LIMIT_EXEMPT."""
-    status = SingleReplicaLog.status
+    status = RaftLog.status
 
-    def with_follower(log: SingleReplicaLog) -> LogStatus:
+    def with_follower(log: RaftLog) -> LogStatus:
         return status(log)._replace(peers=(ReplicaStatus("c", ReplicaRole.FOLLOWER, 0, 0.0),))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(SingleReplicaLog, "status", with_follower)
+        patch.setattr(RaftLog, "status", with_follower)
+        patch.setattr(RaftLog, "read_peer_levels", lambda log: log.status().peer_levels)
         yield
 
 

@@ -11,7 +11,7 @@ import pytest
 from cli.main import main
 from engine.exit_codes import ExitCode
 from engine.host.paths import exists, is_dir, is_file, list_matching
-from engine.replication.raft.boot import has_peers
+from engine.replication.inspection import records_folder
 from engine.service.data_marker import has_data
 from engine.storage.archive.manifest import is_archive
 from engine.storage.folder import read_identity
@@ -51,7 +51,7 @@ def test_files_folders_and_missing_paths_are_distinguished(tmp_path: Path) -> No
 
 def test_unreadable_folder_is_neither_lost_nor_new(unreadable: Path) -> None:
     assert has_data(unreadable)
-    for read in (read_identity, is_archive, has_peers):
+    for read in (read_identity, is_archive, records_folder):
         with pytest.raises(PermissionError):
             read(unreadable)
 

@@ -15,7 +15,7 @@ RECORDS = 20
 
 @pytest.fixture(params=["", "records"])
 def log(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    """A log of a group of one, or of several: there the segments are a folder below."""
+    """A log in the layout of an earlier release's single replica, or in the Raft layout."""
     made = SegmentedLog.open(tmp_path / request.param, OWNER, segment_bytes=4096)
     made.save_vote(2, "node-a")
     for number in range(RECORDS):

@@ -10,7 +10,7 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.replication.interface import ReplicaStatus, Role
-from engine.replication.single_replica_log import SingleReplicaLog
+from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.service.reading import accounts as account_reads
@@ -296,14 +296,15 @@ async def test_account_update_sets_an_enforced_overdraft_limit(node: Node) -> No
 async def test_names_and_limits_are_not_logged_while_a_replica_runs_an_older_release(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    card, status = identity(7), SingleReplicaLog.status
+    card, status = identity(7), RaftLog.status
     earlier = ReplicaStatus("c", Role.FOLLOWER, 0, 0.0, is_older_release=True)
 
     async def name() -> str:
         return (await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[card]))).accounts[0].state.account.name
 
     with monkeypatch.context() as mixed:
-        mixed.setattr(SingleReplicaLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, earlier)))
+        mixed.setattr(RaftLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, earlier)))
+        mixed.setattr(RaftLog, "read_peer_levels", lambda log: log.status().peer_levels)
         assert [one.outcome for one in await node.make_accounts(card, name="card")] == [Outcome.ACCOUNT_CREATED]
         assert await name() == ""
         for change in ({"name": "other"}, {"debit_limits": {"day_max": {"low": 5}}}):

@@ -13,7 +13,7 @@ import pytest
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.core.outcomes import Outcome
-from engine.replication.single_replica_log import SingleReplicaLog
+from engine.replication.raft.log import RaftLog
 from engine.service.subscriptions import publisher
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -123,7 +123,7 @@ async def test_replica_catches_up_before_resolving_a_recent_start_time(
 ) -> None:
     ages_s = [1.0] * 5
     monkeypatch.setattr(publisher, "CATCH_UP_S_MAX", 3600.0)
-    monkeypatch.setattr(SingleReplicaLog, "staleness_s", lambda _: ages_s.pop() if ages_s else 0.0)
+    monkeypatch.setattr(RaftLog, "staleness_s", lambda _: ages_s.pop() if ages_s else 0.0)
     assert (await Told(node, from_time=time.time_ns()).one()).next[0].position == 4
     assert not ages_s
 
@@ -131,7 +131,7 @@ async def test_replica_catches_up_before_resolving_a_recent_start_time(
 async def test_replica_without_leader_contact_refuses_new_subscriptions(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(SingleReplicaLog, "staleness_s", lambda _: publisher.STALE_S_MAX + 1)
+    monkeypatch.setattr(RaftLog, "staleness_s", lambda _: publisher.STALE_S_MAX + 1)
     told = Told(node, begin=[GroupPosition(group=0, position=1)])
     with pytest.raises(grpc.aio.AioRpcError, match="has lost contact with its group's leader"):
         await told.one()

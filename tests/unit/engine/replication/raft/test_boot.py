@@ -5,12 +5,11 @@ from typing import Any
 
 import pytest
 
+from engine.replication.inspection import inspect_log
 from engine.replication.interface import NotProposed
 from engine.replication.raft.boot import (
-    LOG_FOLDER,
     ReplicaPlacement,
     convert_to_raft_log,
-    has_peers,
     open_log,
     real_environment,
 )
@@ -54,13 +53,12 @@ async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_v
     append_records(log, RECORDS, term=4)
     held = records_of(log)
     log.close()
-    assert not has_peers(folder)
     for changes in deaths:
         with pytest.raises(Dies):
             convert_to_raft_log(PLACEMENT, folder, DyingDisk(changes))
+        assert inspect_log(folder, RECORDS).last_index == RECORDS
     for _ in range(2):
         convert_to_raft_log(PLACEMENT, folder, Disk())
-    assert has_peers(folder)
     machine = real_environment()._replace(segment_bytes=SEGMENT_BYTES)
     booted = open_log(PLACEMENT, folder, 0, settings=RaftSettings(), machine=machine, stop=pytest.fail)
     try:
@@ -70,6 +68,23 @@ async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_v
         assert [bytes(booted.wal.entry_at(at).record) for at in range(1, RECORDS + 1)] == held
     finally:
         booted.wal.close()
+
+
+def test_conversion_syncs_each_rename_before_the_next_so_that_a_power_failure_equals_a_crash(tmp_path: Path) -> None:
+    unsynced_folders = set[Path]()
+
+    class OrderCheckingDisk(Disk):
+        def rename(self, old: Path, new: Path) -> None:
+            assert not unsynced_folders
+            unsynced_folders.update((old.parent, new.parent))
+            super().rename(old, new)
+
+        def sync_folder(self, folder: Path) -> None:
+            unsynced_folders.discard(folder)
+
+    SegmentedLog.open(tmp_path / "log", OWNER, segment_bytes=SEGMENT_BYTES).close()
+    convert_to_raft_log(PLACEMENT, tmp_path / "log", OrderCheckingDisk())
+    assert any(tmp_path.glob("log/records/segment-*")) and not unsynced_folders
 
 
 def test_unopened_raft_log_reports_no_state_and_rejects_read_barriers(tmp_path: Path) -> None:
@@ -83,5 +98,4 @@ def test_unopened_raft_log_reports_no_state_and_rejects_read_barriers(tmp_path: 
 
 def test_conversion_to_a_raft_log_does_nothing_in_an_empty_data_folder(tmp_path: Path) -> None:
     convert_to_raft_log(PLACEMENT, tmp_path / "log", Disk())
-    assert not (tmp_path / "log" / LOG_FOLDER).exists()
-    assert not has_peers(tmp_path / "log")
+    assert not any(tmp_path.iterdir())
