@@ -548,10 +548,11 @@ class ClusterConfig(_Section, frozen=True):
     Turn it on only after every process has been upgraded. It cannot be turned off again, because the groups log it.
     """
     begun: bool = False
-    """Whether the cluster has been bootstrapped. If you run `posting-engine node` yourself, set it to true after all
-    groups have served for the first time. A single-replica group then refuses to start from scratch with an empty data
-    folder, which usually means that its disk is not mounted. `posting-engine up` does not need the key, because it
-    records the bootstrapped groups in `groups-begun.json` next to cluster.yml."""
+    """Whether the cluster has been bootstrapped, so that a group's only replica must not start on an empty folder.
+
+    Such a replica records this itself, in a `.begun` file next to cluster.yml. Set the key only if the replica cannot
+    write there, and only after all groups have served. The key does not cover groups that `groups add` created.
+    """
     standby: str | None = None
     """The archive folder of a primary cluster.
 

@@ -1,11 +1,13 @@
-"""Keeps a marker file next to the data folder, so that a replica refuses to start if its data has disappeared.
+"""Keeps marker files outside the data folder, so that a replica refuses to start if its data has disappeared.
 
-An unmounted disk must not become an empty ledger, because that would post acknowledged transfers again. Other replicas
-would notice, but a group may have only one, or all may have lost their data. If the marker is lost with the data, as
-with a container volume, `begun` in cluster.yml gives a single-replica group the same protection.
+An unmounted disk must not become an empty ledger, because that would post acknowledged transfers again. Every replica
+keeps a marker next to its data folder, but that marker may be lost with the volume. Peers would still notice the loss.
+A group's only replica has no peers, so it keeps a second marker next to cluster.yml. If it cannot write there, only
+`begun` in cluster.yml can distinguish a new volume from a new cluster.
 """
 
 import contextlib
+import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +22,8 @@ from engine.storage.folder import IDENTITY_FILE, STORE_FOLDER, FolderIdentity
 if TYPE_CHECKING:
     from engine.service.replica_identity import ReplicaIdentity
 
+LOG: Final = logging.getLogger(__name__)
+
 MARKER_SUFFIX: Final = ".begun"
 _DATA_ENTRIES: Final = (IDENTITY_FILE, STORE_FOLDER, "log")
 
@@ -32,39 +36,44 @@ def marker_path(folder: Path) -> Path:
     return folder.with_name(folder.name + MARKER_SUFFIX)
 
 
-def write_data_marker(place: "ReplicaIdentity") -> None:
-    """Write the marker file that records that this replica once had data in its folder.
-
-    A failure to write it is ignored.
-    """
-    folder, identity = Path(place.replica.folder), folder_identity(place)
-    if _read_marker(folder) != identity:
-        with contextlib.suppress(OSError, EngineStopped):
-            write_durably(marker_path(folder), msgspec.json.encode(identity))
+def write_data_markers(place: "ReplicaIdentity") -> None:
+    """Durably record that this replica has data. A failure does not stop the replica, but may log a warning."""
+    for path in _list_marker_paths(place):
+        if not _is_own_marker(path, place):
+            with contextlib.suppress(OSError, EngineStopped):
+                write_durably(path, msgspec.json.encode(folder_identity(place)))
+    if _is_only_replica(place) and place.config_path is not None and not place.config.begun:
+        with contextlib.suppress(OSError):  # The devices differ if cluster.yml is mounted as a single file.
+            if _list_marker_paths(place)[-1].stat().st_dev == place.config_path.stat().st_dev:
+                return
+        LOG.warning(
+            "this group's only replica cannot keep a marker with %s, so it could start on a new volume as an empty "
+            "ledger and post old ids again: let the replica write to that file's folder, or add `begun: true` to the "
+            "file after all groups have served",
+            place.config_path,
+        )
 
 
 def require_data_present(place: "ReplicaIdentity") -> None:
     """Raise `EngineStopped(DATA_MISSING)` if the replica once had data and its folder is now empty."""
     folder, identity = Path(place.replica.folder), folder_identity(place)
-    group = group_config(place.config, place.group)
-    is_bootstrapped = place.config.begun and len(group.replicas) == 1 and group.splits is None
-    if (
-        place.config.standby is not None
-        or has_data(folder)
-        or not (is_bootstrapped or _read_marker(folder) == identity)
-    ):
+    if place.config.standby is not None or has_data(folder):
+        return
+    markers = [str(path) for path in _list_marker_paths(place) if _is_own_marker(path, place)]
+    if place.config.begun and _is_only_replica(place) and group_config(place.config, place.group).splits is None:
+        markers.append("the key `begun` from cluster.yml")
+    if not markers:
         return
     problem = f"the data of replica {identity.replica} of group {identity.group} is missing from {folder}"
     remedy = f"mount its disk again, or, if that is lost, {format_recovery_advice(place)}"
-    if len(group.replicas) == 1:  # in a larger group, the peers would reject a replica that starts empty
-        override = "remove the key `begun` from cluster.yml" if is_bootstrapped else f"remove {marker_path(folder)}"
-        remedy += f"; to begin with no data, {override}"
+    if _is_only_replica(place):  # in a larger group, the peers would reject a replica that starts empty
+        remedy += f"; to begin with no data, remove {' and '.join(markers)}"
     raise EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
 
 def format_recovery_advice(place: "ReplicaIdentity") -> str:
     """Return the recovery instructions for a replica whose data is lost."""
-    if len(group_config(place.config, place.group).replicas) == 1:
+    if _is_only_replica(place):
         return "restore a backup"
     options = f"--config {place.config_path or 'cluster.yml'} --group {place.group} --replica {place.replica.id}"
     return f"run `posting-engine replace {options}`, and start it"
@@ -75,11 +84,26 @@ def folder_identity(place: "ReplicaIdentity") -> FolderIdentity:
     return FolderIdentity(place.config.cluster_id, place.group, place.replica.id)
 
 
-def _read_marker(folder: Path) -> FolderIdentity | None:
+def _is_only_replica(place: "ReplicaIdentity") -> bool:
+    return len(group_config(place.config, place.group).replicas) == 1
+
+
+def _list_marker_paths(place: "ReplicaIdentity") -> list[Path]:
+    """Return the marker next to the data folder, followed for a single replica by the marker next to cluster.yml."""
+    paths = [marker_path(Path(place.replica.folder))]
+    if place.config_path is not None and _is_only_replica(place):
+        paths.append(Path(f"{place.config_path}.group-{place.group}{MARKER_SUFFIX}"))
+    return paths
+
+
+def _is_own_marker(path: Path, place: "ReplicaIdentity") -> bool:
+    """Return whether this replica wrote a marker at `path`. A group's only replica may have had another name then."""
     try:
-        return msgspec.json.decode(marker_path(folder).read_bytes(), type=FolderIdentity)
+        writer = msgspec.json.decode(path.read_bytes(), type=FolderIdentity)
     except (OSError, msgspec.DecodeError):
-        return None
+        return False
+    replica = writer.replica if _is_only_replica(place) else place.replica.id
+    return writer == FolderIdentity(place.config.cluster_id, place.group, replica)
 
 
 def has_data(folder: Path) -> bool:

@@ -16,7 +16,7 @@ from engine.replication.inspection import records_folder
 from engine.replication.wal.scrub import scrub_segments as log_again
 from engine.rpc.faults import CallFailed
 from engine.service.background_tasks import cancel_and_wait, start_background_task
-from engine.service.data_marker import format_recovery_advice, write_data_marker
+from engine.service.data_marker import format_recovery_advice, write_data_markers
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.folder import IDENTITY_FILE
@@ -30,9 +30,10 @@ class DataFolderMonitor:
     """Stops the replica if its data folder is removed, unmounted or replaced. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
-        """Watch the open data folder of `replica`."""
+        """Watch the open data folder of `replica`, which must not have started yet."""
         self._replica, self._folder = replica, folder
         self._task: asyncio.Task[None] | None = None
+        replica.before_first_record = self._write_markers
 
     def start(self) -> None:
         """Start checking the data folder periodically."""
@@ -43,17 +44,21 @@ class DataFolderMonitor:
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
-        identity, has_marker = self._folder / IDENTITY_FILE, False
+        identity = self._folder / IDENTITY_FILE
         # Held open, so that no other file gets its inode.
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), identity.open("rb") as identity_file:
             while await asyncio.to_thread(is_same_file, identity, identity_file.fileno()):
-                if not has_marker and self._has_own_data():
-                    await asyncio.to_thread(write_data_marker, self._replica.identity)
-                    has_marker = True
+                if self._replica.before_first_record is not None and self._has_own_data():
+                    self._write_markers()
                 await asyncio.sleep(FOLDER_CHECK_INTERVAL_S)
         problem = f"the data folder {self._folder} was removed, unmounted or exchanged while this replica ran"
         remedy = f"bring it back and start again, or, if it is lost, {format_recovery_advice(self._replica.identity)}"
         self._replica.fail(EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}"))
+
+    def _write_markers(self) -> None:
+        """Write the data markers once. This blocks the event loop, so that no write is acknowledged without them."""
+        self._replica.before_first_record = None
+        write_data_markers(self._replica.identity)
 
     def _has_own_data(self) -> bool:
         """Return whether the folder holds data that exists nowhere else.

@@ -97,6 +97,8 @@ class Replica(ReplicaCore):
         self.activity = Activity()
         self.maintenance = Maintenance(self, self.recalls.check_debts, self.activity)
         self._catch_up_task: asyncio.Task[None] | None = None
+        self.before_first_record: Callable[[], None] | None = None
+        """A callback that runs before a record of the group's own log is applied. It must reset this attribute."""
         self.role_since_s = 0.0
         """The event loop time at which this replica last gained or lost leadership."""
         self.reread_bytes = 0
@@ -112,6 +114,8 @@ class Replica(ReplicaCore):
         self.maintenance.start()
 
     def _deliver(self, log_index: int, term: int, record: bytes | memoryview) -> None:
+        if self.before_first_record is not None:
+            self.before_first_record()
         self.applier.put(log_index, term, record)
         self.activity.record()
 

@@ -115,11 +115,14 @@ async def running_node(
     group: int = 0,
     credentials: grpc.ChannelCredentials | None = None,
     caller_figures: DirectPostRecorder | None = None,
+    config_path: Path | None = None,
     **options: Any,
 ) -> AsyncIterator[Node]:
     """Run a group's node until the block exits, then shut it down cleanly."""
     figures = caller_figures or NullPostRecorder()
-    place = ReplicaIdentity(config, group, config.groups[group].replicas[0], direct_post_metrics=figures)
+    place = ReplicaIdentity(
+        config, group, config.groups[group].replicas[0], direct_post_metrics=figures, config_path=config_path
+    )
     lifetime = ProcessLifetime()
     serving = asyncio.create_task(serve_node(place, lifetime, **options))
     async with channel_to(place.replica.grpc, credentials) as channel:

@@ -19,7 +19,6 @@ from engine.config import ClusterConfig
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import installed_version
-from engine.service.data_marker import marker_path
 from engine.service.disk_monitor import is_same_file
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
 from tests.support.clusters.running_node import (
@@ -246,9 +245,6 @@ async def test_node_refuses_to_bootstrap_again_after_losing_its_data(tmp_path: P
     config, data = cluster(tmp_path), tmp_path / "data"
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)
-        async with asyncio.timeout(START_S_MAX):
-            while not marker_path(data).exists():
-                await asyncio.sleep(0.02)
     shutil.rmtree(data)
     if is_mounted:
         (data / "lost+found").mkdir(parents=True)
