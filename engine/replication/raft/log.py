@@ -358,6 +358,10 @@ class TurnScheduler:
             self._due = True
             self._loop.call_soon(self._turn)
 
+    def call_soon(self, callback: Callable[[int], None], log_index: int) -> None:
+        """Call `callback(log_index)` in the next iteration of the event loop."""
+        self._loop.call_soon(callback, log_index)
+
     def call_later(self, seconds: float, callback: Callable[[int], None], log_index: int) -> asyncio.TimerHandle:
         """Call `callback(log_index)` after `seconds`."""
         return self._loop.call_later(seconds, callback, log_index)
@@ -670,6 +674,10 @@ class RaftLog:
         the service.
         """
         self._require_leading()
+        core = self._core
+        if not core.nodes and core.applied_index == core.commit_index:  # No other replica can have become the leader.
+            self._scheduler.call_soon(callback, core.commit_index)
+            return
         self._pending.require_capacity(0)
         self._pending.add_barrier(callback, self._wal.last_index)
         self._scheduler.request_turn()
@@ -842,6 +850,8 @@ class RaftLog:
             if is_tick or self._leadership_transfer.active:
                 self._leadership_transfer.step()
             self._transport.flush()  # send first, so that the followers write in parallel with this replica
+        else:  # Large records are cheaper if they reuse the memory of their predecessors.
+            self._wal.segmented_log.uncache_through(self._core.applied_index)
         self._wal.start_sync()
 
     def _serve_barriers(self) -> None:
