@@ -1,6 +1,7 @@
 """Tests the coding rules that can be checked automatically for every source file."""
 
 import ast
+import gc
 import re
 import subprocess
 from collections.abc import Iterator
@@ -21,8 +22,9 @@ FUNCTION_STATEMENTS_MAX: Final = 53
 DURATION_WORDS: Final = {"TIMEOUT", "DEADLINE", "PAUSE", "AGE", "INTERVAL", "OFF"}
 UNITS: Final = {"S", "MS", "US", "NS", "DAYS", "FRACTION", "FACTOR", "MULTIPLIER", "DIVISOR", "DOUBLINGS"}
 TEXT_SUFFIXES: Final = {".py", ".pyi", ".md", ".toml", ".yml", ".yaml", ".txt", ".in", ".proto", ""}
+PUBLIC_SUFFIX: Final = re.compile(r"\.(com|org|net|io|dev|cloud|corp|lan)\b", re.I)
 # A name with dots that ends in a public suffix, or any address with a scheme. RFC 2606 reserves the `example` names.
-HOST_NAME: Final = re.compile(r"https?://|\b[a-z0-9-]+(\.[a-z0-9-]+)*\.(com|org|net|io|dev|cloud|corp|lan)\b", re.I)
+HOST_NAME: Final = re.compile(rf"https?://|\b[a-z0-9-]+(\.[a-z0-9-]+)*{PUBLIC_SUFFIX.pattern}", re.I)
 NO_HOSTS: Final = re.compile(
     r"(topology|statefulset)?\.?kubernetes\.io/(zone|hostname|pod-name)|\b(one|line|row|payment)\.net\b"
     r"|https?://([^\s/\"']*@)?([\w.-]+\.example\b|127\.0\.0\.1\b|[{*])"
@@ -41,7 +43,7 @@ def name_of(path: Path) -> str:
 
 
 def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    for node in ast.walk(tree):
+    for node in list_nodes(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
 
@@ -54,8 +56,25 @@ def count_statements(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
 
 @cache
 def trees() -> dict[str, ast.Module]:
-    """Every source file, read once."""
-    return {name_of(path): ast.parse(path.read_text()) for path in sources()}
+    """Parse every source file once, without garbage collections, which would take longer than the parsing."""
+    gc.disable()
+    try:
+        return {name_of(path): ast.parse(path.read_text()) for path in sources()}
+    finally:
+        gc.enable()
+
+
+@cache
+def list_nodes(tree: ast.Module) -> list[ast.AST]:
+    return list(ast.walk(tree))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def free_syntax_trees():
+    """Free the trees afterwards, because their millions of nodes would slow every later garbage collection."""
+    yield
+    trees.cache_clear()
+    list_nodes.cache_clear()
 
 
 def test_every_module_has_a_docstring() -> None:
@@ -74,7 +93,9 @@ def test_no_source_function_exceeds_the_statement_limit() -> None:
 
 def test_production_code_has_no_assert_statements() -> None:
     # `assert` vanishes under `python -O`; `engine.exit_codes.require` does not.
-    found = [place(name, node) for name, tree in trees().items() for node in ast.walk(tree) if type(node) is ast.Assert]
+    found = [
+        place(name, node) for name, tree in trees().items() for node in list_nodes(tree) if type(node) is ast.Assert
+    ]
     assert not found, "\n".join(found)
 
 
@@ -119,7 +140,7 @@ def test_source_never_calls_bytes_on_an_indexed_field() -> None:
     found = [
         place(name, node)
         for name, tree in trees().items()
-        for node in ast.walk(tree)
+        for node in list_nodes(tree)
         if isinstance(node, ast.Call) and takes_a_field_for_a_length(node)
     ]
     assert not found, f"say `.tobytes()`, of a number `bytes()` makes that many zeros: {found}"
@@ -145,7 +166,8 @@ def test_no_file_contains_a_host_name_or_machine_specific_path() -> None:
         f"{name_of(path)}:{number}: {line.strip()[:100]}"
         for path in tracked_texts()
         for number, line in enumerate(path.read_text().splitlines(), 1)
-        if path != Path(__file__) and (HOST_NAME.search(NO_HOSTS.sub("", line)) or MACHINE_PATH.search(line))
+        if "/" in line or PUBLIC_SUFFIX.search(line)
+        if (HOST_NAME.search(NO_HOSTS.sub("", line)) or MACHINE_PATH.search(line)) and path != Path(__file__)
     ]
     assert not found, "\n".join(found)
 
@@ -161,7 +183,7 @@ def find_import_cycle(trees_by_path: dict[str, ast.Module]) -> list[str]:
     imports = {dotted_path.removesuffix(".__init__"): set[str]() for dotted_path in paths.values()}
     for path, tree in trees_by_path.items():
         imported = imports[paths[path].removesuffix(".__init__")]
-        for node in ast.walk(tree):
+        for node in list_nodes(tree):
             if isinstance(node, ast.Import):
                 imported.update(alias.name for alias in node.names)
             elif isinstance(node, ast.ImportFrom):
