@@ -4918,7 +4918,7 @@ type CloseDayRequest struct {
 	// As in AddLedgerRequest.
 	ChangedBy string `protobuf:"bytes,2,opt,name=changed_by,json=changedBy,proto3" json:"changed_by,omitempty"`
 	// Whether to close all open business days up to `date`, which must have ended but need not be a business day. One
-	// call closes at most 50 days, so repeat it until the response's next day is after `date`.
+	// call closes at most 2,000 days, so repeat it until the response's next day is after `date`.
 	Through bool `protobuf:"varint,3,opt,name=through,proto3" json:"through,omitempty"`
 }
 
