@@ -1,8 +1,8 @@
 """Joins concurrent calls of plain posts into one array (`array_posts`).
 
-Lanes already combine the requests of all calls, but each array costs the router several items per group. A call
-therefore waits for the other calls that its caller usually has in progress, for at most the time that their transfers
-need for processing. A caller with one call at a time never waits.
+Lanes already combine the requests of all calls, but each array costs the router several items per group. While an
+array is in progress, a call therefore waits for the other calls that its caller usually has in progress, for at most
+the time that their transfers need for processing. A caller with one call at a time never waits.
 """
 
 import asyncio
@@ -17,14 +17,12 @@ from router.posting.array_posts import ArrayCall, ArrayPoster
 
 WAIT_S_PER_ROW: Final = 0.00002
 WAIT_S_MAX: Final = 0.25
-RETURN_WAIT_S_MAX: Final = 0.02
-"""The longest wait while no array is in progress, for the callers that have just got their results."""
 LIVE_ARRAY_ROWS_MAX: Final = 4000
 """An array of small calls starts at this size, because its fixed costs no longer matter."""
 BULK_ARRAYS: Final = 3
 """Bulk calls divide among this many arrays: one for the router and one for each phase to work on."""
-SATURATED_DURATION_S_MIN: Final = 0.008
-"""Small calls divide among two arrays, unless arrays take this long. A second one would then only compete for CPU."""
+LIVE_ARRAYS: Final = 2
+"""Small calls divide among this many arrays: one for each phase to work on."""
 TIME_LEFT_S_MIN: Final = 1.0
 LOST_SHARE_MAX: Final = 0.1
 """An array ends by its earliest deadline, which costs no call more than this share of its time."""
@@ -68,9 +66,9 @@ class _CallStream:
         self._forming, self._size = list[ArrayCall](), 0
         self._running: dict[asyncio.Task[None], list[ArrayCall]] = {}
         self._timer: asyncio.Handle | None = None
-        self._recent = deque[tuple[int, int, float]](maxlen=RECENT_ARRAYS)
-        """The calls and transfers in progress when each recent array ended, and its duration."""
-        self._calls_target, self._wait_s, self._return_until_s = 1, 0.0, 0.0
+        self._recent = deque[tuple[int, int]](maxlen=RECENT_ARRAYS)
+        """The calls and transfers in progress when each recent array ended."""
+        self._calls_target, self._wait_s = 1, 0.0
 
     def add(self, call: ArrayCall, size: int, left_s: float) -> None:
         if self._forming:
@@ -82,7 +80,7 @@ class _CallStream:
         if len(self._forming) >= self._calls_target or self._size + size > self._size_max:
             self._set_timer(0.0, self._start)
         elif len(self._forming) == 1:
-            self._set_timer(self._wait_s if self._running else self._return_until_s - self._loop.time(), self._start)
+            self._set_timer(self._wait_s if self._running else 0.0, self._start)
 
     def _set_timer(self, delay_s: float, callback: Callable[[], object]) -> None:
         if self._timer is not None:
@@ -92,14 +90,11 @@ class _CallStream:
     def _start(self) -> None:
         calls, self._forming, self._size = self._forming, [], 0
         self._running[task := self._loop.create_task(_post(calls))] = calls
-        task.add_done_callback(partial(self._end, self._loop.time()))
+        task.add_done_callback(self._end)
 
-    def _end(self, started_s: float, task: "asyncio.Task[None]") -> None:
-        now_s, active_calls = (
-            self._loop.time(),
-            [call for calls in (*self._running.values(), self._forming) for call in calls],
-        )
-        self._recent.append((len(active_calls), sum(len(call.rows) for call in active_calls), now_s - started_s))
+    def _end(self, task: "asyncio.Task[None]") -> None:
+        active_calls = [call for calls in (*self._running.values(), self._forming) for call in calls]
+        self._recent.append((len(active_calls), sum(len(call.rows) for call in active_calls)))
         error = None if task.cancelled() else task.exception()
         for call in self._running.pop(task):
             if task.cancelled() or call.ended.done():
@@ -108,14 +103,11 @@ class _CallStream:
                 call.ended.set_result(None)
             else:
                 call.ended.set_exception(error)
-        call_counts, row_counts, durations_s = zip(*self._recent, strict=True)
-        arrays = BULK_ARRAYS if self._is_bulk else 1 if min(durations_s) >= SATURATED_DURATION_S_MIN else 2
-        self._calls_target = round(max(call_counts) / arrays)
+        call_counts, row_counts = zip(*self._recent, strict=True)
+        self._calls_target = round(max(call_counts) / (BULK_ARRAYS if self._is_bulk else LIVE_ARRAYS))
         self._wait_s = min(WAIT_S_PER_ROW * max(row_counts), WAIT_S_MAX)
-        return_wait_s = min(self._wait_s, *durations_s, RETURN_WAIT_S_MAX) if arrays == 1 else 0.0
-        self._return_until_s = now_s + return_wait_s
         if not self._running and self._forming:
-            self._set_timer(return_wait_s, self._start)
+            self._set_timer(0.0, self._start)
         elif not self._running:
             self._set_timer(IDLE_S, self._on_idle)
 

@@ -215,9 +215,9 @@ def test_cancelled_call_is_not_sent_or_retried_and_does_not_affect_calls_coalesc
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("response_delay_s", "is_saturated"), [(0.03, True), (0.002, False)])
-def test_router_coalesces_all_callers_into_one_request_only_if_the_group_is_saturated(
-    response_delay_s: float, is_saturated: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("response_delay_s", [0.03, 0.002])
+def test_router_divides_concurrent_callers_between_two_requests(
+    response_delay_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
         router, rng, callers = Router(), random.Random(1), 12
@@ -230,7 +230,7 @@ def test_router_coalesces_all_callers_into_one_request_only_if_the_group_is_satu
 
         await asyncio.gather(*map(call_repeatedly, range(callers)))
         calls_per_request = [len(names) // SIZE for _, names in router.merged]
-        assert (np.median(calls_per_request[len(calls_per_request) // 3 :]) == callers) == is_saturated
+        assert callers / 3 <= np.median(calls_per_request[len(calls_per_request) // 3 :]) <= callers / 2
 
     monkeypatch.setattr(array_queue, "WAIT_S_PER_ROW", 0.001)
     run(work())
