@@ -7,7 +7,7 @@ version, and each of them packs after it has stored that record (`engine.storage
 from typing import Final
 
 from engine.core.formats.log_record import RecordKind
-from engine.replication.interface import LEVEL_9
+from engine.rpc.upgrade_gate.levels import LEVEL_9
 from engine.service.replica_core import ReplicaCore
 from engine.storage.journal.packs import PACKING_RECORD_VERSION
 

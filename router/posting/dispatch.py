@@ -28,6 +28,7 @@ from engine.rpc.driver.runs import Numbers
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.texts import NO_TEXTS, Texts, has_metadata
+from engine.rpc.upgrade_gate.levels import LEVEL_7
 from router.posting.array_posts import ArrayCall
 from router.posting.array_steps import mask_array_steps, post_arrays
 from router.posting.background_work import (
@@ -128,7 +129,7 @@ class BatchDispatcher:
 
     def _do_groups_accept_metadata(self) -> bool:
         lanes = self._network.lanes
-        return all(group in lanes and lanes[group].sender.accepts_metadata for group in _find_groups(self.sides))
+        return all(group in lanes and lanes[group].sender.gate.allows(LEVEL_7) for group in _find_groups(self.sides))
 
     def note_earlier_placement(self, sides: Sides) -> None:
         """Record that an earlier attempt sent these transfers to the groups in `sides`, under an outdated placement.

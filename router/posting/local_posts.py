@@ -22,10 +22,11 @@ from engine.rpc.group_client import (
     GroupClient,
     epoch_metadata,
 )
-from engine.rpc.message_parts import MessageParts, encode_varint, join_parts, prepend_field
+from engine.rpc.message_parts import MessageParts, join_parts
 from engine.rpc.steps import StepRequestOptions
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS, Metadata
 from engine.rpc.texts import packed_texts, select_referenced_texts
+from engine.rpc.wire.post_requests import encode_packed_request
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from router.posting.network import LocalPostResponse
 
@@ -38,9 +39,6 @@ LONG_WAIT_S_MIN: Final = 1.0
 
 The failed attempt must have taken at least this long, and at least this much time must remain until the deadline.
 """
-_PACKED_FIELD: Final = PostTransfersRequest.PACKED_FIELD_NUMBER
-_ATTEMPT_TAG: Final = b"\x18"
-_SHARED_FIELD: Final = b"\x20\x01"
 _FOREIGN_STATUS: Final = faults.outcome_unknown(f"a group gave no outcome for this transfer; {MONEY_MAY_HAVE_MOVED}")
 """The fault that stands in for an item's status if the engine did not produce that status."""
 
@@ -71,11 +69,11 @@ async def post_local(
     never be modified afterwards.
     """
     client, metadata = client_of(group), _routing_metadata(sent_as, split_epoch, is_tentative)
-    other_fields = _ATTEMPT_TAG + encode_varint(max(batch.attempt, 1)) + (_SHARED_FIELD if batch.is_shared else b"")
+    texts_field = b""
     if batch.texts:
         texts = packed_texts(select_referenced_texts(transfers, batch.texts))
-        other_fields += PostTransfersRequest(texts=texts).SerializeToString()
-    request = prepend_field(_PACKED_FIELD, transfers, other_fields)
+        texts_field = PostTransfersRequest(texts=texts).SerializeToString()
+    request = encode_packed_request(transfers, max(batch.attempt, 1), texts_field, is_shared=batch.is_shared)
     if len(transfers) > 1 and not batch.is_shared:
         metadata = (*metadata, RESENDS_WAITING)
     with client.expect_prompt_response() if batch.is_shared else nullcontext():

@@ -8,13 +8,13 @@ from engine.core.bounds import LEGACY_CHAIN_LEGS_MAX
 from engine.core.cross_group.plan import PlanFault, PlannedTransaction
 from engine.core.cross_group.states import Step, StepCommand, TransactionState
 from engine.core.cross_group.step_replies import StepReply
-from engine.core.request_faults import Fault as RequestFault
 from engine.rpc.driver.items import AccountFlagsItem, LookupItem, StepItem
 from engine.rpc.driver.lanes import Lanes
 from engine.rpc.driver.origin import Origin
 from engine.rpc.driver.sender import PART_SIZE_MAX
 from engine.rpc.driver.transaction import TransactionDriver
 from engine.rpc.faults import CallFailed, Fault, Reason, refused
+from engine.rpc.upgrade_gate.rejections import means_plan_unsupported
 from router.posting.network import BatchContext
 
 LONG_CHAINS_UNSUPPORTED: Final = refused(
@@ -24,13 +24,6 @@ LONG_CHAINS_UNSUPPORTED: Final = refused(
     "with this release, run `posting-engine upgrade --finalize` if the upgrade is reversible, and retry with the "
     "same ids",
 )
-_OUTDATED_GROUP_REASONS: Final = frozenset(
-    (
-        *(Reason.PLAN_DIFFERS, Reason.STEPS_UNREADABLE, RequestFault.FLAG_UNKNOWN.name),
-        *(RequestFault.BALANCING_IN_CHAIN.name, RequestFault.BALANCING_OF_WRONG_KIND.name),
-    )
-)
-"""The reasons with which a group rejects a resolved plan or a variable leg until all of its replicas are upgraded."""
 
 
 def send_step(
@@ -69,7 +62,7 @@ async def query_groups(driver: TransactionDriver) -> bool:
     queries = {group: send_step(driver.lanes, driver.origin, StepCommand(Step.ASK, group, own)) for group in own.groups}
     for group, query in queries.items():
         reply, log_index = await query
-        if isinstance(reply, Fault) and reply.reason in _OUTDATED_GROUP_REASONS:
+        if isinstance(reply, Fault) and means_plan_unsupported(reply):
             is_accepted = False
         else:
             driver.record_reply(group, _require_reply(reply), log_index)

@@ -24,6 +24,7 @@ from engine.rpc.driver.items import select_texts
 from engine.rpc.driver.transaction import OriginalElsewhere, PlanWithdrawn, RouteDoubted, TransactionDriver
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, invalid, outcome_unknown
 from engine.rpc.texts import has_metadata
+from engine.rpc.upgrade_gate.levels import LEVEL_8
 from router.posting.batch_results import BatchResults
 from router.posting.bucket_chains import drive_on_buckets
 from router.posting.claims import find_id_conflicts
@@ -242,7 +243,7 @@ class PlanningSession:
         if may_have_run_on_buckets(self._context, transaction, misses_original=self._planner.missing_leg is not None):
             return True
         lanes, is_retry = self._context.network.lanes, self._context.expects_replays
-        is_known = not is_retry and all(lanes[group].sender.accepts_all_steps for group in transaction.groups)
+        is_known = not is_retry and all(lanes[group].sender.gate.allows(LEVEL_8) for group in transaction.groups)
         is_long = transaction.leg_count > LEGACY_CHAIN_LEGS_MAX
         return transaction.is_cross_group and (is_long or (not is_known and _has_variable_leg(transaction.rows)))
 

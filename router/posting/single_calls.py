@@ -28,16 +28,16 @@ from engine.core.formats.records import RECORD_BYTES, Kind, as_words
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.validation import SingleTransferValidator
 from engine.failpoints import Failpoint, reach
-from engine.rpc.batch import SINGLE_RECORD_PREFIX
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.driver.lanes import Lanes
 from engine.rpc.driver.transaction import Ending, TransactionDriver
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, after_unknown
 from engine.rpc.grpc.server import Context
-from engine.rpc.responses import serialize_log_index, serialize_single_result
 from engine.rpc.security.callers import denied_transfers, may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.steps import StepRequestOptions
+from engine.rpc.wire.post_requests import FIRST_ATTEMPTS, SINGLE_RECORD_PREFIX
+from engine.rpc.wire.post_responses import serialize_log_index, serialize_single_result
 from router.directory import ClusterDirectory
 from router.posting.claims import IdClaim
 from router.posting.local_posts import mark_faults_in_doubt
@@ -53,8 +53,6 @@ HANDOVER_S: Final = 0.05
 
 _ROW_START: Final = len(SINGLE_RECORD_PREFIX)
 _ROW_END: Final = _ROW_START + RECORD_BYTES
-_FIRST_ATTEMPTS: Final = (b"\x18\x01", b"\x18\x01\x20\x01")
-"""The rest of a request that has no texts and is not a retry, without and with the field `shared`."""
 _DEBIT, _CREDIT, _ACCOUNTS, _KIND_AND_FLAGS = slice(16, 32), slice(32, 48), slice(16, 48), slice(122, 124)
 _ACCEPTED_KINDS: Final = (bytes((Kind.POST, 0)), bytes((Kind.RESERVE, 0)))
 _RESULT: Final = struct.Struct("<QQHHI")
@@ -96,7 +94,7 @@ class SingleCallHandler:
         placement = directory.placement
         if not (
             placement.single_group is None
-            and data[_ROW_END:] in _FIRST_ATTEMPTS
+            and data[_ROW_END:] in FIRST_ATTEMPTS
             and data.startswith(SINGLE_RECORD_PREFIX)
             and row[_KIND_AND_FLAGS] in _ACCEPTED_KINDS
             and directory.loaded.is_set()
@@ -160,7 +158,7 @@ class SingleCall:
         elif not self._claim_id():
             self._release_id()
             return False
-        if self._data[_ROW_END:] == _FIRST_ATTEMPTS[1]:
+        if self._data[_ROW_END:] == FIRST_ATTEMPTS[1]:
             self.deadline_s = self._handler.loop.time() + HANDOVER_S
             self._handler.handovers.add(self)
         caller = (*caller_metadata(self._context), *posting.directory.routing_metadata)

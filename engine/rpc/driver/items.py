@@ -21,10 +21,10 @@ from engine.core.runs.results import RunResults, decode_results, split_results
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.rpc.driver.origin import Origin
 from engine.rpc.faults import CallFailed, Fault, Logged, fault_from_status
-from engine.rpc.message_parts import split_leading_field
 from engine.rpc.responses import Results
 from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
+from engine.rpc.wire.post_responses import split_packed_results
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 
 STEP_LOAD: Final = 8
@@ -261,7 +261,7 @@ class TransfersItem(AwaitedItem[TransfersReply | None]):
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[TransfersReply]:
         """Return each item's results."""
-        packed, other_fields = split_leading_field(PostTransfersResponse.PACKED_RESULTS_FIELD_NUMBER, answers)
+        packed, other_fields = split_packed_results(answers)
         response = PostTransfersResponse.FromString(bytes(other_fields))
         results = np.frombuffer(packed or response.packed_results, RESULT_DTYPE)
         moved = np.frombuffer(response.packed_moved, np.uint64).reshape(-1, 2) if response.packed_moved else None

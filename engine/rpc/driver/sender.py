@@ -13,7 +13,7 @@ A group rejects a whole part if one item is invalid. The sender then halves the 
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -46,11 +46,15 @@ from engine.rpc.group_client import (
     SEARCHES_ORIGINALS,
     GroupClient,
 )
-from engine.rpc.message_parts import JOINED_FIELD_BYTES_MAX, MessageParts, count_bytes, encode_field_header
-from engine.rpc.steps import ANY_PLACEMENT, means_runs_unsupported
+from engine.rpc.message_parts import MessageParts, count_bytes
+from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import STEP
 from engine.rpc.texts import GroupTexts, Texts
+from engine.rpc.upgrade_gate.levels import LEVEL_7
+from engine.rpc.upgrade_gate.peer_gate import PeerGate, RequestForm
+from engine.rpc.upgrade_gate.rejections import means_runs_unsupported
+from engine.rpc.wire.steps import encode_envelope, join_if_small, prepend_row_buffers
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -66,12 +70,7 @@ OVERRUN_S_MAX: Final = 4.0
 """How long new work may be sent again after its deadline, for the sake of other items. Its id stays claimed longer."""
 UNWATCHED_S_MAX: Final = 0.05
 """How long a request is awaited without a task. Only a task notices a paused or replaced leader."""
-UPGRADE_CHECK_S: Final = 5.0
-"""How long a group is sent no combined requests, or no runs, after it has rejected them."""
-ALL_STEPS_FORMAT_LEVEL: Final = 8
-"""The format level from which a group accepts every kind of step and text."""
 _LEADER_CHANGE_REASONS: Final = RETRY_ELSEWHERE_REASONS | {Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED}
-_ROWS_FIELD: Final = StepRequest.ROWS_FIELD_NUMBER
 _get_identity, _get_row_count = attrgetter("origin.identity"), attrgetter("row_count")
 
 Part: TypeAlias = Sequence[Item]
@@ -111,34 +110,18 @@ class GroupSender:
         self._texts = GroupTexts(cluster_id, lambda _: client)
         self._unwatched = DeadlineWatch[_Request](self._loop, self._wait_in_task)
         self._tasks = set[asyncio.Task[None]]()
-        self._no_combining_until_s = self._no_runs_until_s = 0.0
         self._metadata_check, self._plain_requests = asyncio.Lock(), asyncio.Semaphore(PLAIN_REQUESTS_MAX)
-        self.accepts_all_steps = False
-        """Whether the leader has reported that all replicas and backups of the group are upgraded."""
-
-    @property
-    def accepts_combined(self) -> bool:
-        """Whether the leader is believed to accept combined requests."""
-        return self._loop.time() >= self._no_combining_until_s
-
-    @property
-    def accepts_runs(self) -> bool:
-        """Whether the group is believed to accept runs and settlements."""
-        return self._loop.time() >= self._no_runs_until_s
-
-    @property
-    def accepts_metadata(self) -> bool:
-        """Whether the group is known to accept the metadata of transfers."""
-        return self.accepts_all_steps or bool(self._texts.groups_with_metadata)
+        self.gate = PeerGate()
 
     async def require_metadata(self, texts: Texts, deadline_s: float) -> None:
         """Store texts with metadata, unless the group is known to accept them. Raises `CallFailed` if it does not."""
-        if self.accepts_metadata:
+        if self.gate.allows(LEVEL_7):
             return
         try:
             async with asyncio.timeout_at(deadline_s), self._metadata_check:
-                if not self.accepts_metadata:
+                if not self.gate.allows(LEVEL_7):
                     await self._texts.store(self._group, texts, deadline_s - DEADLINE_MARGIN_S)
+                    self.gate.note_used(LEVEL_7)
         except TimeoutError:
             raise CallFailed(build_timeout_fault(self._group, is_sent=False)) from None
 
@@ -147,7 +130,8 @@ class GroupSender:
         if is_idle and len(items) == 1 and type(first := items[0]) is StepItem and not first.texts:
             self.send_step(first, on_end)
             return
-        combined_parts, separate_parts, accepts_combined = list[Part](), list[Part](), self.accepts_combined
+        combined_parts, separate_parts = list[Part](), list[Part]()
+        accepts_combined = self.gate.may_try(RequestForm.COMBINED)
         for part in _divide_into_parts(items):
             (combined_parts if accepts_combined and part[0].origin.can_combine else separate_parts).append(part)
         if combined_parts:
@@ -164,7 +148,7 @@ class GroupSender:
     def send_step(self, item: StepItem, on_end: Callable[[], None]) -> None:
         """Send one step without texts as a plain request, and then call `on_end` like `send`."""
         rows, payload = encode_commands((item.command,), (item.time_ns,))
-        head, middle = _encode_envelope(
+        head, middle = encode_envelope(
             self._cluster_id, self._group, item.placement_epoch, item.attempt, len(rows), len(payload)
         )
         self._start(
@@ -233,7 +217,7 @@ class GroupSender:
             elif request.parts is None:
                 self._reject(request.items, response, is_combined=False)
             elif response.reason == Reason.STEPS_UNREADABLE:
-                self._no_combining_until_s, self.accepts_all_steps = self._loop.time() + UPGRADE_CHECK_S, False
+                self.gate.note_rejected(RequestForm.COMBINED)
                 _mark_in_doubt(request.items)  # An upgraded leader may have logged an earlier attempt.
                 self.spawn(self._send_separately(request.parts))
             else:
@@ -256,7 +240,7 @@ class GroupSender:
         if request.parts is None:
             self._deliver_part(request.items, response)
             return
-        self.accepts_all_steps = response.format_level >= ALL_STEPS_FORMAT_LEVEL
+        self.gate.note_reported(response.format_level)
         for part, part_response in zip(request.parts, response.parts, strict=True):
             if part_response.fault:
                 fault = fault_from_status(Status.FromString(part_response.fault)) or INTERNAL_ERROR
@@ -281,7 +265,7 @@ class GroupSender:
         """Handle the fault of one part."""
         _mark_in_doubt(() if fault.logged is Logged.NO else part)
         if type(part[0]) is RunsItem and means_runs_unsupported(fault):
-            self._no_runs_until_s = self._loop.time() + UPGRADE_CHECK_S
+            self.gate.note_rejected(RequestForm.RUNS)
             self._fail(part, fault)
         elif is_combined and fault.reason in _LEADER_CHANGE_REASONS:  # The client retries a plain request.
             self.spawn(self._send_separately([part]))
@@ -323,10 +307,10 @@ class GroupSender:
         first = part[0]
         rows, fields = first.encode(part)
         size, payload = sum(map(len, rows)), fields["payload"]
-        head, middle = _encode_envelope(
+        head, middle = encode_envelope(
             self._cluster_id, self._group, first.placement_epoch, first.attempt, size, len(payload)
         )
-        return _join_if_small((head, *rows, middle + payload), size)
+        return join_if_small((head, *rows, middle + payload), size)
 
     def _encode_combined(self, parts: Sequence[Part]) -> MessageParts:
         message, all_rows = StepRequest(cluster_id=self._cluster_id, group=self._group), Buffers()
@@ -349,8 +333,7 @@ class GroupSender:
                 searches_originals=SEARCHES_ORIGINALS in first.origin.marks,
                 **fields,
             )
-        size = sum(map(len, all_rows))
-        return _join_if_small((encode_field_header(_ROWS_FIELD, size), *all_rows, message.SerializeToString()), size)
+        return prepend_row_buffers(all_rows, message)
 
 
 def build_timeout_fault(group: int, *, is_sent: bool) -> Fault:
@@ -408,20 +391,6 @@ def _choose_deadline_s(items: Part) -> float:
     deadlines_s = [item.deadline_s for item in items if not item.final_rows] or [items[-1].deadline_s]
     limits_s = [item.deadline_s + OVERRUN_S_MAX for item in items if item.placement_epoch]
     return min([max(deadlines_s) - DEADLINE_MARGIN_S, *limits_s])
-
-
-@lru_cache(1024)
-def _encode_envelope(
-    cluster_id: str, group: int, epoch: int, attempt: int, row_bytes: int, payload_bytes: int
-) -> tuple[bytes, bytes]:
-    """Return the bytes of a plain request that precede its rows, and those between its rows and its payload."""
-    fields = StepRequest(cluster_id=cluster_id, group=group, placement_epoch=epoch, attempt=attempt)
-    steps_header = encode_field_header(StepRequest.STEPS_FIELD_NUMBER, payload_bytes)
-    return encode_field_header(_ROWS_FIELD, row_bytes), fields.SerializeToString() + steps_header
-
-
-def _join_if_small(pieces: tuple[bytes | memoryview, ...], row_bytes: int) -> MessageParts:
-    return b"".join(pieces) if row_bytes <= JOINED_FIELD_BYTES_MAX else pieces
 
 
 def _join_texts(part: Part) -> Texts:

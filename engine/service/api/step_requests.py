@@ -42,14 +42,14 @@ from engine.peer.v1.peer_service_pb2 import (
     StepRequest,
     StepResponse,
 )
-from engine.replication.interface import FORMAT_LEVEL, LEVEL_7
 from engine.rpc.batch import Batch, clamp_attempt, require_count
 from engine.rpc.checks import refuse_commands
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_to_status, invalid, unreadable
 from engine.rpc.grpc.server import Context
-from engine.rpc.message_parts import split_leading_field
 from engine.rpc.tcp_transport.frames import FRAME_BYTES_MAX
 from engine.rpc.texts import NO_TEXTS, read_texts
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_7
+from engine.rpc.wire.steps import split_rows
 from engine.service.api.buckets import missing_buckets
 from engine.service.api.callers import (
     IDS_NOT_CLAIMED,
@@ -93,7 +93,7 @@ _LOOKUPS: Final[dict[int, Callable[[Replica, bytes, Caller, float], Coroutine[An
 
 def parse_step_request(data: bytes) -> tuple[StepRequest, bytes | memoryview]:
     """Return a request and its rows. If the rows lead the message, they are a view and the request omits them."""
-    leading_rows, other_fields = split_leading_field(StepRequest.ROWS_FIELD_NUMBER, data)
+    leading_rows, other_fields = split_rows(data)
     try:
         request = StepRequest.FromString(bytes(other_fields))
     except DecodeError as error:

@@ -16,9 +16,10 @@ from engine.core.formats.records import AccountFlag
 from engine.core.formats.texts import encode_reference_text, encode_texts
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.peer.v1 import peer_service_pb2 as peer
-from engine.replication.interface import FORMAT_LEVEL, NotProposed
+from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Reason, fault_from_status
 from engine.rpc.tcp_transport.frames import STEP
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.service.api.lookups import UNKNOWN_FLAGS
 from engine.service.replica import Replica
 from engine.storage.cross_group.original_lookup import FOUND, ORIGINAL
