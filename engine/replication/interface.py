@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, Protocol
 
 from engine.replication.wal import segmented_log
 from engine.replication.wal.segmented_log import LogEntry
+from engine.rpc.upgrade_gate.levels import infer_level
 
 
 class Role(Enum):
@@ -129,8 +130,12 @@ class LogStatus(NamedTuple):
 
     @property
     def peer_levels(self) -> dict[str, int]:
-        """The format level that each other replica has reported."""
-        return {peer.replica: peer.format_level for peer in self.peers if peer.replica != self.replica}
+        """The level with which each other replica counts for the upgrade gate."""
+        return {
+            peer.replica: infer_level(peer.format_level, is_missing_tags=peer.is_older_release)
+            for peer in self.peers
+            if peer.replica != self.replica
+        }
 
 
 class ClockReading(NamedTuple):

@@ -4,16 +4,16 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from engine.config import ClusterConfig
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped
-from engine.replication.interface import LEVEL_9, ReplicatedLog, Role
+from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
+from engine.rpc.upgrade_gate.levels import LEVEL_4, LEVEL_9
 from engine.service.activity import Activity
 from engine.service.hot_accounts.statistics import HotAccountStatistics
 from engine.service.maintenance import Maintenance
@@ -80,7 +80,9 @@ class Replica(ReplicaCore):
         self._in_doubt = InDoubtResolver(
             machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns, self.recalls, self.prepare_gate
         )
-        self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
+        self.batcher.needs_ordered_record = lambda steps_in_flight: (
+            self._in_doubt.needs_ordered_record(log.status, steps_in_flight) and self.gate.allows(LEVEL_4)
+        )
         self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts,

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, JournalDamaged
-from engine.replication.interface import LEVEL_7, ReplicatedLog, Role
+from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import (
     MONEY_MAY_HAVE_MOVED,
@@ -23,12 +23,13 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.texts import Texts
+from engine.rpc.upgrade_gate.levels import LEVEL_7
+from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.cold.fetching import FetchingApplier
 from engine.service.cold.thawing import ThawingBatcher
 from engine.service.consistent_reads import ConsistentReader
 from engine.service.health_monitors import ClockMonitor
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
-from engine.service.upgrade_gate import UpgradeGate
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.clock import GroupClock

@@ -28,6 +28,7 @@ from engine.replication.raft.snapshot import (
 )
 from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.transport import Transport
+from engine.rpc.upgrade_gate.levels import ADDRESSES_LEVEL, CLOCKS_LEVEL, LEVEL_4
 
 
 class RaftDependencies(NamedTuple):
@@ -65,7 +66,7 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
     backlog = ApplyProgress(
         dependencies.placement.replica,
         transport,
-        membership.supports_progress_reports,
+        lambda peer: membership.gates[peer].allows(LEVEL_4),
         now,
         disk=disk,
         leader_priority=settings.leader_priority,
@@ -106,7 +107,11 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
         now=now,
     )
     clocks = PeerClocks(
-        dependencies.machine.clock, transport, knows=membership.supports_clocks, leader=lambda: core.leader, now=now
+        dependencies.machine.clock,
+        transport,
+        knows=lambda peer: membership.gates[peer].allows(CLOCKS_LEVEL),
+        leader=lambda: core.leader,
+        now=now,
     )
     return RaftComponents(
         core=core,
@@ -135,7 +140,9 @@ def build_components(owner: CoreOwner, opened_log: OpenedLog, dependencies: Raft
             turn_soon=dependencies.schedule_turn,
             now=now,
         ),
-        addresses=AddressExchange(dependencies.machine.addresses, transport, membership.supports_addresses),
+        addresses=AddressExchange(
+            dependencies.machine.addresses, transport, lambda peer: membership.gates[peer].allows(ADDRESSES_LEVEL)
+        ),
         hashes=dependencies.hashes,
         disk=disk,
         backlog=backlog,

@@ -20,8 +20,8 @@ installation from a log that lost its tail.
 """
 
 import secrets
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection
-from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import Final, Protocol
@@ -42,6 +42,8 @@ from engine.replication.transport.messages import (
     HelloRefusal,
 )
 from engine.replication.wal.disk import BytesLike, Disk
+from engine.rpc.upgrade_gate.levels import LEVEL_4, infer_level
+from engine.rpc.upgrade_gate.peer_gate import PeerGate
 
 IDENTITY_FILE: Final = "identity"
 IDENTITY_VERSION: Final = 1
@@ -67,7 +69,7 @@ class KnownPeer(msgspec.Struct, array_like=True, frozen=True):
     Older releases neither read nor write this field.
     """
     format_level: int = 0
-    """The log format version (`interface.FORMAT_LEVEL`) that the peer last reported.
+    """The log format version (`FORMAT_LEVEL`) that the peer last reported.
 
     Older releases neither read nor write this field.
     """
@@ -167,8 +169,8 @@ class Membership:
         self._blank = blank
         self._stop = stop
         self._boot = _FEATURE_SUFFIXES[-1]
-        self._peer_features: dict[str, bytes] = {}
-        """Per peer, the `boot` field of its last handshake message, which lists the features that the peer supports."""
+        self.gates = defaultdict[str, PeerGate](PeerGate)
+        """Per peer, the gate for the optional messages, which follows the tags in the peer's last handshake."""
         self._blank_peers: set[str] = set()
         self.provisional_peers: dict[str, Hello] = {}
         """The handshakes of peers whose replacement data folder is accepted only provisionally.
@@ -189,30 +191,12 @@ class Membership:
         """Whether this replica's votes and acknowledgements count towards a quorum."""
         return self._identity.voter
 
-    def supports_clocks(self, peer: str) -> bool:
-        """Return whether the peer's last handshake advertised support for clock messages."""
-        return _has_feature(self._peer_features.get(peer, b""), CLOCKS_FEATURE_TAG)
-
-    def supports_voter_changes(self, peer: str) -> bool:
-        """Return whether the peer supports membership changes."""
-        return self._supports(peer, VOTERS_FEATURE_TAG)
-
-    def supports_addresses(self, peer: str) -> bool:
-        """Return whether the peer supports address announcements."""
-        return self._supports(peer, ADDRESSES_FEATURE_TAG)
-
-    def supports_progress_reports(self, peer: str) -> bool:
-        """Return whether the peer's release supports messages that report how many log records a replica has
-        applied.
-        """
-        return self._supports(peer, PROGRESS_FEATURE_TAG)
-
     def is_older_release(self, peer: str) -> bool:
         """Return whether the peer last connected with an older release, even if that was before this process
         started.
         """
-        if peer in self._peer_features:
-            return not self.supports_progress_reports(peer)
+        if peer in self.provisional_peers:  # Its handshake is not stored yet.
+            return not self.gates[peer].allows(LEVEL_4)
         stored_peer = self._identity.peers.get(peer)
         return stored_peer is not None and stored_peer.knows < len(FEATURE_TAGS)
 
@@ -220,6 +204,10 @@ class Membership:
         """Return the log format version that a peer last reported, or 0 if it never reported one."""
         stored_peer = self._identity.peers.get(peer)
         return 0 if stored_peer is None or self.is_older_release(peer) else stored_peer.format_level
+
+    def infer_level(self, peer: str) -> int:
+        """Return the level with which a peer counts for the upgrade gate of the log."""
+        return infer_level(self.format_level(peer), is_missing_tags=self.is_older_release(peer))
 
     def note_format_level(self, peer: str, level: int) -> None:
         """Durably store the log format version that a peer reported.
@@ -267,8 +255,8 @@ class Membership:
         ):
             self._store_peer(hello)
         self._note_blank(hello)
-        self._peer_features[hello.replica] = hello.boot
-        if not self.supports_progress_reports(hello.replica):
+        self.gates[hello.replica].note_reported(_count_features(hello.boot))
+        if not self.gates[hello.replica].allows(LEVEL_4):
             self.confirm_replacement(hello.replica)
         return None
 
@@ -301,9 +289,6 @@ class Membership:
             self._save(msgspec.structs.replace(self._identity, installing=installing))
 
     # Private methods.
-
-    def _supports(self, peer: str, feature_tag: bytes) -> bool:
-        return _has_feature(self._peer_features.get(peer, b""), feature_tag)
 
     def _find_mismatch(self, hello: Hello) -> str | None:
         identity = self._identity
@@ -353,12 +338,6 @@ class Membership:
     def _save(self, identity: ReplicaIdentity) -> None:
         self._storage.replace_file(IDENTITY_FILE, encode_identity(identity))
         self._identity = identity
-
-
-@lru_cache(256)
-def _has_feature(boot: bytes, feature_tag: bytes) -> bool:
-    """Return whether a handshake's `boot` field advertises a feature. It is cached, because every append asks."""
-    return FEATURE_TAGS.index(feature_tag) < _count_features(boot)
 
 
 def _count_features(boot: bytes) -> int:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from engine.replication.interface import FORMAT_LEVEL, HealthSeverity, ReplicaHealth
+from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.disk_speed import FASTER_DISK_RATIO_MIN, SLOW_SYNC_S_MIN, DiskSampler
 from engine.replication.raft.leader_priority import Probation
@@ -20,6 +20,7 @@ from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import TICK_S, RaftSettings
 from engine.replication.transport.messages import ReplicaProgress, TimeoutNow
 from engine.replication.transport.transport import Transport
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 
 # Apply progress. A replica that has the whole log but a large apply backlog could win an election and then be unable to
 # serve. Replicas therefore report their progress and health to each other, and both leadership transfers and elections

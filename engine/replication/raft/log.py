@@ -765,8 +765,8 @@ class RaftLog:
         self._role_listeners.append(listener)
 
     def read_peer_levels(self) -> dict[str, int]:
-        """Return the format level that each other replica has reported."""
-        return {peer: self._membership.format_level(peer) for peer in self._core.nodes} if self._built else {}
+        """Return the level of each other replica."""
+        return {peer: self._membership.infer_level(peer) for peer in self._core.nodes} if self._built else {}
 
     def status(self) -> LogStatus:
         """Return the log's status. All indexes are zero before `start`."""

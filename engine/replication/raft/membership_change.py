@@ -10,6 +10,7 @@ from engine.replication.raft.leadership_transfer import ApplyProgress, Leadershi
 from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.voters import VoterRegistry, VoterSet
+from engine.rpc.upgrade_gate.levels import VOTERS_LEVEL
 
 CHANGE_LOCK_S: Final = 5.0
 """After each request for a membership change, requests for a different set of voters are refused for this long."""
@@ -73,7 +74,7 @@ class VoterChanger:
             )
         connected_peers = set(self._connected())
         if outdated_peers := sorted(
-            replica for replica in connected_peers if not self._membership.supports_voter_changes(replica)
+            replica for replica in connected_peers if not self._membership.gates[replica].allows(VOTERS_LEVEL)
         ):
             raise MembershipChangeRefused(
                 f"{', '.join(outdated_peers)} runs a version that cannot change the group's voters: finish "

@@ -236,7 +236,7 @@ class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
     A leader sends this just before a `ClockResponse`, unless the leader and the receiver together form a majority.
     """
     format_level: Count = 0
-    """The log format version that the sender can apply (`interface.FORMAT_LEVEL`).
+    """The log format version that the sender can apply (`FORMAT_LEVEL`).
 
     Earlier releases neither send nor read it.
     """

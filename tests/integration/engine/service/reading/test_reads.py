@@ -15,6 +15,7 @@ from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from engine.rpc.large_responses import MESSAGES_PER_YIELD
 from engine.service.reading import accounts as account_reads
 from engine.service.reading import transfers as transfer_reads
+from engine.storage.views.indexer import ViewsIndexer
 from engine.storage.views.views import Views
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
@@ -86,7 +87,7 @@ async def test_stale_account_read_reports_its_staleness(node: Node) -> None:
 async def test_stale_list_reports_the_lag_of_the_read_models(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = posting.ListEntriesRequest(account=ALICE)
     assert not (await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)).read_at.HasField("stale_ms")
-    monkeypatch.setattr(Views, "_index_next_blocks", lambda _: False)  # the read models stay behind
+    monkeypatch.setattr(ViewsIndexer, "_index_next_blocks", lambda _: False)  # the read models stay behind
     monkeypatch.setattr(Views, "catch_up", lambda *_, **__: False)
     await node.post(transfer(1, ALICE, BOB))
     await asyncio.sleep(0.2)
@@ -309,7 +310,7 @@ async def test_names_and_limits_are_not_logged_while_a_replica_runs_an_older_rel
         assert await name() == ""
         for change in ({"name": "other"}, {"debit_limits": {"day_max": {"low": 5}}}):
             update = AccountUpdate(id=identity(8), account=card, ledger=1, expected_version=1, **change)
-            with pytest.raises(grpc.aio.AioRpcError, match="replica c of group 0 runs a release that does not support"):
+            with pytest.raises(grpc.aio.AioRpcError, match=r"replica c of group 0 .* support account names"):
                 await node.posting.UpdateAccounts(posting.UpdateAccountsRequest(updates=[update]))
     await node.make_accounts(card, name="card")
     assert await name() == "card"
