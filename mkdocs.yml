@@ -98,6 +98,7 @@ nav:
       - reference/chaos.md
       - reference/older-releases.md
   - Internals:
+      - internals/terms.md
       - internals/storage.md
       - internals/id-index.md
       - internals/cold-history.md

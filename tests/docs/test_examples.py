@@ -41,6 +41,7 @@ OTHER_PAGES: Final = [
     CLIENT_GUIDE,
     *(page for page in sorted(ROOT.glob("docs/concepts/*.md")) if read_examples(page)),
 ]
+CUSTOMER_CODE: Final = 200
 PLACEMENTS: Final = 8
 """How many other assignments of accounts to groups each Python recipe is tried with, per seed."""
 
@@ -62,6 +63,12 @@ def read_totals(cluster: ExampleCluster) -> dict[bytes, tuple[int, ...]]:
     """Return the posted and reserved debits and credits of every account."""
     with Client(cluster.address) as client:
         return {account.id: account.balance[:4] for account in client.find_accounts()}
+
+
+def list_customers_without_a_placement_key(cluster: ExampleCluster) -> list[str]:
+    with Client(cluster.address) as client:
+        customers = client.find_accounts(codes=[CUSTOMER_CODE])
+        return [account.name for account in customers if account.id == id_of_name(account.name)]
 
 
 def start_for(cluster: ExampleCluster, examples: list[Example]) -> None:
@@ -108,6 +115,7 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
 
         totals = read_totals(cluster)
         assert totals
+        assert list_customers_without_a_placement_key(cluster) == []
         # Balances printed along the way differ in a second run, because the later steps have already happened.
         run_examples([example for example in examples if example.language != "clock"], cluster, environment)
         assert read_totals(cluster) == totals
@@ -118,6 +126,8 @@ def test_migration_recipe_moves_the_books_out_of_postgresql_and_back(cluster: Ex
     examples = read_examples(MIGRATION_RECIPE)
     start = max(index for index, example in enumerate(examples, 1) if "import history" in example.code)
     (old_books,) = re.findall(r"```sql\n(.*?)```", MIGRATION_RECIPE.read_text(), re.DOTALL)
+    (mapping,) = re.findall(r"```toml\n(.*?)```", MIGRATION_RECIPE.read_text(), re.DOTALL)
+    (cluster.working_directory / "keys.toml").write_text(mapping)
     shutil.rmtree(cluster.working_directory / "data")
     with postgres_server() as postgres, postgres.connect() as connection:
         connection.execute(old_books)
