@@ -42,12 +42,12 @@ from engine.rpc.checks import refuse_commands
 from engine.rpc.faults import INTERNAL_ERROR, CallFailed, Fault, Logged, after_unknown, fault_from_status
 from engine.rpc.group_client import ROW_CALLERS_KEY, ROW_CALLERS_MAX
 from engine.rpc.message_codec import transfers_to_rows
-from engine.rpc.message_parts import encode_varint
 from engine.rpc.moved_amounts import has_open_amount
-from engine.rpc.responses import BatchResponse, packed_moved_field, transfer_results
+from engine.rpc.responses import BatchResponse, transfer_results
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.streams import SendPartialResponse
 from engine.rpc.texts import Texts, packed_texts, select_referenced_texts
+from engine.rpc.wire.post_responses import SINGLE_RESULT_PREFIX, packed_moved_field, serialize_typed_result
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import Uint128
 from router.posting.local_posts import mark_faults_in_doubt, next_attempt
@@ -73,8 +73,6 @@ TIME_LEFT_S_MIN: Final = 0.05
 REQUEST_BYTES_MAX: Final = 1024
 """A larger request cannot be a single transfer, so it is not parsed here."""
 _PEER_ADDRESS: Final = re.compile(r"(ipv[46]:\S{1,64}):[0-9]{1,5}")
-_RESULTS_TAG: Final = b"\x0a"
-_PACKED_RESULT_HEAD: Final = b"\x12" + encode_varint(RESULT_DTYPE.itemsize)
 
 PostRequest: TypeAlias = Callable[[bytes, float, ServerContext, SendPartialResponse | None], Awaitable[bytes]]
 """A function that posts a serialized request by a monotonic deadline for a call's caller. It raises `CallFailed`."""
@@ -296,12 +294,11 @@ def _answer(calls: list[_Call], rows: Words, response: bytes) -> None:
             continue
         if call.message.packed:
             other_fields = log_indexes if moved is None else log_indexes + packed_moved_field(moved[index].tobytes())
-            call.answer.set_result(_PACKED_RESULT_HEAD + packed[index * size : (index + 1) * size] + other_fields)
+            call.answer.set_result(SINGLE_RESULT_PREFIX + packed[index * size : (index + 1) * size] + other_fields)
         else:
             if moved is None and not has_open_amount(rows[index].tobytes()):
                 result.moved.CopyFrom(call.message.transfers[0].amount if took_effect(result.outcome) else Uint128())
-            serialized = result.SerializeToString()
-            call.answer.set_result(_RESULTS_TAG + encode_varint(len(serialized)) + serialized + log_indexes)
+            call.answer.set_result(serialize_typed_result(result.SerializeToString(), log_indexes))
     for item in message.faults:
         if not calls[item.index].answer.done():
             calls[item.index].answer.set_result((fault_from_status(item.status) or INTERNAL_ERROR)._replace(item=None))
