@@ -1,35 +1,43 @@
 """Measures the time, memory and disk that `posting-engine import history` needs for generated transfers."""
 
 import os
-import random
 import re
 import resource
 import sys
 import tempfile
 import time
-from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Final
 
 import click
+import numpy as np
 
 ACCOUNTS: Final = 10_000
-START: Final = datetime(2015, 1, 1)
-SPAN: Final = timedelta(days=3650)
+START: Final = np.datetime64("2015-01-01", "us")
+SPAN: Final = np.datetime64("2025-01-01", "us") - START
+CENTS_MAX: Final = 99_999
+CHUNK_ROWS: Final = 8192
 
 
 def write_files(folder: Path, rows: int, *, has_times: bool) -> None:
     """Write ten years of transfers with distinct descriptions, their accounts and their final balances."""
-    generator, balances, step = random.Random(1), [0] * ACCOUNTS, SPAN / rows
+    generator, balances = np.random.default_rng(1), np.zeros(ACCOUNTS, np.int64)
+    names = np.array([f"customer:{number}" for number in range(ACCOUNTS)], object)
+    amounts = np.array([f"{cents // 100}.{cents % 100:02}" for cents in range(CENTS_MAX + 1)], object)
+    endings = np.array([f" of customer {number}\n" for number in range(ACCOUNTS)], object)
     with (folder / "transfers.csv").open("w") as file:
         file.write("id,booked_at,debit,credit,amount,description\n")
-        for number in range(1, rows + 1):
-            debit, cents, booked = generator.randrange(ACCOUNTS), generator.randint(1, 99_999), START + number * step
-            credit = (debit + generator.randrange(1, ACCOUNTS)) % ACCOUNTS
-            balances[debit], balances[credit] = balances[debit] - cents, balances[credit] + cents
-            file.write(
-                f"{number},{booked if has_times else booked.date()},customer:{debit},customer:{credit},"
-                f"{cents / 100:.2f},Invoice {number} of customer {debit}\n"
+        for first in range(1, rows + 1, CHUNK_ROWS):
+            numbers = np.arange(first, min(first + CHUNK_ROWS, rows + 1))
+            debits, cents = (generator.integers(*ends, len(numbers)) for ends in ((0, ACCOUNTS), (1, CENTS_MAX + 1)))
+            credits = (debits + generator.integers(1, ACCOUNTS, len(numbers))) % ACCOUNTS
+            np.subtract.at(balances, debits, cents)
+            np.add.at(balances, credits, cents)
+            times = np.datetime_as_string(START + numbers * (SPAN // rows), "us" if has_times else "D").tolist()
+            columns = map(str, numbers.tolist()), times, names[debits], names[credits], amounts[cents], endings[debits]
+            file.writelines(
+                f"{number},{booked},{debit},{credit},{amount},Invoice {number}{ending}"
+                for number, booked, debit, credit, amount, ending in zip(*columns, strict=True)
             )
     (folder / "accounts.csv").write_text("id\n" + "".join(f"customer:{number}\n" for number in range(ACCOUNTS)))
     lines = (f"customer:{number},{balance}\n" for number, balance in enumerate(balances))

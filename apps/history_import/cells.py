@@ -3,6 +3,8 @@
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta
+from itertools import repeat
+from operator import floordiv, itemgetter, sub
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
@@ -19,7 +21,6 @@ from engine.core.settings import Ledger
 from postingengine.ids import ID_BYTES, NAME_PREFIX, NAMED_PREFIXES, parse_named_id
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|[0-9a-fA-F]{32}")
-_SHORT_NUMBER: Final = re.compile(r"[0-9]{1,31}")
 _LITERAL_ID: Final = re.compile(f"[0-9]+|{_UUID.pattern}")
 _FORMATTED_NUMBER: Final = re.compile(
     r"[0-9]{1,3}([.,'’\s][0-9]{3})+([.,]0+)?|[0-9]+[.,]0+|[0-9]([.,][0-9]+)?[eE]\+[0-9]+|['=]\"?[0-9]+\"?"
@@ -32,6 +33,8 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _YEARS: Final = range(1971, 2262)
 _AMOUNT_DIGITS_MAX: Final = 38
+_INT64_DIGITS: Final = 18
+_ISO_SEPARATORS: Final = itemgetter(slice(4, 14, 3))
 
 
 class FileFormats(NamedTuple):
@@ -73,11 +76,17 @@ def parse_identity(text: str, field: str) -> tuple[bytes, str]:
     return named_id.bytes, named_id.name
 
 
+def _match_all(pattern: str, cells: Column) -> bool:
+    """Return whether every cell matches a pattern, several times faster than by a match per cell."""
+    text = "\n".join(cells) + "\n"
+    return text.count("\n") == len(cells) and re.fullmatch(f"(?:(?:{pattern})\n)*", text) is not None
+
+
 def parse_ids(cells: Column) -> bytes:
     """Return the concatenated ids of a column."""
-    if all(map(_SHORT_NUMBER.fullmatch, cells)):
-        return b"".join([int(cell).to_bytes(ID_BYTES) for cell in cells])
-    if all(map(_UUID.fullmatch, cells)):
+    if _match_all("[0-9]{1,31}", cells):
+        return b"".join(map(int.to_bytes, map(int, cells), repeat(ID_BYTES)))
+    if _match_all(_UUID.pattern, cells):
         return bytes.fromhex("".join(cells).replace("-", ""))
     return b"".join([parse_identity(cell, "id")[0] for cell in cells])
 
@@ -103,6 +112,21 @@ class AmountColumn:
             raise ValueError(f"the {self.field} is empty: fill it in")
         return AmountParser((), ledger.code, scale, decimal).parse(text)
 
+    def parse_plain(self, cells: Column, scales: npt.NDArray[np.int64]) -> list[int] | None:
+        """Return what `parse` returns for each cell, or None unless all cells are short and have no digit grouping."""
+        decimal, scales = self._decimal or ".", scales * (not self._is_minor)
+        fraction = f"(?:{re.escape(decimal)}[0-9]{{1,{_INT64_DIGITS}}})?" if self._decimal else ""
+        if not _match_all(f"-?[0-9]{{1,{_INT64_DIGITS}}}{fraction}", cells):
+            return None
+        texts = np.array(cells, np.bytes_)
+        lengths, separators = np.char.str_len(texts), np.char.find(texts, decimal.encode())
+        missing_zeros = scales - np.where(separators < 0, 0, lengths - separators - 1)
+        if missing_zeros.min() < 0 or (lengths + missing_zeros).max() > _INT64_DIGITS:
+            return None
+        digits = np.fromstring(" ".join(cells).replace(decimal, ""), np.int64, sep=" ")
+        amounts: list[int] = (digits * 10**missing_zeros).tolist()
+        return amounts
+
     def _detect_decimal(self, text: str) -> str:
         with suppress(ValueError):
             return AmountParser([(0, text)], "", 0).decimal
@@ -122,8 +146,20 @@ class TimeColumn:
 
     def parse(self, cells: Column) -> npt.NDArray[np.int64]:
         """Return the times, with 0 for an empty cell. Raises `MatchingError` if the order of dates is ambiguous."""
+        if set(map(_ISO_SEPARATORS, cells)) <= {"-- :", "--T:"}:
+            with suppress(ValueError, TypeError):  # The code below handles mixed formats, and explains bad cells.
+                if int(min(cells)[:4]) in _YEARS and int(max(cells)[:4]) in _YEARS:
+                    return self._parse_iso_times(cells)
         times = {cell: self._parse(cell) if cell else 0 for cell in set(cells)}
         return np.fromiter(map(times.__getitem__, cells), np.int64, len(cells))
+
+    def _parse_iso_times(self, cells: Column) -> npt.NDArray[np.int64]:
+        """Parse times without running Python code per cell. Raises `TypeError` if only some have an offset."""
+        times = list(map(datetime.fromisoformat, cells))
+        durations = map(sub, times, repeat(_EPOCH if times[0].tzinfo else _EPOCH.replace(tzinfo=None)))
+        if not times[0].tzinfo:
+            durations = map(sub, durations, map(self._zone.utcoffset, times))
+        return np.fromiter(map(floordiv, durations, repeat(_MICROSECOND)), np.int64, len(times)) * 1000
 
     def parse_bookings(self, cells: Column, order: FileOrder) -> npt.NDArray[np.int64]:
         """Parse the file's next times, and use their order to place the local times of an hour that occurs twice."""

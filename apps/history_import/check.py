@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import compress, islice
-from operator import itemgetter
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, TypeVar
 
@@ -23,6 +22,7 @@ from apps.history_import.originals import OriginalTable, list_reversed_ids
 from apps.history_import.problems import Problems, format_location
 from apps.history_import.rehearsal import Rehearsal
 from apps.history_import.repeats import EARLIER_RUN, RepeatFinder
+from apps.history_import.row_texts import RowTextSpool
 from apps.history_import.rows import NS_PER_S, AccountDirectory, EncodedRows, RowEncoder
 from apps.history_import.spool import (
     BUFFERED_ITEMS_MAX,
@@ -86,7 +86,7 @@ class BatchSummary(msgspec.Struct):
 
 
 class BatchCheck:
-    """The check of one run's files. It needs about 30 bytes of memory per row, and keeps the rest on disk."""
+    """The check of one run's files. It needs about 40 bytes of memory per row, and keeps the rest on disk."""
 
     def __init__(
         self, files: ImportFiles, settings: Settings, batches: Sequence[BatchFiles], report: Callable[[str], None]
@@ -104,6 +104,7 @@ class BatchCheck:
         self._texts = {
             group: Partitions(self._batch.locate_texts(group), BUFFERED_ITEMS_MAX // len(groups)) for group in groups
         }
+        self._row_texts = RowTextSpool(self._batch.folder / "unsorted-texts")
         self._times, self._lines = array("q"), array("I")
         self._paths, self._first_numbers = list[Path](), list[int]()
 
@@ -152,13 +153,16 @@ class BatchCheck:
                 for group, texts in self._texts.items()
             )
         first_ns = int(times.min(initial=summary.latest_ns, where=times > 0)) or UNDATED_OPENING_NS
-        summary.start_ns = previous.free_ns or first_ns - int((times == 0).sum()) - text_blocks - 1
+        # The settings, the texts, a block of id claims and the undated accounts precede the first dated row.
+        summary.start_ns = previous.free_ns or first_ns - int((times == 0).sum()) - text_blocks - 2
         summary.free_ns = summary.start_ns + 1 + text_blocks
         write_sections(self._batch.rows, self._book_rows(order, previous.latest_ns, rehearsal))
         write_sections(self._batch.original_times, (rows[:, _TIME_WORDS].tobytes() for _, rows in self._gather(order)))
+        write_sections(self._batch.row_texts, map(self._row_texts.encode_section, _split_into_chunks(order)))
         write_sections(self._batch.names, [msgspec.msgpack.encode(self._directory.names)])
         write_sections(self._batch.padded_numbers, [msgspec.msgpack.encode(self._directory.padded_numbers)])
         self._unsorted.unlink()
+        self._row_texts.path.unlink()
 
     def _scan_batches(self, batches: Sequence[BatchFiles]) -> None:
         """Collect the accounts and the reversed ids of earlier runs."""
@@ -181,6 +185,8 @@ class BatchCheck:
                     output.write(rows.tobytes())
                     self._times.frombytes(rows[:, TIMESTAMP].tobytes())
                     are_transfers.append(as_records(rows)["kind"] != Kind.CREATE_ACCOUNT)
+                for section in read_sections(batch.row_texts):
+                    self._row_texts.add(msgspec.msgpack.decode(section))
                 self._directory.names = batch.read_names() | self._directory.names
                 for group, texts in self._texts.items():
                     for payload in read_sections(batch.locate_texts(group)):
@@ -199,8 +205,7 @@ class BatchCheck:
 
     def _gather(self, order: RowNumbers) -> Iterator[tuple[RowNumbers, Words]]:
         """Yield chunks of row numbers with their rows. Each maps the file again, so that no pages stay resident."""
-        for start in range(0, len(order), CHUNK_ROWS):
-            numbers = order[start : start + CHUNK_ROWS]
+        for numbers in _split_into_chunks(order):
             yield numbers, np.array(np.memmap(self._unsorted, np.uint64, "r").reshape(-1, RECORD_WORDS)[numbers])
 
     @contextmanager
@@ -262,6 +267,7 @@ class BatchCheck:
                 yield chunk.lines, parsed
 
     def _store_texts(self, encoded: EncodedRows) -> None:
+        self._row_texts.add(encoded.row_texts)
         debit_groups, credit_groups = locate_rows(encoded.rows, self._settings)
         for group, texts in self._texts.items():
             is_needed = ((debit_groups == group) | (credit_groups == group)).tolist()
@@ -326,6 +332,10 @@ class BatchCheck:
                         )
 
 
+def _split_into_chunks(order: RowNumbers) -> Iterator[RowNumbers]:
+    return (order[start : start + CHUNK_ROWS] for start in range(0, len(order), CHUNK_ROWS))
+
+
 def _sort_texts(texts: Partitions, advance: Callable[[int], None]) -> Iterator[bytes]:
     """Yield the payloads of blocks that hold all texts by ascending key.
 
@@ -333,8 +343,8 @@ def _sort_texts(texts: Partitions, advance: Callable[[int], None]) -> Iterator[b
     """
     payload = bytearray()
     for partition in texts.drain():
-        pairs = iter(sorted(dict(decode_texts(partition)).items(), key=itemgetter(0)))
-        while encoded := encode_texts(islice(pairs, 32)):
+        sorted_texts = iter(sorted(set(partition)))  # Each text starts with its key.
+        while encoded := b"".join(islice(sorted_texts, 32)):
             payload += encoded
             if len(payload) >= LOG_RECORD_BYTES_TARGET:
                 yield bytes(payload)

@@ -45,7 +45,7 @@ class RepeatFinder:
 
         def compare_partitions() -> Iterator[bytes]:
             earlier_ids = [read_sections(batch.ids) for batch in self._earlier_batches]
-            for sections in zip(*earlier_ids, self._partitions.drain(), strict=True):
+            for sections in zip(*earlier_ids, map(b"".join, self._partitions.drain()), strict=True):
                 if not sections[-1]:
                     yield b""
                     continue

@@ -11,6 +11,7 @@ from typing import Final
 
 from apps.common.output import report_progress
 from apps.history_import.check import BatchSummary
+from apps.history_import.row_texts import BatchTexts
 from apps.history_import.spool import BatchFiles, read_sections
 from engine.core.formats.records import as_words
 from engine.core.settings import Settings
@@ -98,6 +99,7 @@ class GroupWriter:
             closing(open_state_machine(folder, self._group, _choose_limits())[0]) as machine,
             report_progress(f"Indexing group {self._group}", head.next_position, "rows") as advance,
         ):
+            machine.store.texts = BatchTexts(machine.store, self._batch)
             views, position = (
                 Views(folder.views, machine.store, machine.ledger_state, map_bytes_max=machine.store.map_bytes_max),
                 0,

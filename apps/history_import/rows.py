@@ -52,6 +52,8 @@ class EncodedRows(NamedTuple):
     """The requests with the file's times as timestamps, shape (n, 16). An unknown opening time is 0."""
     texts: list[list[bytes]]
     """Columns of `n` encoded texts that the rows refer to. A row without such a text has an empty string."""
+    row_texts: list[bytes]
+    """The text under each row's own key, without that key."""
 
 
 class AccountDirectory:
@@ -160,8 +162,10 @@ class RowEncoder:
             raise ValueError("booked_at is empty: fill in the date or time")
         fields["debit"], fields["credit"], fields["ledger"] = debits["id"], credits["id"], debits["ledger"]
         fields["kind"] = Kind.RESERVE if chunk.layout.kind is FileKind.HOLDS else Kind.POST
-        fields["flags"] = _choose(_FORCE_FLAGS, chunk.read("force"), "force")
-        fields["effective_at"] = self._times["value_date"].parse(chunk.read("value_date"))
+        if chunk.has("force"):
+            fields["flags"] = _choose(_FORCE_FLAGS, chunk.read("force"), "force")
+        if chunk.has("value_date"):
+            fields["effective_at"] = self._times["value_date"].parse(chunk.read("value_date"))
         if chunk.has("reverses"):
             _convert_to_reversals(encoded.rows, chunk.read("reverses"))
         if chunk.has("expires_at"):
@@ -175,8 +179,11 @@ class RowEncoder:
     def read_amounts(self, chunk: Chunk, account_field: str = "account") -> tuple[Accounts, list[int]]:
         """Return an account of each row, and the row's signed amount or balance in that account's minor units."""
         accounts = self._directory.find_accounts(chunk.read(account_field))
-        ledgers = map(self._directory.ledgers_by_number.__getitem__, accounts["ledger"].tolist())
-        return accounts, list(map(self._amounts.parse, chunk.read(self._amounts.field), ledgers))
+        numbers, indexes = np.unique(accounts["ledger"], return_inverse=True)
+        ledgers = [self._directory.ledgers_by_number[number] for number in numbers.tolist()]
+        cells, scales = chunk.read(self._amounts.field), np.array([ledger.scale for ledger in ledgers])[indexes]
+        amounts = self._amounts.parse_plain(cells, scales)
+        return accounts, amounts or list(map(self._amounts.parse, cells, map(ledgers.__getitem__, indexes.tolist())))
 
     def _read_sides(self, chunk: Chunk) -> tuple[Accounts, Accounts, list[int]]:
         is_one_sided = chunk.layout.is_one_sided
@@ -201,14 +208,14 @@ class RowEncoder:
             raise ValueError(f"the amount of {max(amounts)} minor units is too large: correct it")
         if times_ns.max() > self._now_ns:
             raise ValueError(f"{cells[0]!r} is in the future: correct it, or pass --zone or a pattern as --dates")
-        fields, (keys, text_columns) = as_records(rows), _encode_texts(chunk)
+        fields, (keys, text_columns, row_texts) = as_records(rows), _encode_texts(chunk)
         fields["id"], fields["timestamp"] = np.frombuffer(ids, "V16"), times_ns
         fields["reference"] = np.frombuffer(b"".join(keys), "V16")
         packed_amounts = b"".join([amount.to_bytes(16, "little") for amount in amounts])
         rows[:, AMOUNT : AMOUNT + 2] = np.frombuffer(packed_amounts, np.uint64).reshape(-1, 2)
         if chunk.has("code"):
             fields["code"] = list(map(_parse_code, chunk.read("code")))
-        return EncodedRows(rows, text_columns)
+        return EncodedRows(rows, text_columns, row_texts)
 
 
 def _convert_to_reversals(rows: Words, originals: Column) -> None:
@@ -220,13 +227,14 @@ def _convert_to_reversals(rows: Words, originals: Column) -> None:
     fields["debit"][is_reversal], fields["credit"][is_reversal] = posts["credit"], posts["debit"]
 
 
-def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]]]:
-    """Return the keys that `postingengine.texts.with_texts` would give the rows, and the texts under those keys."""
-    keys, columns = [NO_ID] * len(chunk.lines), list[list[bytes]]()
+def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]], list[bytes]]:
+    """Return the keys that `postingengine.texts.with_texts` would give the rows, and the texts of `EncodedRows`."""
+    keys, reference_values, columns = [NO_ID] * len(chunk.lines), [b""] * len(chunk.lines), list[list[bytes]]()
     if chunk.has("reference"):
         references = _clean_texts(chunk.read("reference"), "reference", texts.REFERENCE_BYTES_MAX)
         keys = [texts.reference_of(text) if text else NO_ID for text in references]
-        columns.append(_attach_keys(keys, [encode_reference_text(text) if text else b"" for text in references]))
+        reference_values = [encode_reference_text(text) if text else b"" for text in references]
+        columns.append(_attach_keys(keys, reference_values))
     descriptions = _clean_texts(chunk.read("description"), "description", texts.DESCRIPTION_BYTES_MAX)
     described = list(zip(keys, descriptions, strict=True))
     values = [encode_description(key, text) if text else b"" for key, text in described]
@@ -241,7 +249,8 @@ def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]]]:
             check_metadata(pairs)
             values[index] = texts.encode_metadata_text(texts.METADATA_TEXT_KIND, *described[index], pairs)
             keys[index] = texts.compute_metadata_key(values[index])
-    return keys, [*columns, _attach_keys(keys, values)]
+    row_texts = [value or reference for value, reference in zip(values, reference_values, strict=True)]
+    return keys, [*columns, _attach_keys(keys, values)], row_texts
 
 
 def _attach_keys(keys: Iterable[bytes], values: Iterable[bytes]) -> list[bytes]:

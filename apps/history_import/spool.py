@@ -32,15 +32,20 @@ class Partitions:
         for number, buffer in enumerate(buffers):
             if len(buffer) >= self._items_max:
                 with self._prefix.with_suffix(f".{number}").open("ab") as file:
-                    file.write(b"".join(buffer))
+                    packed = msgspec.msgpack.encode(buffer)
+                    file.writelines((len(packed).to_bytes(_SIZE_BYTES), packed))
                 buffer.clear()
 
-    def drain(self) -> Iterator[bytes]:
-        """Yield the concatenated strings of every partition, by ascending first byte, and delete the files."""
+    def drain(self) -> Iterator[list[bytes]]:
+        """Yield the strings of every partition, by ascending first byte, and delete the files."""
         for number, buffer in enumerate(self._buffers):
-            path = self._prefix.with_suffix(f".{number}")
-            yield (path.read_bytes() if exists(path) else b"") + b"".join(buffer)
-            path.unlink(missing_ok=True)
+            items = list[bytes]()
+            if exists(path := self._prefix.with_suffix(f".{number}")):
+                with path.open("rb") as file:
+                    while size := int.from_bytes(file.read(_SIZE_BYTES)):
+                        items += msgspec.msgpack.decode(file.read(size))
+                path.unlink()
+            yield items + buffer
             buffer.clear()
 
 
@@ -76,6 +81,8 @@ class BatchFiles:
         """The new 128-byte rows in booking order, with their final timestamps."""
         self.original_times = folder / "original-times"
         """The words of each row that hold its time and its timeout, as the files gave them."""
+        self.row_texts = folder / "row-texts"
+        """The text that each of those rows refers to, as lists in msgpack."""
         self.ids = folder / "ids"
         """The id and a hash of each new row, in one section per partition."""
         self.names = folder / "names"

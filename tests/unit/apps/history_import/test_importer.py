@@ -9,20 +9,24 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
+from unittest import mock
 from zoneinfo import ZoneInfo
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from apps.history_import import importer, replicas
-from apps.history_import.cells import FileFormats
+from apps.history_import import check, importer, replicas
+from apps.history_import.cells import AmountColumn, FileFormats, TimeColumn
 from apps.history_import.problems import BadRows
-from apps.history_import.spool import Partitions, read_sections, write_sections
+from apps.history_import.row_texts import BatchTexts
+from apps.history_import.spool import BatchFiles, Partitions, read_sections, write_sections
 from engine.config import load_config
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped
+from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
 from postingengine import id_of_name
@@ -203,7 +207,7 @@ def test_partitions_return_their_spilled_and_buffered_items_in_order(tmp_path: P
     partitions = Partitions(tmp_path / "items", 512)
     for item in (b"b1", b"a1", b"b2", b"b3"):
         partitions.add([item])
-    assert list(filter(None, partitions.drain())) == [b"a1", b"b1b2b3"]
+    assert list(filter(None, partitions.drain())) == [[b"a1"], [b"b1", b"b2", b"b3"]]
 
 
 def test_truncated_working_file_is_detected(tmp_path: Path) -> None:
@@ -282,3 +286,41 @@ def test_row_with_an_extra_cell_does_not_hide_other_bad_rows(tmp_path: Path) -> 
     with pytest.raises(BadRows) as raised:
         import_books(tmp_path / "data", accounts=ACCOUNTS, transfers=rows)
     assert re.findall(r"line \d", "".join(raised.value.problems)) == ["line 2", "line 3"]
+
+
+@pytest.mark.parametrize(
+    ("cells", "amounts"),
+    [
+        (["7", "-0,5", "012,34", "1,234"], [700, -50, 1234, 1234]),
+        *((["1", cell, "1", "1"], None) for cell in ("1,234", "1.234", "9" * 17, "1\n2", "", "1,")),
+    ],
+)
+def test_column_of_amounts_is_parsed_at_once_only_if_that_is_exact(cells, amounts) -> None:
+    table = mock.Mock(layout=mock.Mock(sources={}), has_typed_numbers=lambda _: False)
+    column = AmountColumn(table, "amount", FileFormats(decimal=","))
+    assert column.parse_plain(cells, np.array([2, 2, 2, 3])) == amounts
+
+
+@pytest.mark.parametrize("offsets", [("", "", ""), ("Z", "+02", "-05:30"), ("", "Z", ""), ("Z", "", "")])
+def test_column_of_iso_times_equals_the_times_of_its_cells(offsets) -> None:
+    cells = list(map(str.__add__, ("2026-03-29 02:30", "2026-10-25T02:30:00.000001", "1994-01-01 00:00:00"), offsets))
+    column = TimeColumn(None, "booked_at", BERLIN, date_offset_ns=1000)
+    assert column.parse(cells).tolist() == column.parse([*cells, ""]).tolist()[:-1]
+
+
+def test_texts_for_the_index_equal_the_stored_texts_without_a_lookup(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(check, "CHUNK_ROWS", 5)
+    header = HEADER.replace("\n", ",reference,description,metadata.shop\n")
+    texts = enumerate(itertools.product(("", "r{0}"), ("", "d{0}"), ("", "m{0}")))
+    lines = [("t{0},1994-02-1{0},bank,customer:{0},1.00," + ",".join(cells) + "\n").format(n) for n, cells in texts]
+    for part in (lines[::2], lines[::-2]):
+        import_books(tmp_path / "data", 2, sorts=True, accounts=ACCOUNTS, transfers=header + "".join(part))
+    for group in (0, 1):
+        with Store(tmp_path / f"data/group-{group}/a/store", readonly=True) as store:
+            parts = np.array_split(store.journal.rows_at(np.arange(1, store.head().next_position, dtype=np.uint64)), 3)
+            expected = list(map(store.texts.read_row_values, parts))
+            batch_texts = BatchTexts(store, BatchFiles(tmp_path / "data/.import/batch-1"))
+            with mock.patch.object(StoredTexts, "read_row_values", side_effect=AssertionError):
+                assert list(map(batch_texts.read_row_values, parts)) == expected
+            assert any(expected)
+            assert list(map(batch_texts.read_row_values, parts)) == expected
