@@ -70,6 +70,7 @@ def import_books(
     shape = ClusterShape(groups, replicas, unique_ids=unique_ids)
     with (
         mock.patch("apps.common.cluster_file.secrets", randbits=lambda _: 7, token_hex=lambda _: "ab" * 16),
+        mock.patch("apps.history_import.replicas.gc"),  # Collecting the objects of all tests would take seconds.
         open_import(folder, [Ledger(1, "EUR", 2)], shape, lambda _: None) as importer,
     ):
         return importer.run(files)
