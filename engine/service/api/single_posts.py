@@ -23,16 +23,17 @@ from engine.core.formats import versions
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
 from engine.core.validation import SingleTransferValidator
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
-from engine.rpc.batch import SINGLE_RECORD_PREFIX, Batch, clamp_attempt
+from engine.rpc.batch import Batch, clamp_attempt
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.group_client import TENTATIVE_POST
 from engine.rpc.grpc.server import Context
 from engine.rpc.moved_amounts import has_open_amount
-from engine.rpc.responses import serialize_single_result
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.texts import NO_TEXTS, select_referenced_texts
+from engine.rpc.wire.post_requests import FIRST_ATTEMPT, SINGLE_RECORD_PREFIX
+from engine.rpc.wire.post_responses import serialize_single_result
 from engine.service.api.callers import (
     RequestMetadata,
     check_direct_route,
@@ -67,8 +68,6 @@ STEP_REQUEST_BYTES_MAX: Final = 2 << 10
 """A larger request is not parsed here. This is enough for a step of twelve legs."""
 _ROW_START: Final = len(SINGLE_RECORD_PREFIX)
 _ROW_END: Final = _ROW_START + RECORD_BYTES
-_FIRST_ATTEMPT: Final = b"\x18\x01"
-"""The rest of a request that has no texts and is not a retry."""
 _FLAGS_OFFSET: Final = _ROW_START + 123
 _STEP_FLAGS_OFFSET: Final = PAYLOAD_HEADER.size + 1
 """The offset of the first step's flags in encoded responses."""
@@ -211,7 +210,7 @@ class SinglePost(SingleSubmission, _AcceptedCall):
         self._metadata, self.caller = handler.check_sender(self._context)
         self.row = bytes(data[_ROW_START:_ROW_END])
         if (
-            data[_ROW_END:] == _FIRST_ATTEMPT
+            data[_ROW_END:] == FIRST_ATTEMPT
             and not self._metadata.uses_directory
             and may_post_anything(self._context)
             and handler.validator.is_valid(self.row)

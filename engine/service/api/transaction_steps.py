@@ -39,8 +39,8 @@ from engine.core.formats.records import (
     as_words,
 )
 from engine.core.outcomes import BLOCK_OUTCOMES, Outcome
-from engine.replication.interface import LEVEL_8, LEVEL_9
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.rpc.upgrade_gate.levels import LEVEL_8, LEVEL_9
 from engine.service.api.blocked_steps import handle_blocked_steps
 from engine.service.api.chain_routes import mask_outdated_chains
 from engine.service.api.lookups import is_probably_stored, run_lookup
