@@ -89,6 +89,12 @@ class CloseDay(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="clo
     closed: ClosedDay
 
 
+class CloseDays(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="close days"):
+    """A logged change that closes several business days, in ascending order. It needs format level 9."""
+
+    closed: tuple[ClosedDay, ...]
+
+
 class SetCalendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set calendar"):
     """A logged change that replaces the business calendar if the new calendar has a higher version."""
 
@@ -153,19 +159,22 @@ def find_month_end(days: CalendarState, day_ends: DayEnds | None, until_ns: int)
     return find_period_ends(days, day_ends, max(0, until_ns - 15 * DAY_NS))[1]
 
 
-def apply_days_change(days: CalendarState, change: CloseDay | SetCalendar, time_ns: int) -> CalendarState:
-    """Return the calendar state after closing a day or replacing the calendar at `time_ns`.
+def apply_days_change(days: CalendarState, change: CloseDay | CloseDays | SetCalendar, time_ns: int) -> CalendarState:
+    """Return the calendar state after closing days or replacing the calendar at `time_ns`.
 
-    A stale or premature change has no effect.
+    Days that are already closed are skipped. If any day has not ended, no day is closed, because readers of the
+    settings' history repeat a change without its time.
     """
     replace = msgspec.structs.replace
     if isinstance(change, SetCalendar):
         return replace(days, calendar=change.calendar) if change.calendar.version > days.calendar.version else days
-    day, cut_ns = change.closed.day, change.closed.cut_ns
-    is_after_last_closed = not days.closed or (day > days.closed[-1].day and cut_ns > days.closed[-1].cut_ns)
-    return (
-        replace(days, closed=(*days.closed, change.closed)) if is_after_last_closed and 0 < cut_ns < time_ns else days
-    )
+    closed = list(days.closed)
+    for day in change.closed if isinstance(change, CloseDays) else (change.closed,):
+        if not 0 < day.cut_ns < time_ns:
+            return days
+        if not closed or (day.day > closed[-1].day and day.cut_ns > closed[-1].cut_ns):
+            closed.append(day)
+    return replace(days, closed=tuple(closed))
 
 
 def encode_days(days: CalendarState) -> bytes:

@@ -15,7 +15,7 @@ import msgspec
 
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.accounts.metadata import SetAccountMetadata
-from engine.core.business_days import CloseDay, DayEnds, SetCalendar, apply_days_change, describe_days
+from engine.core.business_days import CloseDay, CloseDays, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
 from engine.core.settings import (
     KEYED_HASH_VERSION,
@@ -193,6 +193,7 @@ SettingsChange: TypeAlias = (
     | DeleteCursor
     | BecomeCluster
     | CloseDay
+    | CloseDays
     | SetCalendar
     | MoveSlots
     | AwaitCutover
@@ -238,7 +239,7 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
         from engine.core.reshard_history import check_cutover as problem_with_cut  # noqa: PLC0415
 
         return None if problem_with_cut(settings, change.cut) else _apply_cutover(settings, change.cut)
-    if isinstance(change, CloseDay | SetCalendar):
+    if isinstance(change, CloseDay | CloseDays | SetCalendar):
         new_settings = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
     elif isinstance(change, AdvanceChainRouting):
         new_settings = msgspec.structs.replace(settings, chain_routing=change.stage)

@@ -29,12 +29,14 @@ from engine.core.business_days import (
     Calendar,
     CalendarState,
     CloseDay,
+    CloseDays,
     ClosedDay,
     DayEnds,
     SetCalendar,
     decode_days,
     format_day_ordinal,
 )
+from engine.core.settings_change import SettingsChange
 from engine.formatting import EPOCH, NS_PER_US, format_timestamp
 from engine.rpc.faults import (
     DEADLINE_EXCEEDED,
@@ -198,8 +200,12 @@ CLOCK_LAG_S_MAX: Final = 10.0
 
 A larger gap counts as clock skew (see `engine.service.writing.clock`).
 """
-DAYS_PER_CALL_MAX: Final = 50
-"""The most days that one request closes, because each day takes a log record in every group."""
+DAYS_PER_CALL_MAX: Final = 2_000
+"""The most days that one request or log record closes. Such a record has about 30 kB."""
+SINGLE_CLOSES_MAX: Final = 50
+"""The most days that one request closes while some group is not upgraded, and needs a log record per day."""
+_UNSUPPORTED_REASONS: Final = (Reason.CALL_UNKNOWN, Reason.REQUEST_INVALID)
+"""The reasons with which the upgrade gate, and a leader of an earlier release, reject `CloseDays`."""
 CLOCK_POLL_INTERVAL_S: Final = 0.02
 RECENT_RESPONSE_S: Final = 1.0
 """How recently a group must have responded for a timeout to be reported as clock lag rather than as an outage.
@@ -269,11 +275,15 @@ class DayChanges(SettingsCoordinator):
             while last_day > FIRST_DAY and not days.calendar.is_business_day(last_day):
                 last_day -= 1
             days = msgspec.structs.replace(days, closed=(self._require_closable(days, last_day),))
-        for _ in range(DAYS_PER_CALL_MAX):
-            if (day := self._next_day_to_close(days).day) > last_day:
+        available_groups = (group for group, state in days_by_group.items() if not isinstance(state, Fault))
+        probes = await asyncio.gather(*(self._change_group(group, CloseDays(())) for group in available_groups))
+        closed_days = list(days.closed)
+        for _ in range(SINGLE_CLOSES_MAX if any(map(_is_unsupported, probes)) else DAYS_PER_CALL_MAX):
+            latest = CalendarState(days.calendar, tuple(closed_days[-1:]))
+            if (day := self._next_day_to_close(latest).day) > last_day:
                 break
-            days = msgspec.structs.replace(days, closed=(*days.closed, self._require_closable(days, day)))
-        return await self._propagate(days, days_by_group)
+            closed_days.append(self._require_closable(latest, day))
+        return await self._propagate(CalendarState(days.calendar, tuple(closed_days)), days_by_group)
 
     def _require_ended(self, day: ClosedDay) -> None:
         if day.cut_ns >= self._now_ns():
@@ -390,7 +400,7 @@ class DayChanges(SettingsCoordinator):
         clock_fault = overloaded(f"the clock of group {group} is behind the day's end: see `posting-engine describe`")
         while not isinstance(current, Fault) and len(current.closed) < len(days.closed):
             closed_count = len(current.closed)
-            current = await self._change_group(group, CloseDay(days.closed[closed_count]))
+            current = await self._close_in_group(group, days.closed[closed_count : closed_count + DAYS_PER_CALL_MAX])
             if isinstance(current, Fault):
                 is_late = (
                     current.code in (UNAVAILABLE, DEADLINE_EXCEEDED)
@@ -402,6 +412,12 @@ class DayChanges(SettingsCoordinator):
                     return clock_fault
                 await asyncio.sleep(CLOCK_POLL_INTERVAL_S)
         return current
+
+    async def _close_in_group(self, group: int, days: tuple[ClosedDay, ...]) -> CalendarState | Fault:
+        """Close days in one log record. A group that is not upgraded closes only the first of them."""
+        if len(days) > 1 and not _is_unsupported(result := await self._change_group(group, CloseDays(days))):
+            return result
+        return await self._change_group(group, CloseDay(days[0]))
 
     async def _read_all_groups(self) -> dict[int, CalendarState | Fault]:
         results = await asyncio.gather(*(self._change_group(group, None) for group in self._groups))
@@ -421,7 +437,7 @@ class DayChanges(SettingsCoordinator):
         closed_days = (*coordinator_days.closed, *longest.closed[len(coordinator_days.closed) :])
         return CalendarState(max((days.calendar for days in all_days), key=lambda days: days.version), closed_days)
 
-    async def _change_group(self, group: int, change: CloseDay | SetCalendar | None) -> CalendarState | Fault:
+    async def _change_group(self, group: int, change: SettingsChange | None) -> CalendarState | Fault:
         response = await self._send_change(group, change)
         if isinstance(response, Fault):
             return response
@@ -469,6 +485,10 @@ _GROUP_OUT_OF_DATE: Final = overloaded(
     "the group is missing a calendar change or a closed day that other groups have; repeat the request to bring it "
     "up to date"
 )
+
+
+def _is_unsupported(result: CalendarState | Fault) -> bool:
+    return isinstance(result, Fault) and result.reason in _UNSUPPORTED_REASONS
 
 
 def _day_not_next_fault(message: str) -> Fault:

@@ -243,9 +243,9 @@ def _find_closing_block(journal: Journal, settings: Settings, window: ReportWind
     """
     closing_block = None
     for block, settings_after in replay_settings(journal, (0, *settings.changes)):
-        if closing_block is None and window.day in settings_after.days.closed[-1:]:
+        if closing_block is None and window.day.day <= settings_after.days.last_closed.day:
             closing_block = block
-        if closing_block is not None and window.known in settings_after.days.closed[-1:]:
+        if closing_block is not None and window.known.day <= settings_after.days.last_closed.day:
             return closing_block, settings_after.ledgers
     raise CallFailed(
         refused(

@@ -10,13 +10,21 @@ import msgspec
 import pytest
 
 from apps.common.values import parse_time
-from engine.core.business_days import Calendar, CalendarState, CloseDay, ClosedDay, encode_days, format_day_ordinal
+from engine.core.business_days import (
+    Calendar,
+    CalendarState,
+    CloseDay,
+    CloseDays,
+    ClosedDay,
+    encode_days,
+    format_day_ordinal,
+)
 from engine.core.formats.records import Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.core.settings import Ledger, Settings, SlotRange, decode_settings, encode_settings
 from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, refused, unavailable
 from engine.settings.days import DayChanges, business_day_at, calendar_message, compute_cutoff
 from postingengine.v1.admin_service_pb2 import BusinessCalendar, ChangeCalendarRequest, CloseDayRequest
 from tests.support.core.histories import SECOND, settings
@@ -108,6 +116,9 @@ class Groups:
         self.settings = [msgspec.structs.replace(FIRST, days=days)] * GROUPS
         self._rng, self.silence, self.now_ns, self.begun_ns = rng, silence, NOON, 0
         self.with_limits: int | None = None
+        self.record_count = 0
+        self.outdated: dict[int, Fault] = {}
+        """The fault with which each group that is not upgraded rejects `CloseDays`."""
 
     async def ask(self, group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
         """Answer, or not, before or after the change was logged."""
@@ -116,10 +127,13 @@ class Groups:
             return AWAY
         if request.change:
             change, before = decode_change(request.change), self.settings[group]
+            if isinstance(change, CloseDays) and group in self.outdated:
+                return self.outdated[group]
             time_ns = self.now_ns - self._rng.randint(0, 2) * DAY_NS  # its time may be behind
             self.settings[group] = apply_settings_change(before, change, time_ns) or before
             after = self.settings[group]
-            assert after == before or not isinstance(change, CloseDay) or after.days.last_closed.cut_ns < time_ns
+            self.record_count += after != before
+            assert after.days.closed == before.days.closed or after.days.last_closed.cut_ns < time_ns
         days = self.settings[group].days
         await self._a_while()
         answer = ChangeLedgersResponse(days=encode_days(days), begun=0 if days.closed else self.begun_ns)
@@ -316,3 +330,22 @@ async def test_first_close_through_a_weekend_closes_the_business_day_before_it()
     groups = Groups(Random(1), days=CalendarState(CHRISTMAS))
     days = await groups.changes().close(CloseDayRequest(date="2026-12-06", through=True))
     assert ([closed.date for closed in days.closed], days.next.date) == (["2026-12-04"], "2026-12-07")
+
+
+@pytest.mark.parametrize(
+    ("fault", "day_count", "record_count"),
+    [(None, 365, 3), (refused(Reason.CALL_UNKNOWN, ""), 50, 52), (invalid(Reason.REQUEST_INVALID, ""), 50, 52)],
+)
+async def test_each_upgraded_group_closes_many_days_in_one_record(fault, day_count, record_count) -> None:
+    groups = Groups(Random(1))
+    groups.begun_ns, groups.outdated = parse_time("2025-01-01T12:00:00"), {1: fault} if fault else {}
+    days = await groups.changes().close(CloseDayRequest(date="2025-12-31", through=True))
+    assert (len(days.closed), groups.record_count) == (day_count, record_count)
+    assert len({group.days for group in groups.settings}) == 1
+
+
+def test_closing_several_days_skips_closed_days_and_needs_the_last_day_to_have_ended() -> None:
+    days = tuple(ClosedDay(day, day * DAY_NS) for day in (1, 2, 3))
+    before = apply_settings_change(FIRST, CloseDay(days[0]))
+    assert apply_settings_change(before, CloseDays(days), 3 * DAY_NS) is None
+    assert apply_settings_change(before, CloseDays(days), 3 * DAY_NS + 1).days.closed == days
