@@ -1,5 +1,6 @@
 """The state machine interface that the applier drives, and the committed log records that it receives."""
 
+import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
@@ -18,6 +19,8 @@ RecordFields = tuple[int, int, bytes | memoryview]
 """The fields of a `CommittedRecord` as a plain tuple, which is faster to build."""
 IndexedHashes = Sequence[tuple[int, bytes]]
 """The log index and state hash after each of some applied records."""
+RecordCounter = Callable[[int, "Results | None", float], None]
+"""Receives an applied record's size, its results and its duration in seconds."""
 
 
 class AppliedStateMachine(Protocol):
@@ -72,3 +75,17 @@ class AppliedStateMachine(Protocol):
 
     def end_save(self) -> None:
         """Record that the save started by `begin_save` has completed."""
+
+
+def apply_burst(
+    machine: AppliedStateMachine, records: Sequence[RecordFields], count: RecordCounter
+) -> tuple[IndexedHashes, int]:
+    """Apply records for which no caller waits, and return their state hashes and their total size."""
+    hashes, total_bytes, started_s = list[tuple[int, bytes]](), 0, time.perf_counter()
+    for log_index, term, record in records:
+        results = machine.apply_without_responses(log_index, term, record)
+        hashes.append((machine.applied_index, machine.state_hash))
+        ended_s = time.perf_counter()
+        count(len(record), results, ended_s - started_s)
+        started_s, total_bytes = ended_s, total_bytes + len(record)
+    return hashes, total_bytes

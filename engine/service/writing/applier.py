@@ -14,7 +14,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from enum import Enum
 from functools import partial
@@ -24,7 +24,13 @@ from typing import Final, TypeVar
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes
+from engine.service.writing.applied_state import (
+    AppliedStateMachine,
+    CommittedRecord,
+    IndexedHashes,
+    RecordFields,
+    apply_burst,
+)
 from engine.service.writing.follower_backlog import FollowerBacklog
 from engine.service.writing.inline_applier import InlineApplier
 from engine.service.writing.submission import RecordResults, Results, SingleResult
@@ -71,10 +77,6 @@ _APPLY_FAILED_MESSAGE: Final = (
 
 
 Job = Callable[[], None]
-
-
-class _UnawaitedRecord(CommittedRecord):
-    """A committed record whose results no caller waits for."""
 
 
 class _QueueSignal(Enum):
@@ -162,7 +164,7 @@ class Applier:
             applied=self._note_small,
         )
         self._backlog = FollowerBacklog(
-            loop, self._inline.apply_without_responses, lambda fields: self._enqueue(_UnawaitedRecord(*fields))
+            loop, self._inline.apply_without_responses, lambda burst: self._enqueue(partial(self._apply_burst, burst))
         )
         self._is_leader = self._is_low_priority = False
         self._queued_bytes = 0
@@ -340,9 +342,7 @@ class Applier:
             self._apply(item, record_results)
             hashes.append((self._machine.applied_index, self._machine.state_hash))
             done_count += 1
-            if not self._is_leader:  # on a follower, logging the next record matters more than applying
-                _let_others_run()
-            elif time.monotonic() >= deliver_at_s:
+            if time.monotonic() >= deliver_at_s:
                 break
             if done_count >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
                 break
@@ -425,13 +425,14 @@ class Applier:
 
     def _apply(self, committed: CommittedRecord, awaited_results: list[RecordResults]) -> None:
         started_s = time.perf_counter()
-        if isinstance(committed, _UnawaitedRecord):
-            results = self._machine.apply_without_responses(*committed)
-        else:
-            results = self._machine.apply(*committed)
-            awaited_results.append(RecordResults(committed.log_index, committed.term, results))
+        results = self._machine.apply(*committed)
+        awaited_results.append(RecordResults(committed.log_index, committed.term, results))
         self._count(len(committed.record), results, time.perf_counter() - started_s)
         self._handled_bytes += len(committed.record)
+
+    def _apply_burst(self, records: Sequence[RecordFields]) -> None:
+        self._loop.call_soon_threadsafe(self._record_progress, *apply_burst(self._machine, records, self._count))
+        _let_others_run()  # On a follower, logging the next record matters more than applying.
 
     def _count(self, size_bytes: int, results: "Results | None", duration_s: float) -> None:
         """Count an applied record as unsaved. Runs on the thread that holds the state machine."""

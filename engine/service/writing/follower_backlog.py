@@ -1,8 +1,8 @@
 """Collects a follower's committed records so that they are applied together, because no caller waits for them.
 
 The first record of a *burst* costs as much as six later ones, because its code has left the processor's caches. The
-event loop applies one burst per iteration, so that acknowledgements can leave in between. Bulk goes to the apply
-thread.
+event loop applies one burst per iteration, so that acknowledgements can leave in between. Bulk and a long catch-up go
+to the apply thread in larger bursts, because handing over a small record costs about as much as applying it.
 """
 
 import asyncio
@@ -18,6 +18,9 @@ BACKLOG_RECORDS_MAX: Final = 64
 """The number of records at which the backlog starts to drain."""
 BURST_BYTES: Final = 8 << 10
 """The size at which a burst ends early, because a longer burst would delay the next acknowledgement too much."""
+QUEUED_BURST_RECORDS_MAX: Final = 256
+QUEUED_BURST_BYTES: Final = 64 << 10
+"""The limits of a burst for the apply thread, which reports its progress only after each burst."""
 DELAY_S_MAX: Final = 0.3
 """Longest time for which a record waits for the backlog to fill. Any read drains the backlog first."""
 BULK_BYTES_MIN: Final = 512 << 10
@@ -34,9 +37,9 @@ class FollowerBacklog:
         self,
         loop: asyncio.AbstractEventLoop,
         apply_inline: Callable[[Sequence[RecordFields]], bool],
-        enqueue: Callable[[RecordFields], None],
+        enqueue: Callable[[Sequence[RecordFields]], None],
     ) -> None:
-        """`apply_inline` applies a burst or returns False. `enqueue` gives a record to the apply thread."""
+        """`apply_inline` applies a burst or returns False. `enqueue` gives a burst to the apply thread."""
         self._loop, self._apply_inline, self._enqueue = loop, apply_inline, enqueue
         self._records = deque[RecordFields]()
         self._bytes = 0
@@ -76,22 +79,22 @@ class FollowerBacklog:
     def _apply_burst(self, *, keeps_remainder: bool = True) -> None:
         """Apply the oldest records on the event loop. If that is not possible, queue all records."""
         self._cancel_callback()
-        records, burst = self._records, self._take_burst()
-        if not (burst and self._apply_inline(burst)):
-            records.extendleft(reversed(burst))
-        elif records and keeps_remainder:
-            self._drain_within(0.0)
-            return
-        while records:
-            self._enqueue(records.popleft())
-        self._bytes = 0
+        if self._bytes < BULK_BYTES_MIN and len(self._records[0][2]) <= INLINE_RECORD_BYTES_MAX:
+            if not self._apply_inline(burst := self._take_burst(BURST_RECORDS_MAX, BURST_BYTES)):
+                self._enqueue(burst)
+            elif self._records and keeps_remainder:
+                self._drain_within(0.0)
+                return
+        while self._records:
+            self._enqueue(self._take_burst(QUEUED_BURST_RECORDS_MAX, QUEUED_BURST_BYTES))
 
-    def _take_burst(self) -> list[RecordFields]:
-        burst, burst_bytes = list[RecordFields](), 0
-        while self._records and len(burst) < BURST_RECORDS_MAX and burst_bytes < BURST_BYTES:
-            if (size := len(self._records[0][2])) > INLINE_RECORD_BYTES_MAX or self._bytes >= BULK_BYTES_MIN:
+    def _take_burst(self, records_max: int, bytes_target: int) -> list[RecordFields]:
+        """Remove and return at least one record. A record that is too large for the event loop is returned alone."""
+        records, burst, burst_bytes = self._records, list[RecordFields](), 0
+        while records and len(burst) < records_max and burst_bytes < bytes_target:
+            if (size := len(records[0][2])) > INLINE_RECORD_BYTES_MAX and burst:
                 break
-            burst.append(self._records.popleft())
+            burst.append(records.popleft())
             burst_bytes += size
         self._bytes -= burst_bytes
         return burst

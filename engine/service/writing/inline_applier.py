@@ -13,7 +13,14 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from engine.host.threads import count_disk_reads
-from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord, IndexedHashes, RecordFields
+from engine.service.writing.applied_state import (
+    AppliedStateMachine,
+    CommittedRecord,
+    IndexedHashes,
+    RecordCounter,
+    RecordFields,
+    apply_burst,
+)
 from engine.service.writing.submission import RecordResults, Results, SingleResult
 
 T = TypeVar("T")
@@ -53,7 +60,7 @@ class InlineApplier:
         is_idle: Callable[[], bool],
         answered: Callable[[Iterable[RecordResults]], None],
         failed: Callable[[Exception], None],
-        count: Callable[[int, "Results | None", float], None],
+        count: RecordCounter,
         applied: Callable[[IndexedHashes, int], None],
     ) -> None:
         """Set up the applying of small log records on the event loop.
@@ -125,21 +132,15 @@ class InlineApplier:
         self.pack()
         if not self._try_lock():
             return False
-        machine, hashes, total_bytes = self._machine, list[tuple[int, bytes]](), 0
-        first_started_s = started_s = time.perf_counter()
+        started_s = time.perf_counter()
         try:
-            for log_index, term, record in records:
-                results = machine.apply_without_responses(log_index, term, record)
-                hashes.append((machine.applied_index, machine.state_hash))
-                ended_s = time.perf_counter()
-                self._count(len(record), results, ended_s - started_s)
-                started_s, total_bytes = ended_s, total_bytes + len(record)
+            hashes, total_bytes = apply_burst(self._machine, records, self._count)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
             return True
         finally:
             self._turn_lock.release()
-        self._note_slowness(started_s - first_started_s)
+        self._note_slowness(time.perf_counter() - started_s)
         self._on_applied(hashes, total_bytes)
         return True
 

@@ -647,3 +647,16 @@ async def test_waiting_reader_triggers_an_early_checkpoint_of_already_applied_re
         bench.applier.save_soon(3600.0)
         while bench.machine.saved_index < 1:
             await asyncio.sleep(0.001)
+
+
+async def test_follower_hands_a_long_backlog_to_the_apply_thread_in_bursts_and_reports_every_hash():
+    burst_records, burst_count = follower_backlog.QUEUED_BURST_RECORDS_MAX, 20
+    async with running(leads=False) as bench:
+        hashed_indexes = []
+        bench.applier._log.note_state_hash = lambda log_index, _: hashed_indexes.append(log_index)
+        bench.put(*[bytes(200)] * (burst_records * burst_count))
+        await asyncio.sleep(0)
+        assert bench.applier._queued == burst_count
+        await bench.applier.run(lambda: None)
+        assert hashed_indexes == list(range(1, burst_records * burst_count + 1))
+        assert bench.applier._queued_bytes == 0
