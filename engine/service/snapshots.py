@@ -108,9 +108,10 @@ class StoreSnapshots:
         applier.skip_to(index)
 
     async def install_source(self, info: SnapshotInfo, lineage: tuple[int, ...]) -> None:
-        """Start a new group's store from its source group's snapshot at `source_path`. Raises `EngineStopped`.
+        """Start a new group's store from the snapshot at `source_path`. Raises `EngineStopped`.
 
-        Nothing is installed if a snapshot of the new group itself has arrived first, because that one is newer.
+        `lineage` is empty if the snapshot is not the source group's but the new group's own. Nothing is installed if
+        the log has installed a snapshot first.
         """
 
         def install() -> None:

@@ -10,9 +10,9 @@ transaction that was prepared against the source group could never finish after 
 
 The steps
 ---------
-1. Copy. Each replica of the new group copies the source group's whole journal and replays it (`journal_copy`). The new
-   group serves nothing yet. After the copy has nearly caught up, its leader drives steps 2 to 7 (`cutover_driver`), and
-   the leaders of the existing groups respond (`cutover_participant`).
+1. Copy. Each replica of the new group installs a snapshot (`source_snapshot`), and replays the source group's journal
+   after it (`journal_copy`). The new group serves nothing yet. After the copy has nearly caught up, its leader drives
+   steps 2 to 7 (`cutover_driver`), and the leaders of the existing groups respond (`cutover_participant`).
 2. Probe. The driver sends "the attempt is over" (`AwaitCutover` with `is_over=True`) to every existing group, twice.
    This message doubles as a latency probe: it clears any earlier attempt, pauses no traffic, and shows that every group
    is reachable. The driver derives the timeout for steps 3 to 5 from the faster of the two rounds. It then checks that

@@ -1,6 +1,5 @@
 """Builds a replica's resharding tasks and the RPC calls that they make to other groups."""
 
-import asyncio
 import time
 from itertools import cycle
 from typing import Final
@@ -11,8 +10,9 @@ from engine.config import group_config
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.new_group_log import NewGroupLog
-from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
+from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.group_client import epoch_metadata as by_epoch
+from engine.rpc.upgrade_gate.rejections import probe_cutover_support
 from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.replica import Replica
 from engine.service.resharding.cutover_driver import (
@@ -37,7 +37,6 @@ from postingengine.v1.admin_service_pb2 import (
 
 MARK_TIME: Final = "/postingengine.v1.AdminService/MarkTime"
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
-VERSION_CHECK_TIMEOUT_S: Final = 0.3
 READ_TIMEOUT_S_MIN: Final = 5.0
 """Minimum timeout for reading a journal page.
 
@@ -146,28 +145,16 @@ def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> S
             patience_ms=int(1000 * timeout_s),
         ).SerializeToString()
 
-    async def older_in(group: int, change: AwaitCutover) -> str:
-        """Return the address of a follower too old to decode the cutover records, or an empty string.
-
-        An unreachable old replica is not detected. It stops at the first such record until it is upgraded.
-        """
-        client, data = group_clients.client(group), message(group, AwaitCutover(change.group, True, change.source))
-        followers = [address for address in client.addresses if address != client.leader]
-        calls = (client.call_replica(address, CHANGE_LEDGERS, data, VERSION_CHECK_TIMEOUT_S) for address in followers)
-        responses = await asyncio.gather(*calls, return_exceptions=True)
-        outdated_addresses = (
-            address for address, response in zip(followers, responses, strict=True) if _is_undecodable_error(response)
-        )
-        return next(outdated_addresses, "")
-
     async def tell(group: int, change: SettingsChange, timeout_s: float) -> Fault | None:
         nonlocal cutover_ns
         is_cutover, is_announcement = (
             isinstance(change, MoveSlots),
             isinstance(change, AwaitCutover) and not change.is_over,
         )
-        if isinstance(change, AwaitCutover) and is_announcement and (outdated_address := await older_in(group, change)):
-            return unavailable(Reason.CALL_UNKNOWN, _OUTDATED_REPLICA_MESSAGE.format(group, outdated_address))
+        if isinstance(change, AwaitCutover) and is_announcement:
+            probe = message(group, AwaitCutover(change.group, True, change.source))
+            if fault := await probe_cutover_support(group_clients.client(group), CHANGE_LEDGERS, probe):
+                return fault
         epoch_metadata, deadline_s = (
             () if is_cutover else by_epoch(replica.placement_epoch),
             time.monotonic() + timeout_s,
@@ -184,13 +171,3 @@ def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> S
         return None
 
     return tell
-
-
-def _is_undecodable_error(response: object) -> bool:
-    """Return whether a replica rejected the request as invalid, which means that its release cannot decode it."""
-    return isinstance(response, grpc.aio.AioRpcError) and response.code() is grpc.StatusCode.INVALID_ARGUMENT
-
-
-_OUTDATED_REPLICA_MESSAGE: Final = (
-    "the replica of group {} at {} runs an earlier release: upgrade all replicas before a group is added"
-)

@@ -7,18 +7,18 @@ read models and the catalog, through which both groups then share the same immut
 2. A replica of the source group writes one, and serves it to every caller until none has read it for a while.
 3. The new replica verifies and installs the file, and copies the journal from there on (`journal_copy`).
 
-The snapshot must precede the cutover, because the source group's state lacks the moved accounts after it. The source
-replica therefore refuses a caller that comes too late, which then follows the journal from its start. That caller
-cannot wait for its own group, whose only complete replica may be lost. After a crash of either replica, the transfer
-starts again.
+The source's snapshot must precede the cutover, because its state is missing the moved accounts afterwards. A late or
+replaced replica is therefore refused, and takes a snapshot from a replica of its own group in the same way. If no
+replica of either group offers one, the copy starts at the journal's first block, because waiting could be endless.
+After a crash of either replica, the transfer starts again.
 """
 
 import asyncio
 import logging
 import math
-from itertools import cycle
+from collections import deque
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import grpc
 
@@ -48,7 +48,7 @@ IDLE_S_MAX: Final = 60.0
 
 
 class SnapshotExporter:
-    """Writes and serves a snapshot on a replica of the source group. Use it only on the event loop."""
+    """Writes a snapshot, and serves it to the replicas of a new group. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, snapshots: StoreSnapshots) -> None:
         self._replica, self._snapshots, self._loop = replica, snapshots, asyncio.get_running_loop()
@@ -71,7 +71,8 @@ class SnapshotExporter:
         replica, snapshot = self._replica, self._snapshot
         cutovers = replica.settings().cuts
         cutover_position = next((cut.position for cut in cutovers if cut.group == request.new_group), math.inf)
-        if (replica.machine.head.next_position if snapshot is None else self._end_position) > cutover_position:
+        end_position = replica.machine.head.next_position if snapshot is None else self._end_position
+        if end_position > cutover_position and request.new_group != replica.identity.group:
             return ReadSnapshotResponse(refusal="the cutover has already happened")
         self._requested_s = self._loop.time()
         if snapshot is None:
@@ -106,22 +107,35 @@ class SnapshotExporter:
             self._snapshots.discard(snapshot)
 
 
+class _Donor(NamedTuple):
+    """A replica that may offer a snapshot."""
+
+    group: int
+    address: str
+
+
 class SourceSnapshotCopier:
-    """Fetches and installs the source group's snapshot on a new group's replica. Use it only on the event loop."""
+    """Fetches and installs the snapshot from which a new group's replica starts. Use it only on the event loop."""
 
     def __init__(
         self, replica: Replica, log: NewGroupLog, snapshots: StoreSnapshots, clients: PeerGroupClients, source: int
     ) -> None:
         self._replica, self._log, self._snapshots, self._clients = replica, log, snapshots, clients
-        self._source, self._loop = source, asyncio.get_running_loop()
+        self._source, self._loop, identity = source, asyncio.get_running_loop(), replica.identity
         # Start with the last replica, because replica `a` is usually the leader.
-        self._addresses = cycle(
-            [member.grpc for member in group_config(replica.identity.config, source).replicas][::-1]
+        self._donors = deque(
+            _Donor(group, member.grpc)
+            for group in (source, identity.group)
+            for member in reversed(group_config(identity.config, group).replicas)
+            if member.grpc != identity.replica.grpc
         )
-        self._address = next(self._addresses)
+
+    @property
+    def _is_store_empty(self) -> bool:
+        return not self._replica.machine.head.log_index
 
     async def copy(self) -> None:
-        """Fill the store from a snapshot, unless the store has data or the source group refuses.
+        """Fill the store from a snapshot, unless the store has data or no replica offers a snapshot.
 
         Raises `EngineStopped`. After DATA_DAMAGED the store is unchanged, and the next call uses another replica.
         """
@@ -131,32 +145,63 @@ class SourceSnapshotCopier:
             return task is None or not task.cancelling()
 
         try:
-            if lineage := await self._fetch(path):
-                self._address = next(self._addresses)
+            if (lineage := await self._fetch(path)) is not None:
                 info = await asyncio.to_thread(check_snapshot, path)
                 # All new replicas copy the same source replica, so none of them could repair its damage later.
                 await asyncio.to_thread(check_snapshot_journal, path, is_wanted)
+                if not lineage:
+                    await self._wait_for_log(info.head.log_index)
                 await self._snapshots.install_source(info, lineage)
         finally:
             if is_wanted():  # An installation may still need it.
                 path.unlink(missing_ok=True)
 
-    async def _fetch(self, path: Path) -> tuple[int, ...]:
-        """Assemble a snapshot at `path` and return this group's lineage, or return () if no snapshot will be used."""
-        identity, status = self._replica.identity, f"copies a snapshot of group {self._source}"
-        request = ReadSnapshotRequest(
-            cluster_id=identity.config.cluster_id, group=self._source, new_group=identity.group
-        )
-        began_s = self._loop.time()
-        while not self._replica.machine.head.log_index:
-            response, problem = await self._read(request)
-            if response.refusal:
-                LOG.info("this replica copies all of group %d's journal, because %s", self._source, response.refusal)
+    async def _wait_for_log(self, log_index: int) -> None:
+        """Wait until this replica's log has the records of a snapshot, because a store must not be ahead of its log.
+
+        If the leader has discarded those records, its own snapshot fills the store instead.
+        """
+        while self._is_store_empty and min((log := self._log.status()).commit_index, log.durable_index) < log_index:
+            self._log.copy_progress = "has a snapshot, and waits for the log of its leader"
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _fetch(self, path: Path) -> tuple[int, ...] | None:
+        """Assemble a snapshot at `path` and return the lineage for `install_source`, or None if there is none."""
+        refusal = ""
+        while self._is_store_empty and not refusal:
+            for donor in tuple(self._donors):
+                self._donors.rotate(-1)
+                response = await self._download(donor, path)
+                if donor.group == self._source:
+                    if response.piece:
+                        return *response.lineage, self._replica.identity.group
+                    refusal = refusal or response.refusal
+                elif response.piece:
+                    self._donors.pop()  # If its data is damaged, the source's journal must remain an option.
+                    return ()
+            await asyncio.sleep(POLL_INTERVAL_S)
+        if self._is_store_empty:
+            LOG.warning("this replica copies all of group %d's journal, because %s", self._source, refusal)
+        return None
+
+    async def _download(self, donor: _Donor, path: Path) -> ReadSnapshotResponse:
+        """Copy one replica's snapshot, and return the last response. It has a piece only if the file is complete."""
+        identity, status = self._replica.identity, f"copies a snapshot of group {donor.group}"
+        cluster_id, began_s = identity.config.cluster_id, self._loop.time()
+        request = ReadSnapshotRequest(cluster_id=cluster_id, group=donor.group, new_group=identity.group)
+        while self._is_store_empty:
+            try:
+                response = await self._read(donor, request)
+            except grpc.aio.AioRpcError as error:
+                if donor.group == self._source:
+                    self._log.copy_progress = f"{status}: the replica at {donor.address} sends none: {error.details()}"
                 break
+            if response.refusal:
+                return response
             if response.digest != request.digest:
                 request.digest, request.offset, began_s = response.digest, 0, self._loop.time()
                 path.unlink(missing_ok=True)
-            advice = problem or self._snapshots.explain_missing_space(response.size - request.offset)
+            advice = self._snapshots.explain_missing_space(response.size - request.offset)
             if advice or not response.piece:
                 self._log.copy_progress = f"{status}: {advice or 'it is being written'}"
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -167,29 +212,29 @@ class SourceSnapshotCopier:
             left_s = left_bytes * (self._loop.time() - began_s) / request.offset
             self._log.copy_progress = f"{status}: {left_bytes // MEGABYTE:,} MB are left, for about {left_s:.0f} s"
             if request.offset >= response.size:
-                return *response.lineage, identity.group
-        return ()
+                return response
+        path.unlink(missing_ok=True)
+        return ReadSnapshotResponse()
 
-    async def _read(self, request: ReadSnapshotRequest) -> tuple[ReadSnapshotResponse, str]:
-        """Send a request. If the replica is unavailable, choose the next one, and return an empty response and why.
+    async def _read(self, donor: _Donor, request: ReadSnapshotRequest) -> ReadSnapshotResponse:
+        """Send a request. Raises `AioRpcError` if the replica is unavailable.
 
         A transfer that has begun waits longer for its replica, because another replica has another snapshot.
         """
         deadline_s = self._loop.time() + (IDLE_S_MAX if request.offset else 0)
         while True:
             try:
-                data = await self._clients.client(self._source).call_replica(
-                    self._address, READ_SNAPSHOT, request.SerializeToString(), READ_TIMEOUT_S
+                data = await self._clients.client(donor.group).call_replica(
+                    donor.address, READ_SNAPSHOT, request.SerializeToString(), READ_TIMEOUT_S
                 )
             except grpc.aio.AioRpcError as error:
                 if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                    return ReadSnapshotResponse(refusal=f"the replica at {self._address} runs an earlier release"), ""
+                    return ReadSnapshotResponse(refusal=f"the replica at {donor.address} runs an earlier release")
                 if self._loop.time() >= deadline_s:
-                    address, self._address = self._address, next(self._addresses)
-                    return ReadSnapshotResponse(), f"the replica at {address} sends none: {error.details()}"
+                    raise
                 await asyncio.sleep(POLL_INTERVAL_S)
             else:
-                return ReadSnapshotResponse.FromString(data), ""
+                return ReadSnapshotResponse.FromString(data)
 
 
 def _read_piece(path: Path, offset: int) -> bytes:

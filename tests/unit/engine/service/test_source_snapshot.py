@@ -33,15 +33,16 @@ class Site:
 
     def __init__(self, folder: Path, machine: Any, store_snapshots: StoreSnapshots) -> None:
         self.machine, self.installed = machine, list[tuple[SnapshotInfo, tuple[int, ...]]]()
+        self.group = 0
+        """The group of the replica that serves snapshots. Any other replica refuses."""
         self.faults: dict[int, str] = {}
         """What happens to the piece with each number."""
         self._piece_count, self._folder, self.copy_progress = 0, folder, ""
-        source: Any = SimpleNamespace(
-            machine=machine, settings=lambda: machine.ledger_state.settings, identity=IDENTITY
-        )
+        self.log = SimpleNamespace(commit_index=0, durable_index=0)
+        source: Any = SimpleNamespace(machine=machine, settings=lambda: machine.ledger_state.settings, identity=self)
         self.exporter = SnapshotExporter(source, store_snapshots)
         replica: Any = SimpleNamespace(
-            identity=SimpleNamespace(config=two_groups(folder), group=1),
+            identity=SimpleNamespace(config=two_groups(folder), group=1, replica=SimpleNamespace(grpc="here:1")),
             machine=SimpleNamespace(head=SimpleNamespace(log_index=0)),
         )
         parts: Any = self
@@ -50,7 +51,12 @@ class Site:
     def client(self, _: int) -> "Site":
         return self
 
+    def status(self) -> SimpleNamespace:
+        return self.log
+
     async def call_replica(self, _: str, __: str, data: bytes, ___: float) -> bytes:
+        if ReadSnapshotRequest.FromString(data).group != self.group:
+            return ReadSnapshotResponse(refusal="the cutover has already happened").SerializeToString()
         try:
             response = await self.exporter.read(ReadSnapshotRequest.FromString(data))
         except CallFailed as error:
@@ -147,6 +153,30 @@ async def test_source_group_serves_a_resharding_snapshot_only_if_it_predates_the
         while not (await site.exporter.read(ReadSnapshotRequest(new_group=2))).piece:
             await asyncio.sleep(0.01)
     assert "cutover" in (await site.read_when_written()).refusal
+
+
+@pytest.mark.parametrize(("first", "second"), [("commit_index", "durable_index"), ("durable_index", "commit_index")])
+async def test_late_replica_installs_a_snapshot_of_its_own_group_after_its_log_has_caught_up(
+    site: Site, first: str, second: str
+) -> None:
+    apply_all(site.machine, [CUTOVER])
+    site.machine.save()
+    site.group = 1
+    setattr(site.log, first, site.machine.applied_index)
+    copy = asyncio.create_task(site.copier.copy())
+    await until(lambda: copy.done() or "waits for the log" in site.copy_progress, "the snapshot has arrived")
+    assert not site.installed
+    setattr(site.log, second, site.machine.applied_index)
+    await asyncio.wait_for(copy, 60)
+    assert [(info.head, lineage) for info, lineage in site.installed] == [(site.machine.head, ())]
+
+
+async def test_late_replica_copies_the_journal_if_the_only_snapshot_of_its_group_is_damaged(site: Site) -> None:
+    site.group, site.faults = 1, {2: "damaged"}
+    with pytest.raises(EngineStopped):
+        await site.copier.copy()
+    await asyncio.wait_for(site.copier.copy(), 60)
+    assert not site.installed
 
 
 async def test_new_group_waits_until_the_source_has_room_for_a_snapshot(

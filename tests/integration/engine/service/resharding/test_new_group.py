@@ -1,7 +1,8 @@
 """Tests the behavior of a new group's replica before the cutover gives the group any accounts."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar, cast
@@ -11,7 +12,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from engine.config import ClusterConfig, initial_settings
+from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, initial_settings
 from engine.core.settings import Settings, SlotCutover
 from engine.core.settings_change import (
     AwaitCutover,
@@ -25,21 +26,25 @@ from engine.core.settings_change import (
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
+from engine.replication.new_group_log import first_index
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Reason, unavailable
 from engine.rpc.process.process import ProcessLifetime
 from engine.service.api.ledgers import change_ledgers
 from engine.service.node import serve_node
 from engine.service.replica_identity import ReplicaIdentity
+from engine.service.resharding import source_snapshot
 from engine.service.resharding.cutover_participant import StalledCutoverMonitor, log_attempt_abandoned
+from engine.service.resharding.journal_copy import JournalCopier
 from engine.service.writing.cross_group_pause import PAUSE_S_MAX, CrossGroupPause
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, DescribeClusterRequest, ReadDaysRequest
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from router.subscriptions import SubscribeHandler
-from tests.support.clusters.running_cluster import routing, two_groups
+from tests.support.clusters.running_cluster import routing, two_groups, until
 from tests.support.clusters.running_node import Node, channel_to, identity, running_node
 from tests.support.fake_time import let_pass
+from tests.support.ports import free_address
 from tests.support.storage.histories import GENESIS_NS, apply_all, change_record, opened, settings_record
 
 T = TypeVar("T")
@@ -326,3 +331,52 @@ async def test_new_group_reports_copying_and_owns_no_slots_before_the_cutover(tm
         assert told.replicas[0].copying.startswith("copies group 0's journal")
         lifetime.end()
         await serving
+
+
+@pytest.mark.long
+async def test_late_replica_of_a_new_group_copies_no_journal_and_survives_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = splitting(tmp_path, 0)
+    members = tuple(
+        ReplicaConfig(id=name, peer=free_address(), grpc=free_address(), folder=str(tmp_path / name)) for name in "abc"
+    )
+    config = msgspec.structs.replace(
+        config, groups=(config.groups[0], GroupConfig(group=1, replicas=members, splits=0))
+    )
+    copiers, start = list[JournalCopier](), JournalCopier.start
+    monkeypatch.setattr(JournalCopier, "start", lambda copier: copiers.append(copier) or start(copier))
+    monkeypatch.setattr(source_snapshot, "IDLE_S_MAX", 2.0)
+
+    @asynccontextmanager
+    async def serving(member: ReplicaConfig) -> AsyncIterator[None]:
+        lifetime, count = ProcessLifetime(), len(copiers)
+        task = asyncio.create_task(serve_node(ReplicaIdentity(config, 1, member), lifetime))
+        try:
+            await until(lambda: len(copiers) > count, "the replica has started")
+            yield
+        finally:
+            lifetime.end()
+            await task
+
+    def are_equal() -> bool:
+        return copiers[-1].is_done and copiers[-1]._replica.machine.head == copiers[0]._replica.machine.head
+
+    async with running_node(config), serving(members[0]), serving(members[1]):
+        with monkeypatch.context() as patch:
+            patch.setattr(JournalCopier, "start", lambda copier: copiers.append(copier))  # noqa: PLW0108
+            async with serving(members[2]):  # The first election needs all replicas.
+                await until(lambda: copiers[2]._log.status().commit_index > first_index(1), "a leader is elected")
+        await until(lambda: copiers[0].is_done and copiers[1].is_done, "the cutover has happened")
+        await until(lambda: not list(tmp_path.glob("data/snapshots/*")), "the source has deleted its snapshot")
+        monkeypatch.delattr(JournalCopier, "_copy_next_page")
+        async with routing(config) as cluster:
+            for first in (100, 200):
+                await cluster.node.make_accounts(*map(identity, range(first, first + 20)))
+                await until(
+                    lambda: all(c._replica.machine.synced_log_index > first_index(1) for c in copiers[:2]),
+                    "the new group has saved its own records",
+                )
+                async with serving(members[2]):
+                    await cluster.node.make_accounts(*map(identity, range(first + 20, first + 40)))
+                    await until(are_equal, "the late replica has caught up")
