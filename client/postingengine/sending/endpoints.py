@@ -22,7 +22,6 @@ from postingengine.sending.leader_links import LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from postingengine.sending.read_batcher import ReadResult
-from postingengine.sending.read_stream import ReadStream
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
     ABANDONED_S_MAX,
@@ -37,7 +36,7 @@ from postingengine.sending.stream import (
 )
 from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, STREAM_TRANSFERS, SUBSCRIBE
+from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, PROCESS_KEY, SERVING, STREAM_TRANSFERS, SUBSCRIBE
 
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
@@ -175,12 +174,25 @@ OPTIONS: Final = (
 )
 
 
-_SERVING: Final = b"\x08\x01"
-"""A serialized health check response with the status SERVING."""
+class _StreamBackoff:
+    """Decides when a stream that has ended may be opened again."""
+
+    def __init__(self) -> None:
+        self._ended: PostingStream | None = None
+        self._failures, self._reopen_s = 0, 0.0
+
+    def may_replace(self, stream: PostingStream | None, now_s: float) -> bool:
+        if stream is not None and stream is not self._ended:
+            if stream.ended_s is None:
+                return False
+            self._ended, self._failures = stream, 0 if stream.has_responded else self._failures + 1
+            pause_s = min(STREAM_PAUSE_FIRST_S * 2.0 ** min(self._failures, STREAM_DOUBLINGS_MAX), STREAM_PAUSE_S_MAX)
+            self._reopen_s = stream.ended_s + pause_s * random.uniform(0.5, 1.0)
+        return now_s >= self._reopen_s
 
 
 class Endpoint:
-    """The gRPC channel and posting stream for one server."""
+    """The gRPC channel and streams for one server."""
 
     def __init__(self, address: str, credentials: Shown | None, traces: ClientTracing | None = None) -> None:
         self.address, self._traces = address, traces
@@ -205,9 +217,9 @@ class Endpoint:
         self._stream: PostingStream | None = None
         self.leaders: LeaderLinks[PostingStream] | None = None
         """The connections to the groups' leaders, which posts and reads share. They end with the channel."""
-        self.read_stream: ReadStream | None = None
-        self._separate_reads, self._read_stream_opened_s = 0, 0.0
-        self._streams_failed, self._reopen_s = 0, 0.0
+        self.read_stream: PostingStream | None = None
+        """The StreamReads call. It supplies the routes for reads, and carries them if the binary transport cannot."""
+        self._separate_reads, self._post_backoff, self._read_backoff = 0, _StreamBackoff(), _StreamBackoff()
         self._monitor: LivenessMonitor | None = None
         self._certificate_timer: asyncio.TimerHandle | None = None
 
@@ -258,7 +270,7 @@ class Endpoint:
         if monitor is not None:
             monitor.begin_call()
         try:
-            result = await stream.reads.read(method, request, started_s + timeout_s)
+            result = await stream.choose_reads(self.stream).read(method, request, started_s + timeout_s)
         finally:
             self.calls -= 1
             if monitor is not None:
@@ -272,17 +284,12 @@ class Endpoint:
 
     def _open_read_stream(self) -> None:
         """Count a read that was a separate call, and open the read stream in the background if that is due."""
-        previous_stream, now_s = self.read_stream, self._loop.time()
-        if self._channel is None or (previous_stream is not None and not previous_stream.task.done()):
-            return
         self._separate_reads += 1
-        has_failed = previous_stream is not None and not previous_stream.reads.has_responded
-        is_paused = has_failed and now_s < self._read_stream_opened_s + STREAM_PAUSE_S_MAX
-        if self._separate_reads >= READS_BEFORE_STREAM and not is_paused:
-            self._separate_reads, self._read_stream_opened_s = 0, now_s
-            # If the binary transport failed, another server may be listening on the advertised port.
-            host = None if has_failed and previous_stream and previous_stream.offer else self._host()
-            self.read_stream = ReadStream(self._channel.stream_stream(read_frames.STREAM_READS)(), host)
+        is_due = self._separate_reads >= READS_BEFORE_STREAM
+        if is_due and self._channel is not None and self._read_backoff.may_replace(self.read_stream, self._loop.time()):
+            self.read_stream = PostingStream(
+                self._channel.stream_stream(read_frames.STREAM_READS)(), self._host(), is_read_only=True
+            )
 
     def _monitored(self) -> AbstractContextManager[None]:
         return nullcontext() if self._monitor is None else self._monitor.call()
@@ -409,7 +416,7 @@ class Endpoint:
         """
         call = self._method(HEALTH_CHECK)(b"", timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000))
         try:
-            is_serving = await call == _SERVING
+            is_serving = await call == SERVING
             header = dict(await call.initial_metadata() or ()).get(PROCESS_KEY, "")
         except grpc.aio.AioRpcError:
             return None
@@ -426,18 +433,7 @@ class Endpoint:
 
     def _open_stream(self) -> None:
         """Open the posting stream in the background, backing off if the previous stream has ended."""
-        if self._channel is None:
-            return  # The endpoint is closed.
-        previous_stream, now_s = self._stream, self._loop.time()
-        if previous_stream is not None and previous_stream.ended_s is None:
-            return
-        if previous_stream is not None and previous_stream.ended_s is not None:
-            self._stream = None
-            self._streams_failed = 0 if previous_stream.has_responded else self._streams_failed + 1
-            doublings = min(self._streams_failed, STREAM_DOUBLINGS_MAX)
-            pause_s = min(STREAM_PAUSE_FIRST_S * 2.0**doublings, STREAM_PAUSE_S_MAX) * random.uniform(0.5, 1.0)
-            self._reopen_s = previous_stream.ended_s + pause_s
-        if now_s >= self._reopen_s:
+        if self._channel is not None and self._post_backoff.may_replace(self._stream, self._loop.time()):
             self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host(), self.leaders)
 
     def _host(self) -> TransportHost | None:
@@ -580,7 +576,7 @@ class Endpoint:
         self._cancel_certificate_check()
         self._release_leaders()
         if self.read_stream is not None:
-            self.read_stream.close()
+            self.read_stream.end("its connection was replaced")
         if self._channel is not None:
             closing_task = self._loop.create_task(_retire(self._channel, self._stream, grace_s))
             self._retiring.add(closing_task)
@@ -613,8 +609,7 @@ class Endpoint:
         self._methods.clear()
         if (read_stream := self.read_stream) is not None:
             self.read_stream = None
-            read_stream.close()
-            await asyncio.wait({read_stream.task})
+            await read_stream.close()
         if stream is not None:
             await stream.close()
         if channel is not None:

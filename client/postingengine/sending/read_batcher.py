@@ -10,7 +10,7 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from postingengine.faults import ErrorStatus, decode_status
-from postingengine.read_frames import FAILED, ResultDecoder, encode_requests
+from postingengine.read_frames import FAILED, FRAME_READS_MAX, ResultDecoder, encode_requests
 
 FRAME_READS: Final = 32
 """A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
@@ -51,7 +51,7 @@ class ReadBatcher:
         """
         self._loop, self._send_frame, self._on_unresponsive = asyncio.get_running_loop(), send, on_unresponsive
         self._silence_s_max, self._heartbeat_s_max = silence_s_max, silence_s_max if expects_heartbeats else inf
-        self.frame_reads, self.has_responded, self.last_used_s = FRAME_READS, False, self._loop.time()
+        self.batch_scale = 1
         self._unsent = defaultdict[int, list[_PendingRead]](list)
         self._pending: dict[int, _PendingRead] = {}
         self._decoder, self._next_number = ResultDecoder(), 0
@@ -72,7 +72,7 @@ class ReadBatcher:
             self._loop.call_soon(self._flush)
         reads = self._unsent[method]
         reads.append((future, deadline_s, request))
-        if len(reads) == self.frame_reads:
+        if (count := len(reads)) >= FRAME_READS * self.batch_scale or count == FRAME_READS_MAX:
             self._send(method, self._unsent.pop(method))
         return future
 
@@ -83,7 +83,7 @@ class ReadBatcher:
             if read is not None and not read[0].done():
                 read[0].set_result(result if number < FAILED else decode_failure(result))
         is_frame_due = self._pending and self._heartbeat_s_max < inf
-        self.has_responded, self._silent_since_s = True, self._loop.time() if is_frame_due else inf
+        self._silent_since_s = self._loop.time() if is_frame_due else inf
 
     def close(self) -> None:
         """Fail the unfinished reads with a transient error."""
@@ -102,7 +102,7 @@ class ReadBatcher:
 
     def _send(self, method: int, reads: list[_PendingRead]) -> None:
         first_number, now_s = self._next_number, self._loop.time()
-        self._next_number, self.last_used_s = first_number + len(reads), now_s
+        self._next_number += len(reads)
         self._silent_since_s = min(self._silent_since_s, now_s)
         self._pending.update(enumerate(reads, first_number))
         timeouts_s = [deadline_s - now_s for _, deadline_s, _ in reads]

@@ -1,9 +1,12 @@
-"""Sends batches as messages on one long-lived StreamTransfers call instead of as separate calls.
+"""Sends posts and reads as messages on long-lived streams instead of as separate calls.
 
 A unary call passes through several gRPC threads on both sides, which is most of the latency of a single post. The
 stream is only an optimization: posts use unary calls until the server announces per-batch timeouts, and after any
 stream failure. Batches that a failed stream leaves without a response have an unknown outcome, and are retried with the
 same ids.
+
+Posts and reads share each binary transport connection, to a leader or a router. Over gRPC they are two calls,
+StreamTransfers and StreamReads, because the server checks a different role for each.
 """
 
 import asyncio
@@ -16,7 +19,7 @@ import grpc.aio
 
 from postingengine import real_time
 from postingengine.faults import ErrorStatus, decode_status
-from postingengine.read_frames import SHARED_TAG, wrap_request
+from postingengine.read_frames import BATCH_SCALE_KEY, READS_KEY, READS_MAGIC, SHARES_CONNECTIONS
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_CONNECT_S_MAX, LeaderLinks, Search
 from postingengine.sending.link import (
     POSTS_BEFORE_UPGRADE,
@@ -26,7 +29,7 @@ from postingengine.sending.link import (
     parse_router_process,
 )
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
-from postingengine.sending.read_batcher import ReadBatcher, rejects_reads
+from postingengine.sending.read_batcher import ReadBatcher
 from postingengine.sending.routes import ONLY_GROUP, Routes
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import (
@@ -37,6 +40,7 @@ from postingengine.wire import (
     decode_single_result,
     numbered_request,
 )
+from postingengine.wire.reads import SHARED_TAG, rejects_reads, wrap_request
 
 REQUEST_BYTES_MAX: Final = 128 << 10
 """Larger requests use a unary call, because they would delay the messages after them on the stream."""
@@ -71,10 +75,7 @@ async def read_headers(call: StreamCall) -> dict[str, str]:
 
 
 class PostingStream:
-    """A long-lived stream on which batches of transfers are posted, over gRPC or the binary TCP transport.
-
-    A stream to a leader also carries reads. Use it only on its event loop.
-    """
+    """A long-lived stream of posts and reads, over gRPC or the binary TCP transport. Use it only on its event loop."""
 
     def __init__(
         self,
@@ -83,18 +84,24 @@ class PostingStream:
         leaders: "LeaderLinks[PostingStream] | None" = None,
         *,
         stall_timeout_s: float | None = None,
+        is_read_only: bool = False,
     ) -> None:
         """Open the stream in the background.
 
         `host` enables the upgrade to the binary transport, and `leaders` receives the router's routes. A leader's
         stream has a `stall_timeout_s`, which ends the stream if pending requests get no response for that long.
+        `is_read_only` marks a StreamReads call and its binary transport connection.
         """
         self._loop = asyncio.get_running_loop()
         self._host, self._stall_timeout_s = host, stall_timeout_s
         self._upgrader: AsyncTransportUpgrader | None = None
-        self._call = call
+        self._call, self._is_read_only = call, is_read_only
+        self.headers: dict[str, str] = {}
+        self.routes: Routes | None = None
+        self.batch_scale = 1
+        """The factor by which the router lets the client multiply its concurrent reads."""
         self.is_ready = self.has_responded = False
-        """Whether the stream accepts posts, and whether it has returned any response."""
+        """Whether the stream accepts requests, and whether it has returned any response."""
         self.ended_s: float | None = None
         """Event loop time at which the stream ended, or None while it is open."""
         self._waiting: dict[int, asyncio.Future[PostTransfersResponse]] = {}
@@ -120,13 +127,13 @@ class PostingStream:
         self.opened = asyncio.Event()
         """Set after the stream has become ready or has ended."""
         self.reads: ReadBatcher | None = None
-        """The stream's reads, or None if its server is a router or a leader of an earlier release."""
-        if stall_timeout_s is not None and isinstance(call, AsyncBinaryConnection):
+        """The stream's reads, or None on a StreamTransfers call or after an older server has rejected reads."""
+        if is_read_only or isinstance(call, AsyncBinaryConnection):
             self.reads = ReadBatcher(
-                lambda frame: call.write_at_once(wrap_request(frame)),
+                self._send_reads,
                 lambda: self.end("it did not respond in time"),
-                stall_timeout_s,
-                expects_heartbeats=True,
+                stall_timeout_s or UNRESPONSIVE_S_MAX,
+                expects_heartbeats=stall_timeout_s is not None,
             )
         self._running = self._loop.create_task(self._run(leaders))
 
@@ -140,6 +147,23 @@ class PostingStream:
         if self.leaders and self.reaches_leader and (leader_stream := find_leader_stream(self.leaders, ONLY_GROUP)):
             return leader_stream
         return None if self._upgrader is None else self._upgrader.choose_stream(self._batch_number)
+
+    def choose_reads(self, posts: "PostingStream | None") -> ReadBatcher:
+        """Return the batcher for the next read of a ready StreamReads call. It prefers the connection of `posts`."""
+        is_shared = posts is not None and posts.headers.get(READS_KEY) == SHARES_CONNECTIONS
+        upgrader = (posts._upgrader if posts and is_shared else None) or self._upgrader
+        stream = None if upgrader is None else upgrader.choose_stream(POSTS_BEFORE_UPGRADE)
+        reads = cast(ReadBatcher, (stream and stream.reads) or self.reads)
+        reads.batch_scale = self.batch_scale
+        self.has_responded |= stream is not None and stream.has_responded
+        return reads
+
+    def _send_reads(self, frame: bytes) -> None:
+        if isinstance(self._call, AsyncBinaryConnection):
+            self._call.write_at_once(frame if self._is_read_only else wrap_request(frame))
+        else:
+            self._batch_number += 1
+            self._send(self._batch_number, frame)
 
     async def post(
         self, request: bytes, timeout_s: float, traceparent: str = "", take_part: PartialResultsCallback | None = None
@@ -217,7 +241,7 @@ class PostingStream:
             await leader_stream.close()
         if self._upgrader is not None:
             await self._upgrader.close()
-        if self.is_ready:
+        if self.is_ready and not self._is_read_only:  # A lost read leaves no outcome unknown.
             self.is_ready = False
             with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 async with asyncio.timeout(CLOSE_S_MAX):
@@ -253,18 +277,20 @@ class PostingStream:
         reason = "the server ended it"
         try:
             async with asyncio.timeout(OPEN_S_MAX):
-                metadata = await read_headers(self._call)
-            if self.ended_s is None and metadata.get(ACCEPTS_KEY) == ACCEPTS:
-                self.is_ready = True
-                offer = parse_offer(metadata)
-                if offer is not None and self._host is not None:
-                    process = parse_router_process(metadata.get(PROCESS_KEY, ""))
+                headers = self.headers = await read_headers(self._call)
+            is_accepted = headers.get(ACCEPTS_KEY) == ACCEPTS or (self._is_read_only and READS_KEY in headers)
+            if self.ended_s is None and is_accepted:
+                self.batch_scale = max(1, int(headers.get(BATCH_SCALE_KEY, 1)))
+                if self._host is not None and (offer := parse_offer(headers)) is not None:
+                    process = None if self._is_read_only else parse_router_process(headers.get(PROCESS_KEY, ""))
                     offer = offer._replace(processes=1 if process is None else process.processes)
                     self._upgrader = AsyncTransportUpgrader(self._host, offer)
-                routes = Routes.from_headers(metadata)
-                if routes is not None and leaders is not None:
+                if self._host is not None and self._host.allows_leaders:
+                    self.routes = Routes.from_headers(headers)
+                if self.routes is not None and leaders is not None:
                     self.leaders = leaders
-                    self.leaders.adopt(routes)
+                    self.leaders.adopt(self.routes)
+                self.is_ready = True
                 self.opened.set()
                 await self._dispatch_responses()
         except grpc.aio.AioRpcError as error:
@@ -284,8 +310,9 @@ class PostingStream:
     def _handle_message(self, message: bytes) -> None:
         """Handle one message from the server. A malformed message ends the stream."""
         try:
-            if self.reads is not None and message.startswith(SHARED_TAG):
-                self.reads.receive(message[1:])
+            if self.reads is not None and (self._is_read_only or message.startswith(SHARED_TAG)):
+                self.has_responded = True
+                self.reads.receive(message if self._is_read_only else message[1:])
                 return
             if self.reads is not None and rejects_reads(message):
                 self._close_reads()
@@ -463,7 +490,7 @@ class AsyncTransportUpgrader:
         self._last_used_s = self._no_link_until_s = 0.0
 
     def choose_stream(self, posts: int) -> PostingStream | None:
-        """Return a binary transport stream for the next post, or None to stay on the gRPC stream.
+        """Return a binary transport stream for the next request, or None to stay on the gRPC stream.
 
         `posts` counts the posts on the gRPC stream so far.
         """
@@ -475,7 +502,10 @@ class AsyncTransportUpgrader:
         if self._active.ended_s is not None:
             self._handle_loss(now_s)
             return None
-        if now_s - self._last_used_s > IDLE_S_MAX or (now_s > self._redial_at_s and self._is_idle_duplicate()):
+        is_unwanted = now_s - self._last_used_s > IDLE_S_MAX or (
+            now_s > self._redial_at_s and self._is_idle_duplicate()
+        )
+        if is_unwanted and (self._active.reads is None or self._active.reads.is_idle):
             self._active.end("it was idle")
             self._active, self._redials = None, 0
             return None
@@ -496,7 +526,7 @@ class AsyncTransportUpgrader:
         may_redial = self._redials < REDIALS_PER_PROCESS_MAX * self._offer.processes
         self._connection = AsyncBinaryConnection(self._host, self._offer, needs_own_process=may_redial)
         self._redial_at_s = self._loop.time() + DUPLICATE_S_MAX
-        return PostingStream(self._connection)
+        return PostingStream(self._connection, is_read_only=self._offer.greeting.startswith(READS_MAGIC))
 
     def _is_idle_duplicate(self) -> bool:
         """Return whether the active connection has no pending batch, and shares its router process with another."""

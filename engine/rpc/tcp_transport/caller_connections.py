@@ -28,7 +28,8 @@ from engine.rpc.grpc.server import Context
 from engine.rpc.process import process as open_files
 from engine.rpc.security.certificates import Security
 from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
-from postingengine.read_frames import READS_MAGIC, SHARED_HEAD_BYTES, SHARED_TAG
+from postingengine.read_frames import READS_MAGIC
+from postingengine.wire.reads import SHARED_HEAD_BYTES, SHARED_TAG
 
 LOG: Final = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ from engine.service.consistent_reads import ConsistentReader
 from engine.service.reading import accounts
 from engine.service.writing import transaction_waiters
 from postingengine import Account, AsyncClient, Client, Consistency, Fault, NotFound
+from postingengine.read_frames import SHARES_CONNECTIONS
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.read_batcher import ReadBatcher
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
@@ -63,7 +64,9 @@ async def streaming_client(cluster, name="admin", transport="binary"):
             endpoint.read_stream and endpoint.read_stream.is_ready and all(g.can_send_frames(()) for g in groups)
         ):
             await client.balance(cluster.bank)
-        assert (endpoint.read_stream.offer is not None) == (transport == "binary")
+        while transport == "binary" and endpoint.read_stream.choose_reads(None) is endpoint.read_stream.reads:
+            await asyncio.sleep(0.01)
+        assert (endpoint.read_stream._upgrader is not None) == (transport == "binary")
         yield client
 
 
@@ -96,6 +99,21 @@ async def test_frames_and_concurrent_reads_grow_with_the_groups_within_the_calle
         await asyncio.sleep(0)
         assert sizes == frame_sizes
         await reads
+
+
+@pytest.mark.parametrize(("offer", "connection_count"), [(SHARES_CONNECTIONS, 1), ("1", 2)])
+async def test_reads_use_the_connection_for_posts_unless_the_router_is_too_old(
+    cluster, monkeypatch, offer, connection_count
+):
+    monkeypatch.setattr("router.server.SHARES_CONNECTIONS", offer)
+    files, links = shown_by(cluster.config, client_name("admin"))._asdict(), cluster.router._links.links
+    await until(lambda: not links, "earlier clients have disconnected")
+    async with AsyncClient(cluster.node.address, timeout_s=CALL_S, **files) as client, asyncio.timeout(CALL_S):
+        while not links:
+            assert (await client.post(cluster.bank, cluster.payee, 1, ledger=1)).posted
+        while sum(len(link.stream_tasks) for link in links) < 2:
+            assert (await client.balance(cluster.wallets[2], consistency=Consistency.STALE)).posted == 3
+        assert len(links) == connection_count
 
 
 async def test_a_revoked_role_applies_to_the_next_read_of_an_open_stream(cluster):
@@ -150,7 +168,7 @@ async def test_streamed_reads_survive_losing_the_client_to_router_and_router_to_
 
     async with streaming_client(cluster) as client:
         stream, queues = (
-            client._get_loop_state().endpoints.current.read_stream,
+            client._get_loop_state().endpoints.current.read_stream._upgrader._active,
             cluster.router._directory.client(0).reads._queues,
         )
         monkeypatch.setattr(ReadSender, "_send", disconnect_and_send)

@@ -8,7 +8,6 @@ import pytest
 
 from postingengine.read_frames import READS_KEY, decode_requests, encode_results
 from postingengine.sending.endpoints import Endpoint
-from postingengine.sending.read_stream import ReadStream
 from postingengine.sending.stream import PostingStream
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, GET_ACCOUNTS
 from tests.simulation.virtual_loop import virtually
@@ -40,7 +39,7 @@ async def give_up_on(call, timeout_s=0.5):
 @pytest.mark.parametrize("is_hung", [True, False])
 def test_read_stream_is_closed_after_a_timeout_only_if_it_is_silent(is_hung, callers_timeout_s):
     async def scenario():
-        stream = ReadStream(StreamCall(), None)
+        stream = PostingStream(StreamCall(), is_read_only=True)
         await asyncio.sleep(0.1)
         slow_read = asyncio.create_task(give_up_on(stream.reads.read(0, b"", 3), callers_timeout_s))
         await asyncio.sleep(1)
@@ -48,7 +47,7 @@ def test_read_stream_is_closed_after_a_timeout_only_if_it_is_silent(is_hung, cal
             await stream.reads.read(0, HEALTHY, 3)
         await asyncio.gather(slow_read, asyncio.sleep(3))
         assert stream.is_ready != is_hung
-        stream.close()
+        await stream.close()
 
     virtually(scenario())
 
