@@ -95,6 +95,7 @@ nav:
       - reference/alerts.md
       - reference/operations.md
       - reference/benchmarks.md
+      - reference/measurements.md
       - reference/chaos.md
       - reference/older-releases.md
   - Internals:
