@@ -16,17 +16,11 @@ from typing import Final, NamedTuple
 
 from apps.gateway.outputs import Problem
 from apps.gateway.problems import invalid_field, problem_of_fault, quote_value, request_error
-from postingengine import AsyncClient, Fault, Ledger, NotAllowed
+from postingengine import AsyncClient, Fault, Ledger, LedgerCodes, NotAllowed
 
 UNVERIFIED_SESSIONS_MAX: Final = 64
 """Most tokens that the engine is checking at the same time."""
 IDLE_S_MAX: Final = 300.0
-CODES_AGE_S_MAX: Final = 10.0
-"""How long a session uses cached ledger codes. A ledger can be renamed, and another ledger can then take its code."""
-CODES_REFRESH_S_MAX: Final = 2.0
-"""How long a request waits for the read that replaces expired codes."""
-LEDGERS_REFRESH_S: Final = CODES_AGE_S_MAX / 2
-"""Age after which a request reads the ledgers in the background, so that a busy session never waits for them."""
 LISTED_LEDGERS_MAX: Final = 20
 """Most ledger codes that an error message lists."""
 ROLE_MISSING: Final = "ROLE_MISSING"
@@ -45,28 +39,27 @@ class Session:
         self.last_used_s = time.monotonic()
         self.is_rejected = False
         """Whether the engine rejected the token when the ledgers were last read."""
-        self._by_code: dict[str, Ledger] = {}
-        self._by_number: dict[int, Ledger] = {}
-        self._next_refresh_s = self._codes_expire_s = 0.0
-        self._refresh: asyncio.Task[None] | None = None
+        self._codes = LedgerCodes(lambda _: self.read_ledgers())
+        self._read_task: asyncio.Task[None] | None = None
 
     async def read_ledgers(self) -> list[Ledger]:
         """Read all ledgers from the engine. Concurrent calls share one read. Raises `Fault`."""
-        await _join_task(self._start_refresh())
-        return list(self._by_number.values())
+        if self._read_task is None or self._read_task.done():
+            self._read_task = asyncio.create_task(self._load_ledgers())
+            # Retrieve the error, because the callers may have stopped waiting.
+            self._read_task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        await _join_task(self._read_task)
+        return self._list_ledgers()
 
     async def ledger_by_code(self, code: str) -> Ledger:
         """Return the ledger that a request names. Raises `ProblemError` or `Fault`."""
-        if time.monotonic() > self._codes_expire_s:
-            await self._wait_for_codes()
-        if code not in self._by_code:
-            await self.read_ledgers()
-        if code not in self._by_code:
-            is_listable = 0 < len(self._by_code) <= LISTED_LEDGERS_MAX
-            choices = ", ".join(map(repr, self._by_code)) if is_listable else "the codes at /v1/ledgers"
+        ledger = await self._find_ledger(code)
+        if ledger is None or ledger.code != code:
+            codes = [repr(known.code) for known in self._list_ledgers()]
+            choices = ", ".join(codes) if 0 < len(codes) <= LISTED_LEDGERS_MAX else "the codes at /v1/ledgers"
             message = f"must be one of {choices}; got {quote_value(code)}"
             raise invalid_field("ledger", message, "LEDGER_UNKNOWN")
-        return self._by_code[code]
+        return ledger
 
     async def ledger_by_number(self, number: int, *, may_exist: bool = True) -> Ledger:
         """Return the ledger of a stored record. Raises `Fault`.
@@ -74,11 +67,7 @@ class Session:
         A refused transfer can name a ledger that does not exist, whose number then serves as its code. Set `may_exist`
         to False for such a transfer to save a read.
         """
-        if time.monotonic() > self._codes_expire_s:
-            await self._wait_for_codes()
-        if may_exist and number not in self._by_number:
-            await self.read_ledgers()
-        return self._by_number.get(number) or Ledger(number, str(number), 0)
+        return await self._find_ledger(number, may_exist=may_exist) or Ledger(number, str(number), 0)
 
     def describe_fault(self, fault: Fault, role_advice: str = "") -> Problem:
         """Describe a fault of this session's client.
@@ -88,7 +77,7 @@ class Session:
         """
         problem = problem_of_fault(fault)
         if fault.reason == ROLE_MISSING:
-            codes = {str(number): ledger.code for number, ledger in self._by_number.items()}
+            codes = {str(ledger.ledger): ledger.code for ledger in self._list_ledgers()}
             problem.detail = _LEDGER_NUMBER.sub(lambda number: codes.get(number[0], number[0]), problem.detail)
             if role_advice:
                 problem.detail += f". {role_advice}"
@@ -98,8 +87,7 @@ class Session:
         """Count a request, and refresh old ledgers without delaying it."""
         self.requests += 1
         self.last_used_s = time.monotonic()
-        if self.last_used_s > self._next_refresh_s:
-            self._start_refresh()
+        self._codes.refresh_if_aging()
 
     def end_request(self) -> None:
         """Stop counting a request."""
@@ -107,32 +95,29 @@ class Session:
 
     async def close(self) -> None:
         """Wait for pending transfers, and disconnect from the engine."""
-        if self._refresh is not None:
-            self._refresh.cancel()
-            await asyncio.wait({self._refresh})
+        await self._codes.close()
+        if self._read_task is not None:
+            self._read_task.cancel()
+            await asyncio.wait({self._read_task})
         await self.client.close()
 
-    async def _wait_for_codes(self) -> None:
-        """Read the expired ledger codes. If that fails, the cached codes stay in use, as in the client."""
-        await asyncio.wait({self._start_refresh()}, timeout=CODES_REFRESH_S_MAX)
-        self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+    async def _find_ledger(self, name: str | int, *, may_exist: bool = True) -> Ledger | None:
+        if self._codes.refresh_if_aging():
+            await self._codes.wait_for_refresh()
+        if may_exist and name not in self._codes.ledgers:
+            await self.read_ledgers()
+        return self._codes.ledgers.get(name)
 
-    def _start_refresh(self) -> "asyncio.Task[None]":
-        if self._refresh is None or self._refresh.done():
-            self._next_refresh_s = time.monotonic() + LEDGERS_REFRESH_S
-            self._refresh = asyncio.create_task(self._load_ledgers())
-            # Retrieve the error, because no request may be waiting for a background refresh.
-            self._refresh.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return self._refresh
+    def _list_ledgers(self) -> list[Ledger]:
+        return [ledger for name, ledger in self._codes.ledgers.items() if isinstance(name, int)]
 
     async def _load_ledgers(self) -> None:
         try:
-            self._by_number = dict(await self.client.ledgers())
+            self._codes.store_all((await self.client.ledgers()).values())
         except NotAllowed:
             self.is_rejected = True
             raise
-        self._by_code, self.is_rejected = {ledger.code: ledger for ledger in self._by_number.values()}, False
-        self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+        self.is_rejected = False
 
 
 class _SessionKey(NamedTuple):

@@ -47,12 +47,20 @@ from postingengine.faults import (
 from postingengine.finding import AccountSearch, Search, TransferPage
 from postingengine.history import Step, TransferEvent, TransferHistory
 from postingengine.ids import Id, IdBytes, as_id, id_of_name, new_id, parse_named_id
+from postingengine.ledger_codes import LedgerCodes
 from postingengine.metadata import Metadata
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
 from postingengine.shares import Share, is_second_part, leg_id, split_by_percentages, split_by_shares
-from postingengine.sources import commit_legs, has_hold_changed, legs_from_sources, release_legs, second_source_id
+from postingengine.sources import (
+    commit_legs,
+    has_hold_changed,
+    legs_from_sources,
+    read_hold,
+    release_legs,
+    second_source_id,
+)
 from postingengine.statements import (
     Basis,
     ChainState,
@@ -110,6 +118,7 @@ __all__ = [
     "Kind",
     "LateTransfer",
     "Ledger",
+    "LedgerCodes",
     "Left",
     "Limits",
     "Metadata",
@@ -151,6 +160,7 @@ __all__ = [
     "new_id",
     "original_of",
     "parse_named_id",
+    "read_hold",
     "read_key",
     "read_pem",
     "refund_in_proportion",

@@ -1,12 +1,12 @@
-"""Keeps the asyncio client's ledger codes current, without making a busy client's payments wait for a read."""
+"""Caches a cluster's ledgers for the clients, the gateway and the commands, and keeps their codes current."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from math import inf
-from typing import Final
+from typing import Final, Generic, TypeVar
 
-from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledgers, measured, no_ledger
+from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
 from postingengine.amounts import Amount, LedgerName
 from postingengine.faults import Fault
 from postingengine.real_time import monotonic
@@ -15,7 +15,32 @@ _REFRESH_OUTDATED_S: Final = CODES_AGE_S_MAX
 """An unfinished refresh of this age is replaced, because the event loop has been paused since it was sent."""
 
 
-class LedgerCodes:
+Index = TypeVar("Index")
+
+
+class LedgerCache(Generic[Index]):
+    """A cluster's ledgers, indexed as their user needs them, and the age of their codes."""
+
+    def __init__(self, empty: Index) -> None:
+        self.ledgers, self._stored_s = empty, -inf
+
+    def store(self, ledgers: Index) -> None:
+        """Replace the cached ledgers, and restart their lifetime."""
+        self.ledgers, self._stored_s = ledgers, monotonic()
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether there are cached codes that must be read again before they are used."""
+        return monotonic() - self._stored_s > CODES_AGE_S_MAX and bool(self.ledgers)
+
+    def refresh_blocking(self, read: Callable[[], Index], failure: type[Exception]) -> None:
+        """Store the result of `read`. If it raises `failure`, keep the cached codes for another lifetime."""
+        with suppress(failure):
+            self.ledgers = read()
+        self._stored_s = monotonic()
+
+
+class LedgerCodes(LedgerCache[Ledgers]):
     """Converts amounts and ledger codes with a cache of the ledgers. Use it only on the event loop.
 
     A code that is used in the second half of the cache's lifetime starts a refresh in the background. Callers wait only
@@ -23,25 +48,33 @@ class LedgerCodes:
     """
 
     def __init__(self, read_ledgers: Callable[[float], Awaitable[object]]) -> None:
-        """`read_ledgers` takes a deadline on the event loop's clock, and must pass the ledgers to `store`."""
-        self._read_ledgers = read_ledgers
-        self._ledgers: Ledgers = {}
-        self._stored_s = self._refresh_started_s = -inf
+        """`read_ledgers` takes a deadline on the event loop's clock, and must pass the ledgers to `store_all`."""
+        super().__init__({})
+        self._read_ledgers, self._refresh_started_s = read_ledgers, -inf
         self._refresh_task: asyncio.Task[None] | None = None
         self._refreshed = asyncio.Event()
         """Callers wait for this event, because `asyncio.wait` on a shared task takes quadratic time."""
 
-    def store(self, ledgers: Ledgers) -> None:
-        """Replace the cached ledgers, and restart their lifetime."""
-        self._ledgers, self._stored_s = ledgers, monotonic()
+    def store_all(self, ledgers: Iterable[Ledger]) -> None:
+        """Cache these ledgers by number and by code, instead of the previous ledgers."""
+        self.store(by_name(ledgers))
+
+    def refresh_if_aging(self) -> bool:
+        """Start a refresh in the second half of the cache's lifetime, and return whether the codes have expired."""
+        if monotonic() - self._stored_s <= CODES_AGE_S_MAX / 2:
+            return False
+        self._start_refresh()
+        return self.is_expired
+
+    async def wait_for_refresh(self) -> None:
+        """Wait until the refresh has ended, which takes at most `CODES_REFRESH_S_MAX`."""
+        await self._refreshed.wait()
 
     def resolve_cached(self, amount: Amount, ledger: LedgerName) -> tuple[int, int] | None:
         """Return the result of `resolve`, or None if it requires a read."""
-        if isinstance(ledger, str) and (age_s := monotonic() - self._stored_s) > CODES_AGE_S_MAX / 2:
-            self._start_refresh()
-            if age_s > CODES_AGE_S_MAX:
-                return None
-        return measured(amount, ledger, self._ledgers)
+        if isinstance(ledger, str) and self.refresh_if_aging():
+            return None
+        return measured(amount, ledger, self.ledgers)
 
     async def resolve(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
@@ -50,14 +83,14 @@ class LedgerCodes:
         self._start_refresh()
         with suppress(TimeoutError):
             async with asyncio.timeout((deadline_s - asyncio.get_running_loop().time()) / 2):
-                await self._refreshed.wait()
-        if resolved := measured(amount, ledger, self._ledgers):
+                await self.wait_for_refresh()
+        if resolved := measured(amount, ledger, self.ledgers):
             return resolved
         # The shared read may have failed, or may have started before this ledger was created.
         await self._read_ledgers(deadline_s)
-        if resolved := measured(amount, ledger, self._ledgers):
+        if resolved := measured(amount, ledger, self.ledgers):
             return resolved
-        raise no_ledger(ledger, self._ledgers)
+        raise no_ledger(ledger, self.ledgers)
 
     async def close(self) -> None:
         """Cancel the refresh that is in progress, if any."""

@@ -3,7 +3,7 @@ fields.
 """
 
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import fields
 from functools import wraps
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
@@ -119,3 +119,13 @@ def accept_older_pickles(cls: DataclassType) -> DataclassType:
 
     cls.__setstate__ = set_state  # type: ignore[attr-defined]
     return cls
+
+
+def run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
+    """Run a coroutine that blocks wherever it would await, so that blocking callers can share asynchronous code."""
+    try:
+        coroutine.send(None)
+    except StopIteration as stop_iteration:
+        result: Value = stop_iteration.value
+        return result
+    raise RuntimeError("a blocking call unexpectedly needed an event loop: report this as a bug")

@@ -9,7 +9,7 @@ A commit or release of a hold has one leg per source that is still open, and its
 legs depend on the hold's current state, which the request itself changes. A retry must therefore take them from the
 stored chain of its earlier attempt:
 
-1. Read the hold.
+1. Read the hold, without the other legs of its chain, such as a fee.
 2. If `has_hold_changed` is true for the hold, read the chain of the request's id, if there is one.
 3. Repeat that chain if it is the same request.
 4. If that chain captured another amount of this hold, send one of its commits again with the new amount. The engine
@@ -19,12 +19,13 @@ stored chain of its earlier attempt:
 If step 2 misses an attempt that is still in flight, both attempts have the same first id, so at most one takes effect.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from postingengine.amounts import AMOUNT_ALL
-from postingengine.faults import invalid
+from postingengine.faults import NotFound, invalid
 from postingengine.ids import Id, as_id, new_returned_id
 from postingengine.shares import leg_id
 from postingengine.statements import ReservationState, StoredTransfer
@@ -53,6 +54,35 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
             flags |= Flag.BALANCING_DEBIT
         legs.append(replace(payment, debit=source, id=_derive_id(payment.id, index), flags=flags))
     return legs
+
+
+async def read_hold(
+    read_chain: Callable[[Id], Awaitable[Sequence[StoredTransfer]]], hold: Id, ending_id: Id | None
+) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
+    """Return the legs of a hold, and those of an earlier attempt to end it if they are needed and exist.
+
+    `hold` is the id of any source's leg. `ending_id` is the id of the commit or release, or None if that id is new.
+    """
+    reservations = _select_payment(await read_chain(hold), as_id(hold))
+    if ending_id is not None and has_hold_changed(reservations):
+        with suppress(NotFound):
+            return reservations, await read_chain(ending_id)
+    return reservations, ()
+
+
+def _select_payment(chain: Sequence[StoredTransfer], any_leg: bytes) -> list[StoredTransfer]:
+    """Return a leg with the other sources of its payment. Every leg without REMAINDER starts a payment."""
+    payment, is_found = list[StoredTransfer](), False
+    for leg in chain:
+        if not leg.transfer.flags & Flag.REMAINDER:
+            if is_found:
+                break
+            payment = []
+        payment.append(leg)
+        is_found |= as_id(leg.transfer.id) == any_leg
+    if not is_found:
+        raise invalid("the hold is missing from its chain; check its id", "hold")
+    return payment
 
 
 def commit_legs(

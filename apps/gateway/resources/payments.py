@@ -1,5 +1,6 @@
 """Operations that pay or reserve an amount from several accounts in order, and that end such a hold."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from apps.gateway import inputs, outputs
@@ -8,10 +9,9 @@ from apps.gateway.problems import invalid_field
 from apps.gateway.resources.posting import (
     Parties,
     Posting,
-    find_earlier_attempt,
     post_chain,
     prepare_posting,
-    read_decided_chain,
+    require_decided,
 )
 from apps.gateway.schema_types import ALL
 from apps.gateway.values import parse_amount, parse_id
@@ -22,8 +22,8 @@ from postingengine import (
     StoredTransfer,
     Transfer,
     commit_legs,
-    has_hold_changed,
     legs_from_sources,
+    read_hold,
     release_legs,
 )
 
@@ -51,10 +51,12 @@ async def commit_payment(call: Call, body: inputs.NewPaymentCommit) -> outputs.C
     commit is refused if it needs money that expired or was released. The captured amount is the sum of the transfers
     of the kind `commit`. The request also needs the `read` role.
     """
-    id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
+    id = call.choose_id(body.id)
+    hold, earlier_attempt = await read_hold(call.session.client.chain, call.path_id, id)
+    ledger = await _validate_hold(call, hold)
     text = body.amount if isinstance(body.amount, str) else ALL
     amount = AMOUNT_ALL if text == ALL else parse_amount(text, ledger, "amount")
-    legs = commit_legs(hold, amount, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
+    legs = commit_legs(hold, amount, id=id, earlier_attempt=earlier_attempt)
     return await _post_legs(call, legs, ledger, body)
 
 
@@ -63,22 +65,20 @@ async def release_payment(call: Call, body: inputs.NewPaymentRelease) -> outputs
 
     A source whose hold has ended is skipped. The request also needs the `read` role.
     """
-    id, (hold, ledger) = call.choose_id(body.id), await _read_hold(call)
-    legs = release_legs(hold, id=id, earlier_attempt=await _read_earlier_attempt(call, id, hold))
+    id = call.choose_id(body.id)
+    hold, earlier_attempt = await read_hold(call.session.client.chain, call.path_id, id)
+    ledger = await _validate_hold(call, hold)
+    legs = release_legs(hold, id=id, earlier_attempt=earlier_attempt)
     return await _post_legs(call, legs, ledger, body)
 
 
-async def _read_hold(call: Call) -> tuple[list[StoredTransfer], Ledger]:
-    hold = await read_decided_chain(call, call.path_id)
+async def _validate_hold(call: Call, hold: Sequence[StoredTransfer]) -> Ledger:
+    """Reject a payment that is not a decided hold, and return its ledger."""
+    require_decided(hold)
     first = hold[0].transfer
     if any(leg.transfer.kind is not Kind.RESERVE or leg.transfer.ledger != first.ledger for leg in hold):
         raise invalid_field("payment", 'must have been created with "kind": "reserve"')
-    return hold, await call.session.ledger_by_number(int(first.ledger))
-
-
-async def _read_earlier_attempt(call: Call, id: bytes, hold: list[StoredTransfer]) -> list[StoredTransfer]:
-    """Return the stored legs of this commit or release, if it may be a retry that needs them."""
-    return await find_earlier_attempt(call, id) if has_hold_changed(hold) else []
+    return await call.session.ledger_by_number(int(first.ledger))
 
 
 async def _post_legs(

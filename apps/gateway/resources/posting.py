@@ -4,7 +4,7 @@ Each request is converted to the client's `Transfer` from its own fields and fro
 therefore gives the same transfer on any gateway, and the engine returns the stored outcome.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple, cast
 
 from msgspec import UnsetType
@@ -238,15 +238,20 @@ async def post_chain(
 
 
 async def read_decided_chain(call: Call, any_leg: bytes) -> list[StoredTransfer]:
-    """Read a leg's chain. Only a decided chain has final amounts, from which a retry derives the same legs."""
+    """Read a leg's chain, which must have an outcome."""
     legs = await call.session.client.chain(any_leg)
+    require_decided(legs)
+    return legs
+
+
+def require_decided(legs: Sequence[StoredTransfer]) -> None:
+    """Reject an open chain. Only a decided chain has final amounts, from which a retry derives the same legs."""
     if any(leg.chain_state is ChainState.OPEN for leg in legs):
         raise request_error(
             503,
             "NOT_READY",
             "the chain has no outcome yet, so the money may have moved: resend the request later with the same id",
         )
-    return legs
 
 
 async def find_earlier_attempt(call: Call, id: bytes) -> list[StoredTransfer]:

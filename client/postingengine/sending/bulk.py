@@ -52,10 +52,12 @@ class BatchItems(Protocol):
 class BatchCall:
     """One batch call with its retries. `deadline_s` uses the event loop's clock."""
 
-    def __init__(self, endpoints: Endpoints, items: BatchItems, deadline_s: float) -> None:
-        self._items, self._attempts = (
-            items,
-            Attempts(endpoints, deadline_s, changes=True, is_small_post=items.is_small_post),
+    def __init__(
+        self, endpoints: Endpoints, items: BatchItems, deadline_s: float, first_attempt_s: float | None = None
+    ) -> None:
+        self._items = items
+        self._attempts = Attempts(
+            endpoints, deadline_s, changes=True, is_small_post=items.is_small_post, first_attempt_s=first_attempt_s
         )
         self._packed = bytearray(len(items.ids) * RESULT_BYTES)
         self._moved = bytearray()

@@ -4,7 +4,6 @@ This path is only an optimization. After a fault, a timeout or a response from a
 the coalescer, which retries it with the same ids. A read is repeated on the background event loop.
 """
 
-import os
 import socket
 import threading
 import time
@@ -35,13 +34,8 @@ from postingengine.sending.balancer import (
 )
 from postingengine.sending.batch import Waiter
 from postingengine.sending.blocking_leaders import create_leader_links
-from postingengine.sending.endpoints import (
-    CONNECT_MS_MAX,
-    GRPC_PROXY,
-    STREAM_PAUSE_S_MAX,
-    UNRESPONSIVE_S_MAX,
-    host_and_port,
-)
+from postingengine.sending.connection_policy import IDLE_S_MAX, UNRESPONSIVE_S_MAX, find_socket_address
+from postingengine.sending.endpoints import CONNECT_MS_MAX, STREAM_PAUSE_S_MAX
 from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX
 from postingengine.sending.link import (
@@ -54,10 +48,9 @@ from postingengine.sending.link import (
     parse_router_process,
 )
 from postingengine.sending.read_batcher import ReadResult
-from postingengine.sending.read_stream import ReadStream
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
 from postingengine.sending.routes import ONLY_GROUP, REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
-from postingengine.sending.stream import BATCH_TIMED_OUT
+from postingengine.sending.stream import BATCH_TIMED_OUT, PostingStream
 from postingengine.texts import texts_of
 from postingengine.tracing import ClientTracing
 from postingengine.transfers import RECORD_BYTES
@@ -81,8 +74,6 @@ RECORDS_MAX: Final = MESSAGE_BYTES_MAX // RECORD_BYTES - 1
 
 Longer chains go through the background batcher (`Coalescer`).
 """
-IDLE_S_MAX: Final = 10.0
-"""A connection that was idle for this long is replaced, because no keepalive pings were exchanged on it."""
 POLL_AFTER_IDLE_S: Final = 0.01
 """Idle time after which the next post first checks that the server has not ended the stream."""
 HEADERS_WAIT_S_MAX: Final = 0.25
@@ -257,7 +248,7 @@ class DirectSender:
             self.disconnect()
             raise
 
-    def follow(self, address: str, stream: ReadStream) -> None:
+    def follow(self, address: str, stream: PostingStream) -> None:
         """Learn from the background client's stream of reads, because a caller that never posts has no own stream."""
         self._loop_reads += 1
         if self._leaders.routes is None:
@@ -623,14 +614,14 @@ class DirectSender:
 def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -> tuple[DirectTarget, ...]:
     """Parse server addresses into hosts and ports for plain socket connections.
 
-    Return an empty tuple if a gRPC proxy is configured, or if any address needs gRPC's name resolver.
+    Return an empty tuple if any of the servers can be reached only through the gRPC library.
     """
     targets = [
         DirectTarget(address, *host_port, shown)
         for address in addresses
-        if (host_port := host_and_port(address)) is not None
+        if (host_port := find_socket_address(address, shown)) is not None
     ]
-    return () if len(targets) < len(addresses) or GRPC_PROXY in os.environ else tuple(targets)
+    return () if len(targets) < len(addresses) else tuple(targets)
 
 
 def _connect_with_deadline(target: DirectTarget, until_s: float) -> socket.socket:

@@ -10,7 +10,7 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from postingengine.sending.link import POSTS_BEFORE_UPGRADE
+from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.sending.routes import Routes, list_read_accounts
 
 LEADERS_CONNECT_S_MAX: Final = 0.5

@@ -15,9 +15,13 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from postingengine import read_frames, real_time
+from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE as POSTS_BEFORE_UPGRADE
+from postingengine.sending.connection_policy import ROUTER_RETRY_PAUSE_S as ROUTER_RETRY_PAUSE_S
+from postingengine.sending.connection_policy import UpgradeSchedule
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
-from postingengine.sending.read_batcher import ReadResult, decode_failure, rejects_reads
+from postingengine.sending.read_batcher import ReadResult, decode_failure
 from postingengine.wire import ACCEPTS_KEY
+from postingengine.wire.reads import SHARED_TAG, rejects_reads, wrap_request
 
 PORT_KEY: Final = "postingengine-link"
 """gRPC metadata key under which a router announces its binary transport port and the cluster id.
@@ -26,11 +30,7 @@ Client and server send that id in their greetings.
 """
 LEADERS_KEY: Final = "postingengine-leaders"
 """Metadata key for the comma-separated host:port addresses at which the replicas of the only group accept posts."""
-POSTS_BEFORE_UPGRADE: Final = 16
-"""Number of posts on a gRPC stream after which the client tries the faster binary TCP transport."""
 CONNECT_S_MAX: Final = 2.0
-ROUTER_RETRY_PAUSE_S: Final = 60.0
-"""How long posts use the gRPC stream after the router's binary transport fails."""
 _GREETING: Final = struct.Struct("<8sI32s")
 _MAGIC: Final = b"PE-LINK1"
 _ROUTER: Final = (1 << 32) - 1
@@ -130,10 +130,10 @@ class BinaryConnection:
         """
         now_s, decoder = real_time.monotonic(), read_frames.ResultDecoder()
         frame = read_frames.encode_requests(method, 0, (until_s - now_s,), (request,))
-        self.send(read_frames.wrap_request(frame), min(until_s, now_s + silence_s_max))
+        self.send(wrap_request(frame), min(until_s, now_s + silence_s_max))
         while True:
             message = self.receive(min(until_s, real_time.monotonic() + silence_s_max))
-            if message.startswith(read_frames.SHARED_TAG):
+            if message.startswith(SHARED_TAG):
                 for number, result in decoder.decode(message[1:]):
                     return result if number < read_frames.FAILED else decode_failure(result)
             elif rejects_reads(message):  # Any other message is the late response to a post.
@@ -195,7 +195,7 @@ class TransportUpgrader:
 
     def __init__(self) -> None:
         self._offer: TransportOffer | None = None
-        self._posts, self._resume_s = 0, 0.0
+        self._posts, self._schedule = 0, UpgradeSchedule()
         self._pending_connection: Future[BinaryConnection] | None = None
 
     def begin(self, headers: Mapping[str, str]) -> None:
@@ -208,7 +208,7 @@ class TransportUpgrader:
         offer, pending = self._offer, self._pending_connection
         if pending is None:
             self._posts += 1
-            if offer is not None and self._posts >= POSTS_BEFORE_UPGRADE and real_time.monotonic() >= self._resume_s:
+            if offer is not None and self._schedule.is_due(self._posts, real_time.monotonic()):
                 self._pending_connection = connect_in_thread(
                     partial(connect_and_greet, offer.greeting, dial, "", offer.port, CONNECT_S_MAX)
                 )
@@ -221,7 +221,7 @@ class TransportUpgrader:
 
     def record_failure(self) -> None:
         """Delay the next upgrade, because a binary transport connection failed."""
-        self._resume_s = real_time.monotonic() + ROUTER_RETRY_PAUSE_S
+        self._schedule.record_failure(real_time.monotonic())
 
     def end(self) -> None:
         """Forget the announcement and discard any connection being opened, because the gRPC stream has ended."""

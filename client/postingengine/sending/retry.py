@@ -1,7 +1,6 @@
 """The retry policy: backoff with jitter, server pushback and the caller's deadline. Retries reuse the same ids."""
 
 import asyncio
-import math
 import random
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
@@ -11,6 +10,7 @@ import grpc
 from postingengine.faults import ErrorStatus, fault_of
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.outages import PROBE_PAUSE_S
 from postingengine.sending.stream import AttemptFailed
 
 A = TypeVar("A")
@@ -46,6 +46,20 @@ def pause_s(status: ErrorStatus, failures: int, servers: int) -> float:
     return min(BACKOFF_FIRST_S * 2.0**doublings, BACKOFF_S_MAX) * random.uniform(0.5, 1.0)
 
 
+def may_retry(status: ErrorStatus, wait_s: float, left_s: float) -> bool:
+    """Return whether to retry a failed call after a pause of `wait_s`, with `left_s` remaining until its deadline."""
+    return status.is_transient and wait_s + ATTEMPT_S_MIN < left_s
+
+
+def plan_retry_s(status: ErrorStatus, failures: int, left_s: float) -> float | None:
+    """Return the pause before the next attempt of a caller that has its own connection, or None if it must give up.
+
+    The pause is never zero, because such a caller has no other server to try.
+    """
+    wait_s = max(pause_s(status, failures, 1), BACKOFF_FIRST_S) if status.down_group is None else PROBE_PAUSE_S
+    return wait_s if may_retry(status, wait_s, left_s) else None
+
+
 def describe_timeout(status: ErrorStatus, before: ErrorStatus | None) -> ErrorStatus:
     """Return the status to report for a timed-out attempt, adding the engine's error from an earlier attempt."""
     if status.reason or status.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -67,20 +81,19 @@ class Attempts:
         *,
         changes: bool,
         is_small_post: bool = False,
-        is_slow: bool = False,
+        first_attempt_s: float | None = None,
     ) -> None:
         """Prepare the retries of one call.
 
         `changes` says whether the call is a write, because only a write can have an unknown outcome.
-        `is_small_post` is passed to `Endpoints.choose`. `is_slow` gives each attempt all the remaining time, because
-        a report that is cut off must start again.
+        `is_small_post` is passed to `Endpoints.choose`. `first_attempt_s` replaces `ATTEMPT_S_MAX`.
         """
         self._is_small_post = is_small_post
         self._last_endpoint: Endpoint | None = None
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
-        self._attempt_s_max = math.inf if is_slow else ATTEMPT_S_MAX
+        self._attempt_s_max = first_attempt_s or ATTEMPT_S_MAX
         """The timeout of the next attempt. It outlives `run`, because a server can report a timeout per item."""
         self._last_engine_status: ErrorStatus | None = None
         self._connection_error: ErrorStatus | None = None
@@ -122,15 +135,12 @@ class Attempts:
 
         The next attempt prefers another server. If it times out, the fault still reports this error.
         """
-        if not self._may_retry(status, pause):
+        if not may_retry(status, pause, self.left_s()):
             return False
         self._last_engine_status, self._connection_error = status, None
         if self._last_endpoint is not None:
             self._endpoints.handle_item_error(self._last_endpoint, status.reason)
         return await self._wait(status, pause)
-
-    def _may_retry(self, status: ErrorStatus, pause: float) -> bool:
-        return status.is_transient and pause + ATTEMPT_S_MIN < self.left_s()
 
     async def _wait(self, status: ErrorStatus, pause: float) -> bool:
         """Wait for `pause` seconds, and then for a group that is down. Return whether to retry."""
@@ -168,7 +178,7 @@ class Attempts:
         self._connection_error = status if not status.reason and status.code is grpc.StatusCode.UNAVAILABLE else None
         if status.reason:
             self._last_engine_status = status
-        if self._may_retry(status, pause):
+        if may_retry(status, pause, self.left_s()):
             self._endpoints.fail_over(endpoint)
             if await self._wait(status, pause):
                 return

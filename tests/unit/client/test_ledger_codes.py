@@ -31,7 +31,7 @@ def cluster(monkeypatch):
     cluster = Cluster()
     monkeypatch.setattr(reading.ClientReader, "read", cluster.read)
     for module in (ledger_codes, sync):
-        monkeypatch.setattr(module, "CODES_AGE_S_MAX", -1)
+        monkeypatch.setattr(module, "CODES_AGE_S_MAX", -1, raising=False)
     return cluster
 
 

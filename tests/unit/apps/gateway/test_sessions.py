@@ -8,7 +8,7 @@ import pytest
 from apps.gateway import sessions
 from apps.gateway.problems import ProblemError
 from apps.gateway.sessions import Session, SessionPool
-from postingengine import Ledger, NotAllowed
+from postingengine import Ledger, NotAllowed, ledger_codes
 from tests.support.apps.gateway_fakes import FakeClient
 
 
@@ -107,7 +107,7 @@ async def test_gateway_session_resolves_a_ledger_added_after_the_session_started
 async def test_gateway_refreshes_its_expired_ledger_code_cache_before_use(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "CODES_AGE_S_MAX", -1)
+    monkeypatch.setattr(ledger_codes, "CODES_AGE_S_MAX", -1)
     session = await pool.use("a")
     pool.clients[0].known_ledgers[1] = Ledger(1, "OLD", 2)
     assert (await session.ledger_by_number(1)).code == "OLD"

@@ -17,7 +17,8 @@ from engine.rpc.tcp_transport.caller_connections import (
     build_transport_metadata,
 )
 from postingengine import AsyncClient, Client, Fault, Transfer, new_id
-from postingengine.sending import direct, link
+from postingengine.sending import direct
+from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.sending.leader_links import LEADERS_STEADY_S, LeaderBackoff
 from postingengine.sending.link import BinaryConnection
 from postingengine.sending.routes import ONLY_GROUP, Routes
@@ -102,7 +103,7 @@ def test_posts_use_the_router_until_a_new_leader_is_found(there: There, monkeypa
         post_until(client, "router")
         leaders = client._direct._leaders
         until(lambda: post(client) or leaders._states[ONLY_GROUP].has_failed)
-        for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
+        for _ in range(2 * POSTS_BEFORE_UPGRADE):
             post(client)
         assert way_of(client) == "router" and leaders._search is None  # The search is not repeated at once.
         there.leads = True

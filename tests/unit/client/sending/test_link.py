@@ -19,7 +19,8 @@ from engine.rpc.tcp_transport.caller_connections import (
 )
 from engine.rpc.tcp_transport.frames import encode_greeting
 from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
-from postingengine.sending import link, stream
+from postingengine.sending import stream
+from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.sending.link import BinaryConnection, TransportOffer, parse_offer
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from tests.support.clients.fake_server import WAIT_S_MAX, Served, until
@@ -72,7 +73,7 @@ def post_until_by_link(client: Client) -> None:
 
 def test_busy_client_upgrades_to_the_binary_transport_without_resending() -> None:
     with linked() as there, Client(there.served.address) as client:
-        for _ in range(link.POSTS_BEFORE_UPGRADE - 1):
+        for _ in range(POSTS_BEFORE_UPGRADE - 1):
             post(client)
         assert there.links.links == set()  # who posts little makes no second connection
         post_until_by_link(client)
@@ -101,12 +102,12 @@ def test_posts_stay_on_the_grpc_stream_if_the_binary_handshake_fails(is_there: b
     with linked(OTHER_CLUSTER) as there, Client(there.served.address) as client:
         if not is_there:
             there.served.run(there.links.stop(0))
-        for _ in range(link.POSTS_BEFORE_UPGRADE):
+        for _ in range(POSTS_BEFORE_UPGRADE):
             post(client)
         coming = client._direct._upgrader._pending_connection
         assert coming is not None
         until(coming.done)
-        for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
+        for _ in range(2 * POSTS_BEFORE_UPGRADE):
             post(client)
         assert client._direct._upgrader._pending_connection is None  # nor is it tried again at once
         assert not by_link(client)
@@ -129,7 +130,7 @@ def test_post_on_a_lost_binary_connection_is_retried_over_the_grpc_stream() -> N
         assert len(there.fake.stored) == posted + 1
         until(client._direct.try_acquire)
         client._direct.release()
-        for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
+        for _ in range(2 * POSTS_BEFORE_UPGRADE):
             post(client)
         assert not by_link(client) and not there.links.links
 
@@ -202,7 +203,7 @@ async def test_async_client_falls_back_to_grpc_after_losing_the_binary_connectio
             await post_until_linked(client)
             there.lose()
             await post_at_once(client, 10)
-            for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
+            for _ in range(2 * POSTS_BEFORE_UPGRADE):
                 await client.post(A, B, 5, ledger=1)
             assert link_of(client) is None and not there.links.links
 
@@ -221,7 +222,7 @@ async def test_idle_binary_connection_is_replaced(monkeypatch: pytest.MonkeyPatc
 async def test_async_client_stays_on_grpc_if_the_binary_handshake_fails() -> None:
     with linked(OTHER_CLUSTER) as there:
         async with AsyncClient(there.served.address) as client:
-            for _ in range(4 * link.POSTS_BEFORE_UPGRADE):
+            for _ in range(4 * POSTS_BEFORE_UPGRADE):
                 await client.post(A, B, 5, ledger=1)
             assert link_of(client) is None
             assert set(there.fake.attempts) == {1}
