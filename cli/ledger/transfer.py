@@ -205,10 +205,18 @@ REFUSED_REASON_UNKNOWN_LABEL: Final = "refused; the group that knows the reason 
 
 @click.command()
 @click.argument("ids", metavar="ID...", type=ID, nargs=-1, required=True)
+@click.option(
+    "--account",
+    type=ID,
+    help="An account of the transfers, so that the lookup usually needs only that account's group. The output then "
+    "omits the history, and may omit other transfers with the same id.",
+)
 @stale_option
 @json_option
 @with_server_to_read
-def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None, as_json: bool) -> None:
+def transfer(
+    server: Server, ids: tuple[bytes, ...], account: bytes | None, consistency: Consistency | None, as_json: bool
+) -> None:
     """Show transfers by id, with their history.
 
     Prints each transfer's request, outcome and remaining amount, followed by the steps that each group took.
@@ -216,18 +224,17 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
     Exits with REFUSED if nothing is stored under an id. The transfer may still arrive, so resend it only with that id.
     Exits with INCOMPLETE if a group does not respond.
     """
-    request = GetTransfersRequest(ids=ids, consistency=consistency)
+    request = GetTransfersRequest(ids=ids, consistency=consistency, account=account)
     response = server.call(server.posting.GetTransfers, request)
     answers = list(response.transfers)
     # Fall back to what the available groups know.
     if any(is_group_unavailable(answer.fault) for answer in answers):
-        answers = list(
-            server.call(server.posting.GetTransfers, GetTransfersRequest(ids=ids, consistency=STALE)).transfers
-        )
+        request.consistency.CopyFrom(STALE)
+        answers = list(server.call(server.posting.GetTransfers, request).transfers)
     stored_transfers = [
         record for answer in answers if answer.HasField("stored") for record in (answer.stored, *answer.duplicates)
     ]
-    histories = [fetch_history(server, record, consistency) for record in stored_transfers]
+    histories = [None if account else fetch_history(server, record, consistency) for record in stored_transfers]
     funds = [
         funds_at_refusal(server, record, history, consistency) if history else None
         for record, history in zip(stored_transfers, histories, strict=True)
