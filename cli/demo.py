@@ -21,9 +21,10 @@ from typing import Final, NamedTuple
 import click
 
 from apps.beancount.assertions import compare_balances
+from apps.beancount.connection import connect
 from apps.beancount.importer import BeancountImport, ImportReport
 from apps.beancount.plan import compute_required_scales
-from apps.beancount.posting import PostingPace, PostingTally, connect
+from apps.beancount.posting import PostingPace, PostingTally
 from apps.beancount.source import Balances, BeancountFile, read_source
 from apps.common.cluster_file import FILE_NAME, ClusterShape, write_new_cluster
 from apps.common.cluster_reader import build_cluster_reader
@@ -287,8 +288,8 @@ async def _import_twice(
 ) -> tuple[DemoImportResult, LeaderKiller]:
     with Server(cluster.router, REQUEST_TIMEOUT_S, cluster.credentials) as server:
         ledgers = list(server.ledgers.values())
-    async with connect(cluster.router, cluster.credentials) as channel:
-        importer = BeancountImport(source, ledger, channel, ledgers)
+    async with connect(server.address, server.identity) as endpoints:
+        importer = BeancountImport(source, ledger, endpoints, ledgers)
         killer = LeaderKiller(cluster.find_leader_pids, sum(map(len, importer.plan.chains)))
         first_report = await importer.run(await importer.prepare(), FIRST_IMPORT_PACE, killer)
         _check_first_import(first_report, killer, report_progress)

@@ -1,6 +1,7 @@
 """The `gateway` command, which serves the engine's API as JSON over HTTP."""
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -8,6 +9,7 @@ import click
 
 from apps.common.child_process import exit_with_parent
 from apps.common.cluster_file import load_folder_config
+from apps.common.connection import Server, check_routers
 from apps.common.output import print_line
 from cli.options import DEADLINE_S_DEFAULT, FOLDER_DEFAULT, SERVER_VARIABLE
 from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, split_address
@@ -126,7 +128,8 @@ def gateway(
         raise click.UsageError("--tls-cert and --tls-key must be used together: pass both")
     try:
         host, _ = split_address(listen)
-        routers, cluster_ca = (parse_addresses(server), None) if server else find_routers(load_folder_config(folder))
+        config = None if server else load_folder_config(folder)
+        routers, cluster_ca = (parse_addresses(server or ""), None) if config is None else find_routers(config)
         certificate = ServerCertificate(tls_cert, tls_key) if tls_cert and tls_key else None
     except ValueError as error:
         raise click.UsageError(str(error)) from error
@@ -137,11 +140,25 @@ def gateway(
         raise EngineStopped(ExitCode.USAGE, f"{message}: pass --tls-cert and --tls-key, or --plain behind a proxy")
     ca = ca or cluster_ca
     engine = EngineAddress(routers, deadline, tokens or ca is not None, ca)
+    if config is not None and not engine.needs_tokens:  # A token is valid in only one cluster.
+        _reject_other_clusters(routers, config.cluster_id, deadline)
     set_up_logs({"gateway": listen})
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
     if not engine.needs_tokens and not is_loopback(host):
         LOG.warning("the gateway requires no tokens, so anyone who reaches %s can read and post everything", listen)
     run_process(_serve(engine, listen, certificate, host_names, tokens_max, reject_nulls))
+
+
+def _reject_other_clusters(routers: Sequence[str], cluster_id: str, deadline_s: float) -> None:
+    """Raise `EngineStopped` if a serving router belongs to another cluster. The other routers may start later."""
+    for address, is_serving in check_routers(routers).items():
+        try:
+            if is_serving:
+                with Server(address, deadline_s, cluster_id=cluster_id) as router:
+                    router.verify_cluster()
+        except EngineStopped as error:
+            if error.code is ExitCode.CLUSTER_MISMATCH:
+                raise
 
 
 def find_routers(config: ClusterConfig) -> tuple[tuple[str, ...], Path | None]:

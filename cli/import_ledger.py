@@ -8,9 +8,10 @@ from typing import Final
 import click
 
 from apps.beancount.changes import BookOptions, ImportChanges, RemovalPolicy
+from apps.beancount.connection import connect
 from apps.beancount.importer import BeancountImport, ImportReport, find_missing_ledgers
 from apps.beancount.plan import compute_required_scales
-from apps.beancount.posting import PostingPace, connect
+from apps.beancount.posting import PostingPace
 from apps.beancount.source import BeancountFile, read_source
 from apps.common.connection import LedgerInfo, Server
 from apps.common.output import json_option, print_json, print_table, progress_bar
@@ -165,8 +166,8 @@ async def _run_import(
 
     `new_ledgers` are the ledgers that a dry run would have added.
     """
-    async with connect(server.address, server.credentials) as channel:
-        importer = BeancountImport(source, file, channel, [*server.ledgers.values(), *new_ledgers], book)
+    async with connect(server.address, server.identity) as endpoints:
+        importer = BeancountImport(source, file, endpoints, [*server.ledgers.values(), *new_ledgers], book)
         changes = await importer.prepare()
         reversals = _describe_reversals(server, importer, changes)
         click.echo(f"new transactions: {changes.new_count}; to be reversed: {len(changes.reversals)}", err=True)

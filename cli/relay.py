@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 import click
 
 from apps.common.connection import Server
-from apps.common.event_stream import build_event_client
 from apps.common.extras import import_extra
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.values import NS_PER_S, format_timestamp, id_text
@@ -139,7 +138,7 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
     def read_closed_days() -> list[BusinessDay]:
         return list(server.call(server.admin.ReadDays, ReadDaysRequest()).days.closed)
 
-    with stop_on_sigterm(), build_event_client(server) as client:
+    with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
         _run_relay(server, client, PostgresSink(url, schema, client, read_closed_days), 0, once=once, refusals=refusals)
 
 
@@ -165,7 +164,7 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
     from apps.relay.postgres_check import compare_copy
 
     try:
-        with build_event_client(server) as client:
+        with server.build_client() as client:
             comparison = compare_copy(client, url, schema, server.deadline_s, since_ns)
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
@@ -416,7 +415,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     _require_relay_module("parquet", "parquet")
     from apps.relay.parquet import ParquetSink
 
-    with stop_on_sigterm(), build_event_client(server) as client:
+    with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
         _run_relay(server, client, ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals)
 
 
@@ -517,7 +516,7 @@ def _relay_selected_events(
         if error.code is not ExitCode.UNREACHABLE:
             raise
         # The engine is unreachable, and the relay will wait for it.
-    with stop_on_sigterm(), build_event_client(server) as client:
+    with stop_on_sigterm(), server.build_client(verifies_cluster=False) as client:
         _run_relay(server, client, sink, chosen["begin"], once=once, **event_filter)
 
 

@@ -20,7 +20,7 @@ class ExitCode(IntEnum):
     ADDRESS_IN_USE = 65
     """The process cannot listen on its address. Free the port, or change the address in cluster.yml."""
     CLUSTER_MISMATCH = 66
-    """The data folder belongs to another cluster, group or replica. Check the folder in cluster.yml."""
+    """A data folder or server belongs to another cluster, group or replica. Check cluster.yml and --folder."""
     DATA_DAMAGED = 67
     """Stored data fails a checksum, hash or index check. Restore or replace this replica."""
     DISK_FULL = 68

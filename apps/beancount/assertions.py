@@ -11,17 +11,21 @@ from decimal import Context, Decimal
 from itertools import accumulate, chain
 from typing import Final, NamedTuple
 
-import grpc
-
-from apps.beancount.catalogue import call_with_retries
+from apps.beancount.connection import call_engine
 from apps.beancount.decompose import ROUNDING, TRADING
 from apps.beancount.plan import PlannedAccount
 from apps.beancount.previous_imports import ImportedLegs
 from apps.beancount.source import Assertion, Balances
 from apps.common.values import TIME_NS_MAX, day_start_ns
+from postingengine import wire
 from postingengine.amounts import signed
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from postingengine.sending.balancer import Endpoints
+from postingengine.v1.posting_service_pb2 import (
+    GetAccountsRequest,
+    GetAccountsResponse,
+    GetBalanceAtRequest,
+    GetBalanceAtResponse,
+)
 from postingengine.v1.types_pb2 import Basis
 
 CONCURRENT_READS_MAX: Final = 16
@@ -74,11 +78,9 @@ class BalanceReader:
     credits, in major units.
     """
 
-    def __init__(
-        self, channel: grpc.aio.Channel, accounts: Iterable[PlannedAccount], scales: Mapping[str, int]
-    ) -> None:
+    def __init__(self, endpoints: Endpoints, accounts: Iterable[PlannedAccount], scales: Mapping[str, int]) -> None:
         """Create a reader. `scales` gives the decimal places of each commodity's ledger."""
-        self._stub = PostingServiceStub(channel)
+        self._endpoints = endpoints
         self._accounts = tuple(accounts)
         self._scales = scales
         self._permits = asyncio.Semaphore(CONCURRENT_READS_MAX)
@@ -110,7 +112,9 @@ class BalanceReader:
         for start_index in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
             batch = self._accounts[start_index : start_index + ACCOUNTS_PER_READ_MAX]
             request = GetAccountsRequest(ids=[planned_account.id for planned_account in batch])
-            response = await call_with_retries(self._stub.GetAccounts, request, lambda reply: reply.accounts)
+            response = await call_engine(
+                self._endpoints, wire.GET_ACCOUNTS, request, GetAccountsResponse, lambda reply: reply.accounts
+            )
             for account, result in zip(batch, response.accounts, strict=True):
                 balances[account.key] = self._to_beancount_amount(
                     signed(result.state.balances.balance), account.key.commodity
@@ -135,7 +139,7 @@ class BalanceReader:
     async def _balance_at(self, account: bytes, time_ns: int) -> int:
         request = GetBalanceAtRequest(account=account, basis=Basis.BASIS_VALUE, time=time_ns)
         async with self._permits:
-            response = await call_with_retries(self._stub.GetBalanceAt, request)
+            response = await call_engine(self._endpoints, wire.GET_BALANCE_AT, request, GetBalanceAtResponse)
         return signed(response.balance.balance)
 
     def _to_beancount_amount(self, balance: int, commodity: str) -> Decimal:

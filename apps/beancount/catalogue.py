@@ -6,68 +6,25 @@ connected accounts, so that earlier transactions are found even if the file no l
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
-import grpc
-from google.rpc.status_pb2 import Status
-
+from apps.beancount.connection import call_engine
 from apps.beancount.plan import hash_values
-from apps.common.connection import RETRYABLE_CODES, format_fault
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import wire
+from postingengine.sending.balancer import Endpoints
 from postingengine.v1.account_pb2 import Account, AccountFlag
-from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
-from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
+from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse, ListOpenRequest, ListOpenResponse
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetAccountsRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-
-# The import retries its calls while a group has no leader or is overloaded.
-
-CALL_TIMEOUT_S: Final = 30.0
-"""Timeout for one attempt of an RPC during a Beancount import."""
-RETRY_TIMEOUT_S: Final = 120.0
-RETRY_PAUSE_S: Final = 0.2
-_NOT_FOUND: Final = grpc.StatusCode.NOT_FOUND.value[0]
-_RETRYABLE_CODES: Final = frozenset(code.value[0] for code in (*RETRYABLE_CODES, grpc.StatusCode.DEADLINE_EXCEEDED))
-
-
-async def call_with_retries(
-    method: Callable[..., Any], request: Any, items: Callable[[Any], Sequence[Any]] = lambda _: ()
-) -> Any:
-    """Call an idempotent RPC, retrying temporary failures. Raise `EngineStopped` on a permanent failure or timeout.
-
-    `items` extracts the results within the response, each of which can fail separately. NOT_FOUND does not count as a
-    failure.
-    """
-    loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + RETRY_TIMEOUT_S
-    while True:
-        try:
-            response = await method(request, timeout=CALL_TIMEOUT_S, wait_for_ready=True)
-        except grpc.aio.AioRpcError as error:
-            fault = Status(code=error.code().value[0], message=error.details() or "")
-        else:
-            faults = [result.fault for result in items(response) if result.HasField("fault")]
-            fault = next((candidate for candidate in faults if candidate.code != _NOT_FOUND), None)
-            if fault is None:
-                return response
-        if fault.code not in _RETRYABLE_CODES:
-            raise EngineStopped(
-                ExitCode.REFUSED,
-                f"the import cannot continue: {format_fault(fault)}; fix that cause and start the import again, which "
-                "resumes where it stopped",
-            )
-        if loop.time() > deadline_s:
-            message = (
-                f"no answer from the cluster within {RETRY_TIMEOUT_S:g} s: start the import again, and it resumes "
-                "where it stopped"
-            )
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{message} ({format_fault(fault)})")
-        await asyncio.sleep(RETRY_PAUSE_S)
-
+from postingengine.v1.posting_service_pb2 import (
+    CreateAccountsRequest,
+    CreateAccountsResponse,
+    GetAccountsRequest,
+    GetAccountsResponse,
+)
 
 RECORDS_PER_READ: Final = 64
 SEVERAL_FILES_ORIGIN: Final = "several"
@@ -80,12 +37,12 @@ class ImportCatalogue:
     They let a later import find the earlier transactions.
     """
 
-    def __init__(self, channel: grpc.aio.Channel, book: str, path: Path, ledger: int) -> None:
+    def __init__(self, endpoints: Endpoints, book: str, path: Path, ledger: int) -> None:
         """Prepare to access the import records of one Beancount file.
 
         `ledger` can be any ledger, because the records are accounts that hold no money.
         """
-        self._stub = PostingServiceStub(channel)
+        self._endpoints = endpoints
         self._book, self._path, self._ledger = book, str(path.resolve()), ledger
         self._starts: list[bytes] = []
 
@@ -96,8 +53,12 @@ class ImportCatalogue:
         while True:
             first_index = len(self._starts)
             ids = [self._start_id(record_index) for record_index in range(first_index, first_index + RECORDS_PER_READ)]
-            response = await call_with_retries(
-                self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda references: references.accounts
+            response = await call_engine(
+                self._endpoints,
+                wire.GET_ACCOUNTS,
+                GetAccountsRequest(ids=ids),
+                GetAccountsResponse,
+                lambda references: references.accounts,
             )
             references = [result.state.account.reference for result in response.accounts if result.HasField("state")]
             self._starts += references
@@ -120,8 +81,12 @@ class ImportCatalogue:
         of several files.
         """
         ids = [self._origin_id(self._path), self._origin_id(SEVERAL_FILES_ORIGIN)]
-        response = await call_with_retries(
-            self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda reply: reply.accounts
+        response = await call_engine(
+            self._endpoints,
+            wire.GET_ACCOUNTS,
+            GetAccountsRequest(ids=ids),
+            GetAccountsResponse,
+            lambda reply: reply.accounts,
         )
         from_here, from_several = (result.HasField("state") for result in response.accounts)
         return from_here, from_several
@@ -144,7 +109,10 @@ class ImportCatalogue:
             id=note, ledger=self._ledger, flags=[AccountFlag.ACCOUNT_FLAG_FROZEN], reference=reference, kept_by="import"
         )
         request = CreateAccountsRequest(accounts=[account])
-        (result,) = (await call_with_retries(self._stub.CreateAccounts, request, lambda reply: reply.results)).results
+        response = await call_engine(
+            self._endpoints, wire.CREATE_ACCOUNTS, request, CreateAccountsResponse, lambda reply: reply.results
+        )
+        (result,) = response.results
         if result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED or is_conflict(result.outcome):
             return bool(result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED)
         raise EngineStopped(
@@ -179,22 +147,23 @@ SETTLE_TIMEOUT_S: Final = 60.0
 SETTLE_POLL_INTERVAL_S: Final = 0.05
 
 
-async def wait_until_settled(channel: grpc.aio.Channel) -> None:
+async def wait_until_settled(endpoints: Endpoints) -> None:
     """Wait until all cross-group transactions that were open at the time of the call have finished.
 
     Transactions that start later are ignored. Raise `EngineStopped` after `SETTLE_TIMEOUT_S`.
     """
-    stub, loop = AdminServiceStub(channel), asyncio.get_running_loop()
+    loop = asyncio.get_running_loop()
     deadline_s = loop.time() + SETTLE_TIMEOUT_S
-    audit = await call_with_retries(stub.Audit, AuditRequest(), lambda listing: listing.groups)
+    audit = await call_engine(
+        endpoints, wire.ADMIN_SERVICE + "Audit", AuditRequest(), AuditResponse, lambda listing: listing.groups
+    )
     position_by_group = {
         group_audit.read_at.group: group_audit.next_position for group_audit in audit.groups if group_audit.open_chains
     }
     while position_by_group:
         for group, position in list(position_by_group.items()):
-            listing = await call_with_retries(
-                stub.ListOpen, ListOpenRequest(groups=[group], page_size=1)
-            )  # The oldest one.
+            request = ListOpenRequest(groups=[group], page_size=1)  # The oldest transaction.
+            listing = await call_engine(endpoints, wire.ADMIN_SERVICE + "ListOpen", request, ListOpenResponse)
             if all(transaction.position >= position for transaction in listing.chains):
                 del position_by_group[group]
         if position_by_group and loop.time() > deadline_s:

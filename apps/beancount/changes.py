@@ -7,17 +7,17 @@ from enum import Enum
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import grpc
-
-from apps.beancount.catalogue import ImportCatalogue, call_with_retries, find_connected_accounts
+from apps.beancount.catalogue import ImportCatalogue, find_connected_accounts
+from apps.beancount.connection import call_engine
 from apps.beancount.decompose import ROUNDING, TRADING, AccountKey
 from apps.beancount.plan import ImportPlan, PlannedTransfer, hash_values, make_plan, plan_account
 from apps.beancount.previous_imports import ImportedLegs, PreviousImports, build_reversal_chain
 from apps.beancount.source import BeancountFile
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from postingengine import wire
+from postingengine.sending.balancer import Endpoints
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 
 BOOK_MISMATCH_ADVICE: Final = (
     "pass --book NAME if this is a different set of books, --gone reverse if you deleted those transactions, or "
@@ -69,10 +69,10 @@ class ImportChanges(NamedTuple):
 class ImportComparison:
     """Compares a Beancount file with the transactions that are already in the cluster."""
 
-    def __init__(self, channel: grpc.aio.Channel, path: Path, book: BookOptions, ledgers: Mapping[str, int]) -> None:
+    def __init__(self, endpoints: Endpoints, path: Path, book: BookOptions, ledgers: Mapping[str, int]) -> None:
         """Prepare the comparison. `ledgers` maps the code of each ledger in the cluster to its number."""
-        self._channel, self._path, self._book, self._ledgers = channel, path, book, ledgers
-        self.catalogue = ImportCatalogue(channel, book.name, path, min(ledgers.values()))
+        self._endpoints, self._path, self._book, self._ledgers = endpoints, path, book, ledgers
+        self.catalogue = ImportCatalogue(endpoints, book.name, path, min(ledgers.values()))
 
     async def compute_changes(
         self, source: BeancountFile, scales: Mapping[str, int], plan: ImportPlan
@@ -84,7 +84,7 @@ class ImportComparison:
         """
         exchanges = {AccountKey(account_name, code) for account_name in (TRADING, ROUNDING) for code in self._ledgers}
         shared_accounts = {plan_account(key, self._book.name).id for key in exchanges}
-        previous = PreviousImports(self._channel, shared_accounts)
+        previous = PreviousImports(self._endpoints, shared_accounts)
         spent_references = set[bytes]()
         while newly_spent := await previous.find_spent_references(
             {chain[0].reference for chain in plan.chains} - spent_references
@@ -177,9 +177,11 @@ class ImportComparison:
 
     async def _filter_existing(self, accounts: Sequence[bytes]) -> set[bytes]:
         """Return the ids of those accounts that exist."""
-        stub, existing_ids = PostingServiceStub(self._channel), set[bytes]()
+        existing_ids = set[bytes]()
         for start_index in range(0, len(accounts), BATCH_TRANSFERS_MAX):
             request = GetAccountsRequest(ids=accounts[start_index : start_index + BATCH_TRANSFERS_MAX])
-            response = await call_with_retries(stub.GetAccounts, request, lambda reply: reply.accounts)
+            response = await call_engine(
+                self._endpoints, wire.GET_ACCOUNTS, request, GetAccountsResponse, lambda reply: reply.accounts
+            )
             existing_ids |= {result.state.account.id for result in response.accounts if result.HasField("state")}
         return existing_ids

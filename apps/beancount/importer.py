@@ -7,11 +7,10 @@ from decimal import Decimal
 from pathlib import Path
 from typing import NamedTuple
 
-import grpc
-
 from apps.beancount.assertions import EXACT_CONTEXT, BalanceReader, FailedAssertion, KeptTransactions, compare_balances
-from apps.beancount.catalogue import call_with_retries, wait_until_settled
+from apps.beancount.catalogue import wait_until_settled
 from apps.beancount.changes import BookOptions, ImportChanges, ImportComparison
+from apps.beancount.connection import call_engine
 from apps.beancount.plan import ImportPlan, PlannedAccount, compute_required_scales, make_plan
 from apps.beancount.posting import ChainPoster, PostingPace, ProgressCallback
 from apps.beancount.source import Balances, BeancountFile, SourceLocation
@@ -20,10 +19,11 @@ from apps.common.connection import LedgerInfo, enum_value_name
 from apps.common.values import decimal_places
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import wire
+from postingengine.sending.balancer import Endpoints
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, CreateAccountsResponse
 
 
 class ImportReport(NamedTuple):
@@ -93,19 +93,19 @@ class BeancountImport:
         self,
         source: BeancountFile,
         path: Path,
-        channel: grpc.aio.Channel,
+        endpoints: Endpoints,
         ledgers: Sequence[LedgerInfo],
         book: BookOptions = BookOptions(),  # noqa: B008
     ) -> None:
         """Plan the import. Raise `EngineStopped` if the cluster's ledgers cannot hold the file's amounts."""
         self.source = source
         self._path = path
-        self._channel = channel
+        self._endpoints = endpoints
         self._scales = {code: ledger_info.scale for code, ledger_info in resolve_ledgers(source, ledgers).items()}
         self._ledger_numbers = {ledger_info.code: ledger_info.number for ledger_info in ledgers}
         self.plan: ImportPlan = make_plan(source, self._scales, book.name)
-        self.reader = BalanceReader(channel, self.plan.accounts, self._scales)
-        self._comparison = ImportComparison(channel, path, book, self._ledger_numbers)
+        self.reader = BalanceReader(endpoints, self.plan.accounts, self._scales)
+        self._comparison = ImportComparison(endpoints, path, book, self._ledger_numbers)
 
     async def prepare(self) -> ImportChanges:
         """Compare the Beancount file with the cluster, and return the changes to make.
@@ -123,12 +123,12 @@ class BeancountImport:
         await self._comparison.catalogue.add_origin(several=bool(changes.kept))
         created_count = await self._create_accounts(plan.accounts, self._ledger_numbers)
         await self._comparison.catalogue.add_start_accounts(changes.start_accounts)
-        reversal_tally = await ChainPoster(self._channel, self._ledger_numbers, pace, lambda _: None).post(
+        reversal_tally = await ChainPoster(self._endpoints, self._ledger_numbers, pace, lambda _: None).post(
             changes.reversals
         )
         chains = () if reversal_tally.refused else plan.chains
-        tally = await ChainPoster(self._channel, self._ledger_numbers, pace, progress).post(chains)
-        await wait_until_settled(self._channel)
+        tally = await ChainPoster(self._endpoints, self._ledger_numbers, pace, progress).post(chains)
+        await wait_until_settled(self._endpoints)
         balances = await self.reader.read_balances()
         return ImportReport(
             file=str(self._path),
@@ -170,7 +170,7 @@ class BeancountImport:
 
     async def _create_accounts(self, accounts: Sequence[PlannedAccount], numbers: Mapping[str, int]) -> int:
         """Create the accounts that do not exist yet, and return how many were created."""
-        stub, created_count = PostingServiceStub(self._channel), 0
+        created_count = 0
         for start_index in range(0, len(accounts), BATCH_TRANSFERS_MAX):
             batch = accounts[start_index : start_index + BATCH_TRANSFERS_MAX]
             messages = [
@@ -182,8 +182,12 @@ class BeancountImport:
                 )
                 for planned_account in batch
             ]
-            response = await call_with_retries(
-                stub.CreateAccounts, CreateAccountsRequest(accounts=messages), lambda reply: reply.results
+            response = await call_engine(
+                self._endpoints,
+                wire.CREATE_ACCOUNTS,
+                CreateAccountsRequest(accounts=messages),
+                CreateAccountsResponse,
+                lambda reply: reply.results,
             )
             for account, result in zip(batch, response.results, strict=True):
                 if result.outcome != Outcome.OUTCOME_ACCOUNT_CREATED:

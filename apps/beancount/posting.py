@@ -1,49 +1,27 @@
-"""Posts the transfers of a Beancount import in small, rate-limited, concurrent batches, and retries unanswered batches
-with the same ids.
-"""
+"""Posts the transfers of a Beancount import through the client, in small, rate-limited, concurrent batches."""
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-import grpc
-from google.rpc.status_pb2 import Status
-
+from apps.beancount.connection import RETRY_TIMEOUT_S, build_import_error
 from apps.beancount.plan import PlannedTransfer
-from apps.common.connection import enum_value_name, format_fault, is_known_not_logged, raise_if_too_large, status_of
 from apps.common.values import id_text
-from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.sockets import open_channel
-from postingengine.amounts import uint128
-from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind, TransferResult
+from engine.exit_codes import EngineStopped
+from postingengine import Fault, Flag, Kind, Result
+from postingengine.ids import NO_ID
+from postingengine.sending.balancer import Endpoints
+from postingengine.sending.bulk import AttemptResults, BatchCall
+from postingengine.sending.endpoints import Endpoint
+from postingengine.sending.items import PackedTransfers
+from postingengine.sending.stream import AttemptFailed
+from postingengine.texts import texts_of
+from postingengine.transfers import pack
 
-RETRY_PAUSE_S_MIN: Final = 0.05
-RETRY_PAUSE_S_MAX: Final = 0.3
 REFUSALS_KEPT_MAX: Final = 20
-PERMANENT_ERROR_CODES: Final = frozenset(
-    code.value[0]
-    for code in (
-        grpc.StatusCode.INVALID_ARGUMENT,
-        grpc.StatusCode.UNAUTHENTICATED,
-        grpc.StatusCode.PERMISSION_DENIED,
-        grpc.StatusCode.UNIMPLEMENTED,
-        grpc.StatusCode.FAILED_PRECONDITION,
-    )
-)
-"""Status codes that a retry would get again.
-
-After any other code, the outcome is unknown or the batch was not admitted.
-"""
 
 Chain = Sequence[PlannedTransfer]
-
-ATTEMPT_TIMEOUT_S_MAX: Final = 5.0
-TIMEOUT_DOUBLINGS_MAX: Final = 30
 
 
 class PostingPace(NamedTuple):
@@ -55,13 +33,8 @@ class PostingPace(NamedTuple):
     transfers_per_s: float = 0
     """The rate limit, or 0 for no limit."""
     attempt_timeout_s: float = 5.0
-    """Timeout of the first attempt to post a batch.
-
-    It doubles with each retry up to `ATTEMPT_TIMEOUT_S_MAX`, because constant short timeouts would add load to a slow
-    machine.
-    """
-    retry_timeout_s: float = 120.0
-    """How long one batch is retried before the import stops. Running the import again resumes it."""
+    """Timeout of the first attempt to post a batch. The client doubles it after each slow attempt."""
+    retry_timeout_s: float = RETRY_TIMEOUT_S
 
 
 class PostingTally:
@@ -85,12 +58,12 @@ class PostingTally:
         """The number of transfers that have an outcome."""
         return self.posted + self.replayed + self.refused
 
-    def count(self, transfer: PlannedTransfer, result: TransferResult) -> None:
+    def count(self, result: Result) -> None:
         """Count the outcome of one transfer."""
-        if result.outcome != Outcome.OUTCOME_POSTED:
+        if result.refused:
             self.refused += 1
             if len(self.refusals) < REFUSALS_KEPT_MAX:
-                self.refusals.append((id_text(transfer.id), enum_value_name(Outcome, result.outcome)))
+                self.refusals.append((id_text(result.id), result.outcome.name))
         elif result.replayed:
             self.replayed += 1
         else:
@@ -98,21 +71,43 @@ class PostingTally:
 
 
 ProgressCallback = Callable[[PostingTally], Awaitable[object] | None]
-"""A callback that runs after each response.
+"""A callback that runs after each batch.
 
 If it returns an awaitable, the worker awaits it before sending its next request.
 """
+
+
+class _TalliedTransfers(PackedTransfers):
+    """A batch that records each of the client's attempts in a tally."""
+
+    def __init__(self, records: Sequence[bytes], tally: PostingTally) -> None:
+        super().__init__(b"".join(records), texts_of(records))
+        self._tally = tally
+
+    async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
+        self._tally.in_flight += 1
+        sent_at_s = time.monotonic()
+        try:
+            results = await super().send(endpoint, items, attempt, timeout_s)
+        except AttemptFailed as error:
+            self._tally.unknown += len(items) if error.status.may_be_logged else 0
+            raise
+        finally:
+            self._tally.in_flight -= 1
+        self._tally.last_sent_at_s = sent_at_s
+        self._tally.unknown += sum(status.may_be_logged for status in results.statuses.values())
+        return results
 
 
 class ChainPoster:
     """Posts chains of transfers through one router or node."""
 
     def __init__(
-        self, channel: grpc.aio.Channel, ledgers: Mapping[str, int], pace: PostingPace, progress: ProgressCallback
+        self, endpoints: Endpoints, ledgers: Mapping[str, int], pace: PostingPace, progress: ProgressCallback
     ) -> None:
         """Create a poster. `ledgers` maps each commodity to its ledger number."""
         self.tally = PostingTally()
-        self._stub = PostingServiceStub(channel)
+        self._endpoints = endpoints
         self._ledgers = ledgers
         self._pace = pace
         self._progress = progress
@@ -134,7 +129,9 @@ class ChainPoster:
     async def _run_worker(self, batches: Iterator[list[Chain]]) -> None:
         for batch in batches:  # All workers share this iterator.
             await self._wait_for_turn(sum(map(len, batch)))
-            await self._post_until_answered(batch)
+            await self._post_batch(batch)
+            if (wait := self._progress(self.tally)) is not None:
+                await wait
 
     async def _wait_for_turn(self, transfers: int) -> None:
         """Sleep as long as needed to keep all workers together within the rate limit."""
@@ -145,104 +142,30 @@ class ChainPoster:
         self._next_start_s = start_s + transfers / self._pace.transfers_per_s
         await asyncio.sleep(start_s - now_s)
 
-    async def _post_until_answered(self, chains: list[Chain]) -> None:
-        deadline_s = time.monotonic() + self._pace.retry_timeout_s
-        attempt, pause_s = 0, RETRY_PAUSE_S_MIN
-        while chains:
-            attempt += 1
-            chains = await self._attempt(chains, attempt)
-            if chains and time.monotonic() > deadline_s:
-                message = (
-                    f"no answer from the cluster within {self._pace.retry_timeout_s:g} s: start the import again, and "
-                    "it resumes where it stopped"
-                )
-                raise EngineStopped(ExitCode.UNREACHABLE, message)
-            if chains:
-                await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
-
-    async def _attempt(self, chains: list[Chain], attempt: int) -> list[Chain]:
-        """Send a batch of linked transfer chains once, and return the chains that must be retried."""
-        transfers = [self._build_message(planned_transfer) for chain in chains for planned_transfer in chain]
-        request = PostTransfersRequest(transfers=transfers, attempt=attempt)
-        self.tally.in_flight += 1
-        sent_at_s = time.monotonic()
+    async def _post_batch(self, chains: list[Chain]) -> None:
+        deadline_s = asyncio.get_running_loop().time() + self._pace.retry_timeout_s
         try:
-            response = await self._stub.PostTransfers(request, timeout=self._attempt_timeout_s(attempt))
-        except grpc.aio.AioRpcError as error:
-            raise_if_too_large("the import stopped, and it resumes when you start it again", error)
-            self._note_fault(status_of(error), len(transfers))
-            return chains
-        finally:
-            self.tally.in_flight -= 1
-        self.tally.last_sent_at_s = sent_at_s
-        results = iter(response.results)
-        to_retry = [chain for chain in chains if not self._count_outcomes(chain, [next(results) for _ in chain])]
-        wait = self._progress(self.tally)
-        if wait is not None:
-            await wait
-        return to_retry
+            items = _TalliedTransfers([self._pack(transfer) for chain in chains for transfer in chain], self.tally)
+            response = await BatchCall(self._endpoints, items, deadline_s, self._pace.attempt_timeout_s).run()
+            for result in response.results():
+                self.tally.count(result)
+        except Fault as fault:
+            raise build_import_error(fault, "the engine rejected a transfer", self._pace.retry_timeout_s) from fault
 
-    def _attempt_timeout_s(self, attempt: int) -> float:
-        first_s = self._pace.attempt_timeout_s
-        return max(first_s, min(first_s * 2.0 ** min(attempt - 1, TIMEOUT_DOUBLINGS_MAX), ATTEMPT_TIMEOUT_S_MAX))
-
-    def _count_outcomes(self, chain: Chain, results: list[TransferResult]) -> bool:
-        """Add the outcomes of one chain of linked transfers to the import's counts, and return True.
-
-        Return False instead if any transfer got an error rather than an outcome, in which case the whole chain must be
-        retried.
-        """
-        faults = [result.fault for result in results if result.HasField("fault")]
-        if faults:
-            self._note_fault(faults[0], len(chain))
-            return False
-        for transfer, result in zip(chain, results, strict=True):
-            self.tally.count(transfer, result)
-        return True
-
-    def _note_fault(self, fault: Status, transfers: int) -> None:
-        if fault.code in PERMANENT_ERROR_CODES:
-            raise EngineStopped(
-                ExitCode.REFUSED,
-                f"the engine rejected a transfer: {format_fault(fault)}; fix that cause and start the import again, "
-                "which resumes where it stopped",
-            )
-        if not is_known_not_logged(fault):
-            self.tally.unknown += transfers
-
-    def _build_message(self, planned_transfer: PlannedTransfer) -> Transfer:
-        flags = {
-            TransferFlag.TRANSFER_FLAG_LINKED: planned_transfer.linked,
-            TransferFlag.TRANSFER_FLAG_LATE: planned_transfer.late,
-        }
-        return Transfer(
-            id=planned_transfer.id,
-            debit_account=planned_transfer.debit,
-            credit_account=planned_transfer.credit,
-            amount=uint128(planned_transfer.amount),
-            ledger=self._ledgers[planned_transfer.commodity],
-            kind=TransferKind.TRANSFER_KIND_REVERSE if planned_transfer.reverses else TransferKind.TRANSFER_KIND_POST,
-            followed=planned_transfer.reverses,
-            flags=[flag for flag, is_set in flags.items() if is_set],
-            reference=planned_transfer.reference,
-            effective_at=planned_transfer.effective_at_ns,
-            description=planned_transfer.description,
+    def _pack(self, transfer: PlannedTransfer) -> bytes:
+        return pack(
+            Kind.REVERSE if transfer.reverses else Kind.POST,
+            transfer.id,
+            transfer.debit,
+            transfer.credit,
+            transfer.amount,
+            self._ledgers[transfer.commodity],
+            followed=transfer.reverses or NO_ID,
+            reference=transfer.reference or NO_ID,
+            flags=(Flag.LINKED if transfer.linked else 0) | (Flag.LATE if transfer.late else 0),
+            effective_at=transfer.effective_at_ns,
+            description=transfer.description,
         )
-
-
-@asynccontextmanager
-async def connect(address: str, credentials: grpc.ChannelCredentials | None = None) -> AsyncIterator[grpc.aio.Channel]:
-    """Open a channel that reconnects quickly to an unavailable server.
-
-    A failed call within the block raises `EngineStopped`.
-    """
-    async with open_channel(address, credentials) as channel:
-        try:
-            yield channel
-        except grpc.aio.AioRpcError as error:
-            raise_if_too_large(address, error)
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{address}: {format_fault(status_of(error))}") from error
 
 
 def split_into_batches(chains: Iterable[Chain], transfers: int) -> Iterator[list[Chain]]:

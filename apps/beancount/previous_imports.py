@@ -8,17 +8,21 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-import grpc
-
-from apps.beancount.catalogue import call_with_retries
+from apps.beancount.connection import call_engine
 from apps.beancount.plan import PlannedTransfer, derive_child_id
 from apps.common.transfer_display import explain_unknown_reversed_amount
 from apps.common.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
+from postingengine import wire
 from postingengine.amounts import unsigned
+from postingengine.sending.balancer import Endpoints
 from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntriesRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
+from postingengine.v1.posting_service_pb2 import (
+    GetTransfersRequest,
+    GetTransfersResponse,
+    ListEntriesRequest,
+    ListEntriesResponse,
+)
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferFlag, TransferKind
 
 CONCURRENT_READS_MAX: Final = 16
@@ -59,13 +63,13 @@ class ReachableImports(NamedTuple):
 class PreviousImports:
     """Looks up previously imported transactions and caches the results."""
 
-    def __init__(self, channel: grpc.aio.Channel, shared: Collection[bytes]) -> None:
+    def __init__(self, endpoints: Endpoints, shared: Collection[bytes]) -> None:
         """Create an empty cache of previously imported transactions.
 
         Searches do not follow transfers through the `shared` accounts, because unrelated Beancount ledgers all use
         them.
         """
-        self._stub = PostingServiceStub(channel)
+        self._endpoints = endpoints
         self._permits = asyncio.Semaphore(CONCURRENT_READS_MAX)
         self._shared = frozenset(shared)
         self._legs_by_reference: dict[bytes, ImportedLegs] = {}
@@ -136,7 +140,7 @@ class PreviousImports:
         references: set[bytes] = set()
         while True:
             async with self._permits:
-                page = await call_with_retries(self._stub.ListEntries, request)
+                page = await call_engine(self._endpoints, wire.LIST_ENTRIES, request, ListEntriesResponse)
             references |= {entry.reference for entry in page.entries if entry.kind == TransferKind.TRANSFER_KIND_POST}
             if not page.next_page_token:
                 return references - {b""}
@@ -179,8 +183,12 @@ class PreviousImports:
 
     async def _read_transfer_batch(self, ids: list[bytes]) -> list[ImportedLeg]:
         async with self._permits:
-            response = await call_with_retries(
-                self._stub.GetTransfers, GetTransfersRequest(ids=ids), lambda reply: reply.transfers
+            response = await call_engine(
+                self._endpoints,
+                wire.GET_TRANSFERS,
+                GetTransfersRequest(ids=ids),
+                GetTransfersResponse,
+                lambda reply: reply.transfers,
             )
         return [to_imported_leg(result.stored) for result in response.transfers if result.HasField("stored")]
 

@@ -366,8 +366,10 @@ def cluster_reader(
     If no address is given and no router is serving, the reader queries the nodes directly.
     """
     routers: dict[str, bool] = {}
+    cluster_id = None
     if address is None:
         config = load_folder_config(folder)
+        cluster_id = config.cluster_id
         routers = check_routers([router.grpc for router in config.routers], credentials)
         address = next((candidate for candidate, is_serving in routers.items() if is_serving), None)
     elif not check_routers([address], credentials)[address]:
@@ -381,7 +383,7 @@ def cluster_reader(
         with DirectNodeClient(config, deadline_s, credentials) as nodes:
             yield ClusterReader(nodes.call, deadline_s, routers).wait_for_slow_groups()
         return
-    with Server(address, deadline_s, credentials) as server:
+    with Server(address, deadline_s, credentials, cluster_id=cluster_id) as server:
         yield build_cluster_reader(server, routers).wait_for_slow_groups()
 
 

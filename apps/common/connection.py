@@ -1,13 +1,12 @@
-"""A command's connection to a router or node, with retries, readable errors and helpers for paged lists."""
+"""A command's connection to a router or node, with readable errors and helpers for paged lists."""
 
 import asyncio
 import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
-from functools import cached_property
+from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
+from typing import Any, Final, Generic, NamedTuple, Self, TypeVar, cast
 
 import click
 import grpc
@@ -28,21 +27,23 @@ from engine.rpc.faults import (
     UNAVAILABLE,
     CallFailed,
     Fault,
-    Logged,
     Reason,
     fault_from_status,
 )
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
-from postingengine import NotAllowed
-from postingengine.accounts import CODES_AGE_S_MAX
+from postingengine import Client, NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
 from postingengine.faults import MESSAGE_TOO_LARGE, ErrorStatus, decode_rpc_error, option_ignored
-from postingengine.v1.admin_service_pb2 import UnreachableGroup
+from postingengine.ledger_codes import LedgerCache
+from postingengine.sending.link import parse_router_process
+from postingengine.sending.retry import plan_retry_s
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, ListLedgersRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
+from postingengine.wire import PROCESS_KEY
 
 # Standard gRPC health checks.
 
@@ -116,17 +117,13 @@ def diagnose_tls_problem(address: str, credentials: grpc.ChannelCredentials | No
 
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
+T = TypeVar("T")
 
-RETRY_PAUSE_S: Final = 0.1
 LEADER_CONNECT_TIMEOUT_S: Final = 2.0
 """Minimum timeout for connecting to a leader that a follower named.
 
 It is short because that leader may have crashed.
 """
-RETRYABLE_CODES: Final = frozenset(
-    {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.RESOURCE_EXHAUSTED}
-)
-"""Status codes that are retried. Retries are safe because ids make every request idempotent."""
 NO_RESPONSE_CODES: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
 EXIT_CODES_BY_REASON: Final[dict[str, ExitCode]] = {
     Reason.MERGE_UNFINISHED: ExitCode.REFUSED,
@@ -155,7 +152,8 @@ class LedgerInfo(NamedTuple):
 class Server:
     """A blocking connection to a router or node, for use in a `with` statement.
 
-    Every failure is raised as an `EngineStopped` with a one-sentence message.
+    Calls are retried by the client library's rules, and transfers are posted with `build_client`. Every failure is
+    raised as an `EngineStopped` with a one-sentence message.
     """
 
     def __init__(
@@ -166,11 +164,13 @@ class Server:
         *,
         without_group: ExitCode = ExitCode.UNREACHABLE,
         connect_timeout_s: float = DEAD_PEER_TIMEOUT_S,
+        cluster_id: str | None = None,
     ) -> None:
         """Connect to `address` (host:port), using TLS if credentials are given.
 
         `deadline_s` is the timeout for each request, including retries. `without_group` is the exit code to use if a
-        request fails because a group is unavailable. `connect_timeout_s` is the timeout for connecting.
+        request fails because a group is unavailable. `connect_timeout_s` is the timeout for connecting. With a
+        `cluster_id`, no request is sent until the server has reported that id.
         """
         self.without_group, self._connect_timeout_s, self._leader_timeout = (
             without_group,
@@ -178,7 +178,8 @@ class Server:
             AdaptiveTimeout(),
         )
         self.address = address
-        self._codes_expire_s = 0.0
+        self._unverified_cluster_id, self._is_closed = cluster_id, False
+        self._codes = LedgerCache[dict[int, LedgerInfo]]({})
         self.deadline_s = deadline_s
         self.identity = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
         """The client's TLS credentials, or None for a plaintext connection."""
@@ -210,8 +211,9 @@ class Server:
     ) -> None:
         """Close the connection."""
         set_name_reader(None)
-        if isinstance(error, EngineStopped):
+        if isinstance(error, EngineStopped) and self._unverified_cluster_id is None:
             add_rename_hint(error, self.find_accounts_by_name)
+        self._is_closed = True
         for server in (self, self._leader):
             if server is not None:
                 server._channel.close()
@@ -230,22 +232,63 @@ class Server:
 
     def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""
-        deadline, status = time.monotonic() + self.deadline_s, Status()
+        self.verify_cluster()
+        return self._retry(lambda timeout_s: self._call_once(self._route_to_leader(method), request, timeout_s))
+
+    def build_client(self, *, verifies_cluster: bool = True) -> Client:
+        """Return a `Client` for the same server, deadline and credentials. Raises `EngineStopped`.
+
+        A caller that turns `verifies_cluster` off must complete a `call` before it uses the client.
+        """
+        if verifies_cluster:
+            self.verify_cluster()
+        return Client(self.address, credentials=self.identity, timeout_s=self.deadline_s)
+
+    def verify_cluster(self) -> None:
+        """Raise `EngineStopped` unless the server belongs to the expected cluster. A success is remembered."""
+        expected_id = self._unverified_cluster_id
+        if expected_id is not None and (reported_id := self._retry(self._read_cluster_id)) != expected_id:
+            raise EngineStopped(
+                ExitCode.CLUSTER_MISMATCH,
+                f"{self.address} belongs to cluster {reported_id}, but the folder's cluster.yml describes cluster "
+                f"{expected_id}: correct --folder, or stop the other cluster and start the folder's cluster",
+            )
+        self._unverified_cluster_id = None
+
+    def _read_cluster_id(self, timeout_s: float) -> str:
+        """Return the server's cluster id. A router's health check has it, which saves a query of every replica."""
+        deadline_s = time.monotonic() + timeout_s
+        _, call = _health_check_method(self._channel).with_call(
+            health_pb2.HealthCheckRequest(), timeout=timeout_s, wait_for_ready=True
+        )
+        if process := parse_router_process(dict(call.initial_metadata()).get(PROCESS_KEY, "")):
+            return process.cluster_id
+        request = DescribeClusterRequest(return_partial_success=True)
+        return str(self.admin.DescribeCluster(request, timeout=deadline_s - time.monotonic()).cluster_id)
+
+    def _retry(self, attempt: Callable[[float], T]) -> T:
+        """Repeat `attempt`, which takes a timeout in seconds, until it succeeds. Raises `EngineStopped`."""
+        deadline_s, status, failures = time.monotonic() + self.deadline_s, Status(), 0
         while True:
             sent_s = time.monotonic()
             try:
-                return self._call_once(self._route_to_leader(method), request, max(deadline - sent_s, 0.001))
+                return attempt(max(deadline_s - sent_s, 0.001))
             except grpc.RpcError as error:
-                raise_if_too_large(self.address, error)
+                decoded = decode_rpc_error(cast(grpc.aio.AioRpcError, error))
+                if decoded.reason == MESSAGE_TOO_LARGE:
+                    raise build_size_limit_error(self.address, decoded) from error
                 self._leader_timeout.record_timeout(time.monotonic() - sent_s)
-                status = most_informative_status(status_of(error), status)
-                if self._switch_leader(leader_address_in(status_of(error))) and time.monotonic() < deadline:
-                    continue
-                if status_code(error) not in RETRYABLE_CODES or time.monotonic() + RETRY_PAUSE_S > deadline:
-                    failure = self._build_call_error(status)
-                    self._refresh_credentials()
-                    raise failure from error
-                time.sleep(RETRY_PAUSE_S)
+                latest_status, failures = status_of(error), failures + 1
+                if not decoded.is_transient or most_informative_status(latest_status, status) is latest_status:
+                    status, cause = latest_status, error
+            if self._switch_leader(leader_address_in(latest_status)) and time.monotonic() < deadline_s:
+                continue
+            pause_s = plan_retry_s(decoded, failures, deadline_s - time.monotonic())
+            if pause_s is None or self._is_closed:
+                failure = self._build_call_error(status)
+                self._refresh_credentials()
+                raise failure from cause
+            time.sleep(pause_s)
 
     def _call_once(
         self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, timeout_s: float
@@ -284,17 +327,17 @@ class Server:
         )
         return bool(address) and (previous is None or previous.address != address)
 
-    @cached_property
+    @property
     def ledgers(self) -> dict[int, LedgerInfo]:
-        """The cluster's ledgers by number."""
-        return self._read_ledgers()
+        """The cluster's ledgers by number, which are read on first use."""
+        if not self._codes.ledgers:
+            self._codes.store(self._read_ledgers())
+        return self._codes.ledgers
 
     def refresh_expired_ledgers(self) -> None:
         """Read old ledgers again, so that a long-running command notices a rename. A failure keeps the cached codes."""
-        if time.monotonic() > self._codes_expire_s:
-            with suppress(EngineStopped):
-                self.ledgers = self._read_ledgers()
-            self._codes_expire_s = time.monotonic() + CODES_AGE_S_MAX
+        if self._codes.is_expired:
+            self._codes.refresh_blocking(self._read_ledgers, EngineStopped)
 
     def _read_ledgers(self) -> dict[int, LedgerInfo]:
         ledgers = (
@@ -306,7 +349,7 @@ class Server:
 
     def forget_ledgers(self) -> None:
         """Clear the cached ledgers, so that the next access reads them from the server."""
-        self.__dict__.pop("ledgers", None)
+        self._codes.store({})
 
     def ledger(self, code_or_number: str) -> LedgerInfo:
         """Return the ledger with the given code or number. Raises `EngineStopped` if there is no such ledger."""
@@ -352,20 +395,10 @@ class Server:
         return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
 
 
-def size_limit_failure(error: Any) -> ErrorStatus | None:
-    """Return the failure of a call that exceeded gRPC's message size limit, or None for any other error.
-
-    gRPC reports this limit with the same status code as overload, but a retry would fail in the same way.
-    """
-    status = decode_rpc_error(error)
-    return status if status.reason == MESSAGE_TOO_LARGE else None
-
-
-def raise_if_too_large(context: str, error: Any) -> None:
-    """Raise `EngineStopped`, with `context` before its message, if a call exceeded gRPC's message size limit."""
-    if (status := size_limit_failure(error)) is not None:
-        warning = "; the request may have taken effect" if status.may_be_logged else ""
-        raise EngineStopped(ExitCode.REFUSED, f"{context}: {status.message}{warning}") from error
+def build_size_limit_error(context: str, status: ErrorStatus) -> EngineStopped:
+    """Build the error for a call that exceeded gRPC's message size limit, with `context` before its message."""
+    warning = "; the request may have taken effect" if status.may_be_logged else ""
+    return EngineStopped(ExitCode.REFUSED, f"{context}: {status.message}{warning}")
 
 
 def most_informative_status(fault: Status, previous: Status) -> Status:
@@ -419,16 +452,15 @@ def status_of(error: grpc.RpcError) -> Status:
     return Status(code=call.code().value[0], message=call.details() or "")
 
 
-def is_known_not_logged(fault: Status) -> bool:
-    """Return whether the engine confirmed that the request was not logged. Otherwise its outcome is unknown."""
-    engine_fault = fault_from_status(fault)
-    return engine_fault is not None and engine_fault.logged is Logged.NO
-
-
 def format_fault(fault: Status) -> str:
     """Format a fault as its message followed by the name of its status code."""
     names = {code.value[0]: code.name for code in grpc.StatusCode}
     return f"{fault.message} ({names.get(fault.code, fault.code)})"
+
+
+def format_status(status: ErrorStatus) -> str:
+    """Format the status of a client's fault as `format_fault` does."""
+    return f"{status.message} ({status.code.name})"
 
 
 def enum_value_name(enum: Any, number: int) -> str:
@@ -446,8 +478,6 @@ def is_permission_denied(stopped: EngineStopped) -> bool:
 
 
 # Paged lists. A command reads as many pages as it needs, and always reports that it truncated a list.
-
-T = TypeVar("T")
 
 PAGE_SIZE_MAX: Final = 8190
 

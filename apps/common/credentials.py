@@ -40,13 +40,21 @@ def _load_operator_identity(config: ClusterConfig) -> Shown | None:
 
 
 def select_credentials(
-    server: str | None, folder: Path, ca: Path | None, cert: Path | None, key: Path | None, token: Path | None = None
+    server: str | None,
+    folder: Path,
+    ca: Path | None,
+    cert: Path | None,
+    key: Path | None,
+    token: Path | None = None,
+    config: ClusterConfig | None = None,
 ) -> Shown | None:
     """Return the credentials for `server`, or for the cluster in `folder` if `server` is None.
 
-    Returns None if the connection does not use TLS. Raises `EngineStopped`.
+    `config` is the folder's cluster.yml, if it is already loaded. Returns None if the connection does not use TLS.
+    Raises `EngineStopped`.
     """
-    config = _load_target_config(server, folder) if ca is None else None
+    if config is None and ca is None:
+        config = _load_target_config(server, folder)
     if not any((token, ca, cert, key)):
         return None if config is None else _load_operator_identity(config)
     ca = ca or _find_ca_file(config)

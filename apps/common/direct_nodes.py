@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any, Final
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -14,14 +14,17 @@ from google.protobuf.message import Message
 from apps.common.connection import diagnose_tls_problem
 from engine.config import ClusterConfig, GroupConfig
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import UNAVAILABLE, CallFailed
+from engine.rpc.faults import UNAVAILABLE, CallFailed, fault_to_status
 from engine.rpc.group_client import GroupClient, create_group_client
 from postingengine.certificates import Shown
+from postingengine.faults import decode_status
+from postingengine.sending.retry import plan_retry_s
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerResponse,
     ChangeCalendarResponse,
     ChangeRolesResponse,
     CloseDayResponse,
+    DescribeClusterRequest,
     ReadDaysResponse,
     RenameLedgerResponse,
     RouteChainsResponse,
@@ -30,8 +33,6 @@ from router.cluster_status import ClusterStatusReader
 from router.reading.fan_out import CallerContext
 from router.replicas import ReplicaStatusCache
 from router.settings import ClusterSettingsHandlers
-
-RETRY_PAUSE_S: Final = 0.1
 
 
 class DirectNodeClient:
@@ -48,6 +49,7 @@ class DirectNodeClient:
         self._config, self._deadline_s = config, deadline_s
         self._identity = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
         self._credentials = None if self._identity is None else self._identity.channel
+        self._is_cluster_verified = False
         self._closing_tasks = set[asyncio.Task[None]]()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="survey", daemon=True)
@@ -69,7 +71,12 @@ class DirectNodeClient:
 
     def call(self, rpc: str, request: Message) -> Any:
         """Call an AdminService RPC by name. Raises `EngineStopped`."""
-        return self._run(self._call_with_retries(self._handlers[rpc], request))
+        if rpc != "DescribeCluster" and not self._is_cluster_verified:
+            # A `GroupClient` ignores the nodes of another cluster only after they have described themselves.
+            self.call("DescribeCluster", DescribeClusterRequest())
+        response = self._run(self._call_with_retries(self._handlers[rpc], request))
+        self._is_cluster_verified = True
+        return response
 
     def use_config(self, config: ClusterConfig) -> None:
         """Switch to the nodes of a newer cluster.yml. Requests in progress may finish on the old connections."""
@@ -140,16 +147,18 @@ class DirectNodeClient:
         self, handler: Callable[[Any, CallerContext], Awaitable[Any]], request: Message
     ) -> Any:
         self._refresh_credentials()
-        caller = CallerContext(time.monotonic() + self._deadline_s)
+        caller, failures = CallerContext(time.monotonic() + self._deadline_s), 0
         while True:
             try:
                 return await handler(request, caller)
             except CallFailed as error:
-                if error.fault.code != UNAVAILABLE:
+                status, failures = decode_status(fault_to_status(error.fault)), failures + 1
+                pause_s = plan_retry_s(status, failures, caller.deadline_s - time.monotonic())
+                if pause_s is None and error.fault.code != UNAVAILABLE:
                     raise EngineStopped(ExitCode.REFUSED, str(error)) from error
-                if time.monotonic() + RETRY_PAUSE_S > caller.deadline_s:
+                if pause_s is None:
                     raise EngineStopped(ExitCode.UNREACHABLE, await self._explain_no_response()) from error
-            await asyncio.sleep(RETRY_PAUSE_S)
+            await asyncio.sleep(pause_s)
 
     async def _explain_no_response(self) -> str:
         """Explain why no node responded. Probing one group is enough, because all nodes share their TLS settings."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import grpc
 
@@ -11,8 +11,11 @@ from apps.common.cluster_file import load_folder_config
 from apps.common.cluster_reader import ReadOnlyServer, build_cluster_reader
 from apps.common.connection import Server
 from apps.common.credentials import select_credentials
+from engine.config import ClusterConfig
 from engine.exit_codes import ExitCode
 from postingengine.certificates import Shown
+
+ServerType = TypeVar("ServerType", bound=Server)
 
 
 class ClusterTarget(NamedTuple):
@@ -26,9 +29,9 @@ class ClusterTarget(NamedTuple):
     key: Path | None
     token: Path | None
 
-    def load_identity(self) -> Shown | None:
+    def load_identity(self, config: ClusterConfig | None = None) -> Shown | None:
         """Return the TLS credentials for the cluster, or None for a plaintext connection."""
-        return select_credentials(self.server, self.folder, self.ca, self.cert, self.key, self.token)
+        return select_credentials(self.server, self.folder, self.ca, self.cert, self.key, self.token, config)
 
     def credentials(self) -> grpc.ChannelCredentials | None:
         """Return the gRPC channel credentials for the cluster, or None for a plaintext connection."""
@@ -37,7 +40,7 @@ class ClusterTarget(NamedTuple):
 
     def connect(self, kind: type[Server] = Server) -> Server:
         """Open a connection to the server, or to a router of the folder's cluster."""
-        return kind(self.server or default_server_address(self.folder), self.deadline, self.load_identity())
+        return self._open(kind, ExitCode.UNREACHABLE)
 
     @contextmanager
     def connect_to_read(self) -> Iterator[ReadOnlyServer]:
@@ -45,16 +48,15 @@ class ClusterTarget(NamedTuple):
 
         On exit, raises `EngineStopped` if any result may have been incomplete.
         """
-        address = self.server or default_server_address(self.folder)
-        with ReadOnlyServer(
-            address, self.deadline, self.load_identity(), without_group=ExitCode.INCOMPLETE
-        ) as connection:
+        with self._open(ReadOnlyServer, ExitCode.INCOMPLETE) as connection:
             build_cluster_reader(connection).wait_for_slow_groups()
             yield connection
             connection.require_complete_results()
 
-
-def default_server_address(folder: Path) -> str:
-    """Return the address of the first router in a folder's cluster.yml, or of the first node if it has no router."""
-    config = load_folder_config(folder)
-    return config.routers[0].grpc if config.routers else config.groups[0].replicas[0].grpc
+    def _open(self, kind: type[ServerType], without_group: ExitCode) -> ServerType:
+        if self.server:
+            return kind(self.server, self.deadline, self.load_identity(), without_group=without_group)
+        config = load_folder_config(self.folder)
+        address = config.routers[0].grpc if config.routers else config.groups[0].replicas[0].grpc
+        identity = self.load_identity(config)
+        return kind(address, self.deadline, identity, without_group=without_group, cluster_id=config.cluster_id)

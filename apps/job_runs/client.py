@@ -27,6 +27,7 @@ def with_client(
         async with client_type(server.address, credentials=server.identity, timeout_s=server.deadline_s) as client:
             return await operation(client)
 
+    server.verify_cluster()
     # Use one event loop per command, because gRPC prints a traceback if a new loop finds leftovers of an earlier one.
     context = click.get_current_context().find_root()
     if _LOOP_META_KEY not in context.meta:

@@ -18,7 +18,7 @@ from apps.common.cluster_file import (
 )
 from apps.common.cluster_reader import ClusterReader, build_cluster_reader, cluster_reader
 from apps.common.connection import Server, require_complete
-from apps.common.event_stream import build_event_client, events_until_now, translate_stream_faults
+from apps.common.event_stream import events_until_now, translate_stream_faults
 from apps.common.group_sections import add_group
 from apps.common.output import PROGRESS_LINE_INTERVAL_S, json_option, print_json, print_line, print_note, print_table
 from apps.common.reversible_upgrade import find_cluster_pin
@@ -276,7 +276,7 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     begin = time.time_ns() - HOUR_NS if begin is None else begin
     kinds, unreachable_groups = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
     cluster = build_cluster_reader(server).wait_for_slow_groups()
-    with translate_stream_faults(server), build_event_client(server) as client:
+    with translate_stream_faults(server), server.build_client() as client:
         with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), unreachable_groups)) as events:
             pairs = [(bytes(event.debit), bytes(event.credit)) for event in islice(events, most)]
         summary = _count_unsplit_crossings(client, pairs, _build_group_lookup(server))

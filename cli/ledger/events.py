@@ -21,7 +21,6 @@ from apps.common.connection import (
 )
 from apps.common.event_stream import (
     ACCOUNT_EVENT_KINDS,
-    build_event_client,
     describe_missing_subscription,
     events_until_now,
     forget_subscription,
@@ -112,7 +111,7 @@ def events(
         click.echo(f"some events are not shown: {unreachable.fault.message}", err=True)
     with (
         translate_stream_faults(server),
-        build_event_client(server) as client,
+        server.build_client() as client,
         closing(
             _follow_events(client, begin, event_filter, limit, names)
             if follow

@@ -20,7 +20,7 @@ from cli.ledger.submit import (
     code_option,
     id_option,
     parse_amount_argument,
-    post_with_retries,
+    post_legs,
     print_chain_results,
     require_posted,
     reserve_option,
@@ -32,25 +32,26 @@ from cli.texts import description_option, metadata_option, reference_option
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import (
     AMOUNT_ALL,
-    Flag,
+    Id,
     InvalidItem,
     Kind,
     Outcome,
     StoredTransfer,
     Transfer,
+    as_id,
     commit_legs,
-    has_hold_changed,
     leg_id,
     legs_from_sources,
+    read_hold,
     refund_in_proportion,
     release_legs,
     split_by_percentages,
     split_by_shares,
 )
 from postingengine.ids import new_id_bytes
-from postingengine.messages import stored_transfer, transfer_message
+from postingengine.messages import stored_transfer
+from postingengine.shared import run_without_loop
 from postingengine.v1.posting_service_pb2 import GetChainRequest
-from postingengine.v1.transfer_pb2 import TransferFlag
 
 _PERCENT: Final = "%"
 
@@ -91,14 +92,22 @@ class _Submission(NamedTuple):
     with_balances: bool
     as_json: bool
 
+    def prepare_ending(self, hold: bytes) -> tuple[Sequence[StoredTransfer], Sequence[StoredTransfer]]:
+        """Run the client's `read_hold` on this command's connection. Raises `EngineStopped`."""
+
+        async def read_chain(id: Id) -> list[StoredTransfer]:
+            if id == hold:
+                return _read_chain(self.server, hold)
+            return _fetch_chain(self.server, self.id, is_required=False)
+
+        return run_without_loop(read_hold(read_chain, hold, None if self.is_new_id else self.id))
+
     def post(self, transfers: Sequence[Transfer]) -> None:
         """Post the transfers as one chain and print their results. Raises `EngineStopped` unless it took effect."""
-        legs = [transfer_message(replace(transfer, **self.fields)) for transfer in transfers]
-        for leg in legs[:-1]:
-            leg.flags.append(TransferFlag.TRANSFER_FLAG_LINKED)
-        if self.is_new_id and not (self.as_json and legs[0].id == self.id):
+        legs = [replace(transfer, **self.fields) for transfer in transfers]
+        if self.is_new_id and not (self.as_json and as_id(legs[0].id) == self.id):
             click.echo(f"id {id_text(self.id)}", err=True)
-        results = post_with_retries(self.server, legs, self.id, with_balances=self.with_balances)
+        results = post_legs(self.server, legs, self.id, with_balances=self.with_balances)
         print_chain_results(self.server, legs, results, as_json=self.as_json)
         require_posted(self.server, legs, results)
 
@@ -229,9 +238,8 @@ def commit(submission: _Submission, hold: bytes, amount: str | None) -> None:
 
     Example: `posting-engine commit name:ride-7 18.50 --id name:ride-7-paid`
     """
-    legs = _read_hold(submission.server, hold)
+    legs, earlier_attempt = submission.prepare_ending(hold)
     units = AMOUNT_ALL if amount is None else parse_amount_argument(amount, _read_scale(submission.server, legs))
-    earlier_attempt = _read_earlier_attempt(submission, legs)
     submission.post(commit_legs(legs, units, id=submission.id, earlier_attempt=earlier_attempt))
 
 
@@ -243,8 +251,8 @@ def release(submission: _Submission, hold: bytes) -> None:
 
     HOLD is the id of a reservation, or of a `pay --reserve` from several accounts.
     """
-    legs = _read_hold(submission.server, hold)
-    submission.post(release_legs(legs, id=submission.id, earlier_attempt=_read_earlier_attempt(submission, legs)))
+    legs, earlier_attempt = submission.prepare_ending(hold)
+    submission.post(release_legs(legs, id=submission.id, earlier_attempt=earlier_attempt))
 
 
 @click.command()
@@ -301,23 +309,6 @@ def _read_chain(server: Server, transfer_id: bytes) -> list[StoredTransfer]:
         message = f"{format_typed_id(transfer_id)} has not taken effect; `posting-engine chain ID` shows its outcome"
         raise EngineStopped(ExitCode.REFUSED, f"nothing was sent: {message}")
     return legs
-
-
-def _read_hold(server: Server, hold: bytes) -> list[StoredTransfer]:
-    """Return the transfer `hold` with the other sources of its payment, but without unrelated legs of its chain."""
-    payments: list[list[StoredTransfer]] = []
-    for leg in _read_chain(server, hold):
-        if Flag.REMAINDER not in leg.transfer.flags:
-            payments.append([])
-        payments[-1].append(leg)
-    return next(legs for legs in payments if any(leg.transfer.id == hold for leg in legs))
-
-
-def _read_earlier_attempt(submission: _Submission, hold: Sequence[StoredTransfer]) -> list[StoredTransfer]:
-    """Return the stored legs of this commit or release, if it may be a retry that needs them."""
-    if submission.is_new_id or not has_hold_changed(hold):
-        return []
-    return _fetch_chain(submission.server, submission.id, is_required=False)
 
 
 def _read_scale(server: Server, legs: Sequence[StoredTransfer]) -> int:

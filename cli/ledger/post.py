@@ -17,7 +17,7 @@ from cli.ledger.submit import (
     format_outcome,
     id_option,
     parse_amount_argument,
-    post_with_retries,
+    post_legs,
     require_posted,
     reserve_option,
     resolve_ledger,
@@ -26,17 +26,14 @@ from cli.ledger.submit import (
 )
 from cli.options import ID, TIME, with_server
 from cli.texts import description_option, metadata_option, reference_option
-from engine.core.formats.records import AMOUNT_ALL
-from postingengine.amounts import uint128
-from postingengine.ids import new_id_bytes
-from postingengine.v1.outcome_pb2 import Outcome
-from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
+from postingengine import AMOUNT_ALL, Flag, Kind, Transfer
+from postingengine.ids import NO_ID, new_id_bytes
 
 DEPENDENT_KINDS: Final = {
-    "commit": TransferKind.TRANSFER_KIND_COMMIT,
-    "release": TransferKind.TRANSFER_KIND_RELEASE,
-    "reverse": TransferKind.TRANSFER_KIND_REVERSE,
-    "adjust": TransferKind.TRANSFER_KIND_ADJUST,
+    "commit": Kind.COMMIT,
+    "release": Kind.RELEASE,
+    "reverse": Kind.REVERSE,
+    "adjust": Kind.ADJUST,
 }
 ALL_REMAINING_ARGUMENT: Final = "all"
 NEGATIVE_NUMBER: Final = re.compile(r"-[0-9.]+")
@@ -136,52 +133,49 @@ def post(
     """
     ledger = resolve_ledger(server, debit, code_or_number)
     kind, original_id = _select_kind(reserve, followed)
+    id = transfer_id or new_id_bytes()
     transfer = Transfer(
-        id=transfer_id or new_id_bytes(),
-        debit_account=debit,
-        credit_account=credit,
-        amount=uint128(_parse_transfer_amount(amount, kind, ledger)),
+        id=id,
+        debit=debit,
+        credit=credit,
+        amount=_parse_transfer_amount(amount, kind, ledger),
         ledger=ledger.number,
         kind=kind,
         flags=_build_flags(keep_rest, up_to, force, late, limit_exempt),
         followed=original_id,
-        **reference._asdict(),
+        reference=reference.reference_text or reference.reference or NO_ID,
         description=description,
         metadata=metadata,
         code=code,
-        timeout_s=timeout,
+        expires_after_s=timeout,
         effective_at=effective_at_ns,
     )
     if transfer_id is None and not as_json:
-        click.echo(f"id {id_text(transfer.id)}", err=True)
-    (result,) = post_with_retries(server, [transfer], transfer.id, with_balances=balances)
+        click.echo(f"id {id_text(id)}", err=True)
+    (result,) = post_legs(server, [transfer], id, with_balances=balances)
     if as_json:
-        print_json(result_to_json(transfer, result))
+        print_json(result_to_json(result))
     else:
-        click.echo(f"{id_text(transfer.id)}: {format_outcome(transfer, result)}")
+        click.echo(f"{id_text(id)}: {format_outcome(result)}")
         is_requested = balances or up_to
         is_news = is_requested or result.moved != transfer.amount
-        if (
-            result.outcome == Outcome.OUTCOME_POSTED
-            and is_news
-            and (details := format_details(ledger, transfer, result))
-        ):
+        if result.posted and is_news and (details := format_details(ledger, transfer, result)):
             click.echo(details, err=not is_requested)  # Without these options, scripts expect a single line.
     require_posted(server, [transfer], [result])
 
 
-def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
-    """Return the transfer kind that the options select, and the original transfer's id (empty if there is none)."""
+def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[Kind, bytes]:
+    """Return the transfer kind that the options select, and the original transfer's id (`NO_ID` if there is none)."""
     selected_kinds = [(DEPENDENT_KINDS[name], value) for name, value in original_ids.items() if value is not None]
     if len(selected_kinds) + reserve > 1:
         raise click.UsageError("Use only one of --reserve, --commit, --adjust, --release and --reverse.")
     if selected_kinds:
         return selected_kinds[0]
-    return (TransferKind.TRANSFER_KIND_RESERVE if reserve else TransferKind.TRANSFER_KIND_POST), b""
+    return (Kind.RESERVE if reserve else Kind.POST), NO_ID
 
 
-def _parse_transfer_amount(text: str, kind: TransferKind, ledger: LedgerInfo) -> int:
-    if kind == TransferKind.TRANSFER_KIND_RELEASE:
+def _parse_transfer_amount(text: str, kind: Kind, ledger: LedgerInfo) -> int:
+    if kind == Kind.RELEASE:
         if text.strip("0.") != "":
             raise click.BadParameter(
                 "a release always returns the whole remaining amount: pass 0 as the amount", param_hint="AMOUNT"
@@ -192,12 +186,12 @@ def _parse_transfer_amount(text: str, kind: TransferKind, ledger: LedgerInfo) ->
     return parse_amount_argument(text, ledger.scale)
 
 
-def _build_flags(keep_rest: bool, up_to: bool, force: bool, late: bool, limit_exempt: bool) -> list[TransferFlag]:
+def _build_flags(keep_rest: bool, up_to: bool, force: bool, late: bool, limit_exempt: bool) -> Flag:
     flags = {
-        TransferFlag.TRANSFER_FLAG_KEEP_REST: keep_rest,
-        TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT: up_to,
-        TransferFlag.TRANSFER_FLAG_FORCE: force,
-        TransferFlag.TRANSFER_FLAG_LATE: late,
-        TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT: limit_exempt,
+        Flag.KEEP_REST: keep_rest,
+        Flag.BALANCING_DEBIT: up_to,
+        Flag.FORCE: force,
+        Flag.LATE: late,
+        Flag.LIMIT_EXEMPT: limit_exempt,
     }
-    return [flag for flag, is_set in flags.items() if is_set]
+    return Flag(sum(flag for flag, is_set in flags.items() if is_set))

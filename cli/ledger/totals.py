@@ -11,7 +11,7 @@ import click
 
 from apps.common.chart import CODE_MAX, load_chart
 from apps.common.output import json_option, print_json, print_line, print_table
-from apps.common.target import ClusterTarget, default_server_address
+from apps.common.target import ClusterTarget
 from apps.common.totals_report import (
     BALANCE_COLUMNS,
     LABEL_COLUMNS,
@@ -95,12 +95,13 @@ def totals(
     """
     if as_csv and as_json:
         raise click.UsageError("--csv and --json cannot be combined: choose one")
-    chart, address = load_chart(chart_path, target.folder), target.server or default_server_address(target.folder)
+    chart = load_chart(chart_path, target.folder)
     with target.connect() as server:
+        server.verify_cluster()
         ledger_number = 0 if ledger is None else server.ledger(ledger).number
 
     async def read() -> Totals:
-        async with AsyncClient(address, credentials=target.load_identity(), timeout_s=target.deadline) as client:
+        async with AsyncClient(server.address, credentials=server.identity, timeout_s=target.deadline) as client:
             select = partial(
                 client.totals,
                 name=name,

@@ -7,7 +7,6 @@ from typing import Any, Final
 import click
 
 from apps.common.connection import Server
-from apps.common.event_stream import build_event_client
 from apps.common.output import json_option, print_json, print_line
 from apps.common.values import id_text
 from apps.matching.amounts import DECIMAL_SEPARATORS, parse_units
@@ -210,7 +209,7 @@ def files(
     ):
         if is_wrong:
             raise click.UsageError(message)
-    with translate_errors(server), build_event_client(server) as client:
+    with translate_errors(server), server.build_client() as client:
         read_options = ReadOptions(
             encoding, FormatHints(decimal, dates), None if mapping is None else _load_mapping(mapping), number
         )
@@ -309,7 +308,7 @@ def repair(
     reference series, and those over 100 times the total of ITEM and similar items (over twice, if the bank labels ITEM
     as a fee or interest).
     """
-    with translate_errors(server), build_event_client(server) as client:
+    with translate_errors(server), server.build_client() as client:
         session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), grace_days))
         reconciliation = session.reconcile()
         lines, entries = reconciliation.lines, reconciliation.entries
@@ -344,7 +343,7 @@ def accept(server: Server, line: bytes, entries: tuple[bytes, ...], account: byt
     Each decision is stored as a transfer in the statement ledger, and its id is printed. Reverse that transfer to undo
     the decision.
     """
-    with translate_errors(server), build_event_client(server) as client:
+    with translate_errors(server), server.build_client() as client:
         session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), GRACE_DAYS))
         decision_ids = session.accept(session.reconcile(), line, entries)
         result = session.reconcile()

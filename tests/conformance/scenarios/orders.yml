@@ -69,12 +69,21 @@
     - *commit
     - balances: {$shop: $paid}
 
-- name: a chain of unrelated reservations is not a hold
+- name: a hold inside a larger chain ends without the other legs
   steps:
-    - chain: {transfers: [[$hold, $bank, $shop, 1.00, {kind: RESERVE}], [$new, $bank, $shop, 2.00, {kind: RESERVE}]]}
+    - *fund
+    - chain:
+        transfers:
+          - [$fee, $bank, $shop, 0.10]
+          - [$hold, $promo, $shop, 5.00, {kind: RESERVE, flags: BALANCING_DEBIT}]
+          - [$second, $alice, $shop, 5.00, {kind: RESERVE, flags: REMAINDER}]
+          - [$other, $bank, $shop, 7.00, {kind: RESERVE}]
       by: reference
-    - {commit_from: {id: $new, hold: $hold}, expect: {error: invalid}}
-    - {release_from: {id: $new, hold: $hold}, expect: {error: invalid}}
+    - {commit_from: {id: $new, hold: $fee}, expect: {error: invalid}}
+    - {commit_from: {id: $capture, hold: $hold}, parts: [3.00, 2.00]}
+    - {commit_from: {id: $capture, hold: $second}, parts: [3.00, 2.00], replayed: true}
+    - {release_from: {id: $new, hold: $other}, parts: [7.00]}
+    - balances: {$shop: 5.10}
 
 - name: one refund id cannot reverse two sources in turn
   steps:

@@ -13,7 +13,6 @@ from click.testing import CliRunner
 
 from apps.common.connection import Server
 from apps.common.direct_nodes import DirectNodeClient
-from apps.common.event_stream import build_event_client
 from apps.common.target import ClusterTarget
 from cli.main import posting_engine
 from cli.security.certificates import AUTHORITY_KEY, CertificateSpec, build_client_specs, issue_certificates
@@ -242,7 +241,7 @@ async def test_cli_event_client_reloads_changed_certificate_files(config: Cluste
     files = Files(config, tmp_path)
     async with running(config, shop(config).credentials):
         target = ClusterTarget(config.routers[0].grpc, tmp_path, 20.0, *files.shown, token=None)
-        with target.connect() as server, build_event_client(server) as client:
+        with target.connect() as server, server.build_client() as client:
             with pytest.raises(Fault, match="hung up"):
                 await asyncio.to_thread(client.ledgers, timeout_s=0.5)
             files.put(shop(config))

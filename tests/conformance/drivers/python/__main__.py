@@ -25,6 +25,7 @@ from postingengine import (
     ControlChanges,
     EventKind,
     Fault,
+    Flag,
     InvalidRequest,
     Kind,
     Limits,
@@ -53,7 +54,7 @@ def parse_transfer(fields: Json) -> Json:
     """Return the arguments that `post`, `reserve` and `Transfer` share."""
     parsers = {"id": parse_id, "debit": parse_id, "credit": parse_id, "amount": Decimal}
     parsers |= {"effective_at": datetime.fromisoformat, "metadata": dict, "balances": bool}
-    parsers |= {"code": int, "kind": Kind.__getitem__}
+    parsers |= {"code": int, "kind": Kind.__getitem__, "flags": Flag.__getitem__}
     return {name: parsers.get(name, str)(value) for name, value in fields.items()}
 
 

@@ -10,6 +10,7 @@ from cli.ledger.events import _format_event
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped
 from postingengine import Account, AccountUpdate, EventKind, Kind, Transfer, id_of_name, new_id
+from postingengine.accounts import CODES_AGE_S_MAX
 from postingengine.testing import Engine
 
 WAIT_S_MAX = 60.0
@@ -85,8 +86,9 @@ def test_event_stream_shows_the_currency_of_a_ledger_added_or_renamed_while_stre
         client.create_accounts([Account(alice, 2), Account(shop, 2)])
         client.post(alice, shop, 1250, ledger=2)
         told = next(client.events(0, accounts=[alice], kinds=[EventKind.POST]))
+        server._codes._stored_s -= CODES_AGE_S_MAX
         assert f"POST 12.50 USD {alice}" in _format_event(server, told)
-        server.ledgers = {number: one for number, one in server.ledgers.items() if number == 1}  # as read before
+        del server.ledgers[2]
         assert f"POST 12.50 USD {alice}" in _format_event(server, told)
 
 

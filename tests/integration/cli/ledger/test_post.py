@@ -17,6 +17,7 @@ from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
+from postingengine.results import PACKED_RESULT
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsResponse,
@@ -24,7 +25,6 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersResponse,
 )
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, add_PostingServiceServicer_to_server
-from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import Ledger
 from tests.support.clusters.running_cluster import CALL_S, running, two_groups
 from tests.support.ports import free_address
@@ -50,7 +50,8 @@ class Silent(PostingServiceServicer):
             while context.is_active():
                 time.sleep(0.01)
             return PostTransfersResponse()
-        return PostTransfersResponse(results=[TransferResult(fault=faults.fault_to_status(self.fault))])
+        fault = {"status": faults.fault_to_status(self.fault)}
+        return PostTransfersResponse(packed_results=bytes(PACKED_RESULT.size), faults=[fault])
 
 
 @pytest.fixture
@@ -88,10 +89,12 @@ def test_unknown_outcome_warns_that_money_may_have_moved_and_shows_the_retry_id(
 
 
 def test_cli_reports_nothing_was_posted_if_the_request_failed_before_reaching_the_log(server: Any) -> None:
-    stopped = post(server(faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 does not answer")))
+    # The requested pause outlasts the deadline, so that no late attempt can time out on a busy machine.
+    fault = Fault(faults.UNAVAILABLE, Reason.GROUP_UNREACHABLE, "group 1 does not answer", retry_after_ms=5000)
+    stopped = post(server(fault), "--deadline", "5")
     assert stopped.code == ExitCode.UNREACHABLE, "asking again can help"
     assert str(stopped) == "nothing was posted: group 1 does not answer (UNAVAILABLE)"
-    stopped = post(server(faults.invalid(Reason.REQUEST_INVALID, "no such kind")))
+    stopped = post(server(faults.invalid(Reason.REQUEST_INVALID, "no such kind")), "--deadline", "5")
     assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, "nothing was posted: no such kind (INVALID_ARGUMENT)")
 
 

@@ -17,6 +17,9 @@ class Busy:
     def __init__(self, *oldest: int) -> None:
         self.left = list(oldest)
 
+    async def call(self, _endpoints: Any, path: str, request: Any, *_: Any) -> Any:
+        return await getattr(self, path.rpartition("/")[2])(request)
+
     async def Audit(self, *_: Any, **__: Any) -> AuditResponse:  # noqa: N802
         groups = [GroupAudit(read_at=ReadPoint(group=one), next_position=100, open_chains=one) for one in range(2)]
         return AuditResponse(groups=groups)
@@ -28,13 +31,13 @@ class Busy:
 
 async def test_import_does_not_wait_for_later_transfers_of_other_callers(monkeypatch: pytest.MonkeyPatch) -> None:
     busy = Busy(98, 99, 100)
-    monkeypatch.setattr(settling, "AdminServiceStub", lambda _: busy)
+    monkeypatch.setattr(settling, "call_engine", busy.call)
     await settling.wait_until_settled(SimpleNamespace())  # type: ignore[arg-type]
     assert busy.left == [100]
 
 
 async def test_import_reports_transfers_still_in_flight_after_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(settling, "AdminServiceStub", lambda _: Busy(99))
+    monkeypatch.setattr(settling, "call_engine", Busy(99).call)
     monkeypatch.setattr(settling, "SETTLE_TIMEOUT_S", 0.0)
     with pytest.raises(EngineStopped, match="transfers are still in progress in groups 1: `posting-engine open`"):
         await settling.wait_until_settled(SimpleNamespace())  # type: ignore[arg-type]

@@ -11,16 +11,18 @@ from google.protobuf.any_pb2 import Any as AnyMessage
 from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
+from apps.beancount.connection import connect
 from apps.beancount.plan import PlannedTransfer
-from apps.beancount.posting import ChainPoster, PostingPace, PostingTally, connect, split_into_batches
+from apps.beancount.posting import ChainPoster, PostingPace, PostingTally, split_into_batches
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import Reason, fault_to_status, invalid
+from postingengine.results import PACKED_RESULT
+from postingengine.transfers import FLAGS_AT, RECORD_BYTES
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceServicer, add_PostingServiceServicer_to_server
-from postingengine.v1.transfer_pb2 import Transfer, TransferResult
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE.value[0]
-INVALID_ARGUMENT = grpc.StatusCode.INVALID_ARGUMENT.value[0]
 
 
 def chain(number: int, legs: int = 1) -> tuple[PlannedTransfer, ...]:
@@ -34,25 +36,29 @@ class FakeEngine(PostingServiceServicer):
     """Remembers ids, and fails as told: `faults` are given, one a batch, in place of answers."""
 
     def __init__(self, *faults: Any) -> None:
-        self.posted: dict[bytes, Transfer] = {}
+        self.posted: dict[bytes, bytes] = {}
         self.faults = list(faults)
         self.attempts: list[int] = []
 
     async def PostTransfers(self, request: PostTransfersRequest, context: Any) -> PostTransfersResponse:  # noqa: N802
         self.attempts.append(request.attempt)
         fault = self.faults.pop(0) if self.faults else None
-        if isinstance(fault, grpc.StatusCode):
-            self.posted |= {one.id: one for one in request.transfers}  # logged, but the answer is lost
+        records = [
+            request.packed[start : start + RECORD_BYTES] for start in range(0, len(request.packed), RECORD_BYTES)
+        ]
+        if isinstance(fault, Status):
+            faults = [{"index": index, "status": fault} for index in range(len(records))]
+            return PostTransfersResponse(packed_results=bytes(len(records) * PACKED_RESULT.size), faults=faults)
+        results = b"".join(map(self._post, records))
+        if fault is not None:  # The batch is logged, but its response is lost.
             await context.abort(fault, "the connection broke")
-        results = [TransferResult(fault=fault) for _ in request.transfers if fault is not None]
-        return PostTransfersResponse(results=results or [self._post(one) for one in request.transfers])
+        return PostTransfersResponse(packed_results=results)
 
-    def _post(self, transfer: Transfer) -> TransferResult:
-        known = transfer.id in self.posted
-        self.posted[transfer.id] = transfer
-        refused = transfer.id[0] == 0xFF
-        outcome = Outcome.OUTCOME_DEBIT_ACCOUNT_FROZEN if refused else Outcome.OUTCOME_POSTED
-        return TransferResult(outcome=outcome, replayed=known)
+    def _post(self, record: bytes) -> bytes:
+        is_replayed = record[:16] in self.posted
+        self.posted[record[:16]] = record
+        outcome = Outcome.OUTCOME_DEBIT_ACCOUNT_FROZEN if record[0] == 0xFF else Outcome.OUTCOME_POSTED
+        return PACKED_RESULT.pack(0, 0, outcome, is_replayed, 0)
 
 
 @asynccontextmanager
@@ -61,8 +67,8 @@ async def served(engine: FakeEngine, **pace: Any) -> AsyncIterator[ChainPoster]:
     add_PostingServiceServicer_to_server(engine, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    async with connect(f"127.0.0.1:{port}") as channel:
-        yield ChainPoster(channel, {"USD": 1}, PostingPace(**pace), lambda _: None)
+    async with connect(f"127.0.0.1:{port}") as endpoints:
+        yield ChainPoster(endpoints, {"USD": 1}, PostingPace(**pace), lambda _: None)
     await server.stop(None)
 
 
@@ -109,7 +115,7 @@ async def test_import_summary_counts_a_refused_transfer_and_records_its_reason()
 
 
 async def test_non_retryable_fault_stops_the_import() -> None:
-    async with served(FakeEngine(Status(code=INVALID_ARGUMENT, message="the amount is zero"))) as poster:
+    async with served(FakeEngine(fault_to_status(invalid(Reason.REQUEST_INVALID, "the amount is zero")))) as poster:
         with pytest.raises(EngineStopped, match="the amount is zero") as stopped:
             await poster.post([chain(1)])
     assert stopped.value.code == ExitCode.REFUSED
@@ -140,7 +146,7 @@ async def test_import_sets_the_linked_flag_on_every_leg_of_a_transaction_except_
     engine = FakeEngine()
     async with served(engine) as poster:
         await poster.post([chain(1, 3)])
-    assert [list(one.flags) for one in engine.posted.values()] == [[1], [1], []]
+    assert [record[FLAGS_AT] for record in engine.posted.values()] == [1, 1, 0]
 
 
 async def test_a_batch_above_the_message_size_limit_is_not_retried() -> None:
@@ -149,8 +155,8 @@ async def test_a_batch_above_the_message_size_limit_is_not_retried() -> None:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
-        async with connect(f"127.0.0.1:{port}") as channel:
-            poster = ChainPoster(channel, {"USD": 1}, PostingPace(retry_timeout_s=1), lambda _: None)
+        async with connect(f"127.0.0.1:{port}") as endpoints:
+            poster = ChainPoster(endpoints, {"USD": 1}, PostingPace(retry_timeout_s=1), lambda _: None)
             with pytest.raises(EngineStopped, match="too large for gRPC") as stopped:
                 await poster.post([chain(1)])
     finally:

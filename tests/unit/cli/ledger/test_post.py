@@ -6,9 +6,9 @@ import grpc
 import pytest
 
 from apps.common.connection import Server
-from cli.ledger.submit import post_with_retries
+from cli.ledger.submit import post_legs
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.v1.transfer_pb2 import Transfer
+from postingengine import Transfer
 
 OUTAGE = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
 LARGE_REQUEST = (grpc.StatusCode.RESOURCE_EXHAUSTED, "SERVER: Received message larger than max (90 vs. 16)")
@@ -39,7 +39,7 @@ def test_post_command_stops_retrying_an_oversized_message_and_reports_whether_mo
     engine.start()
     try:
         with Server(f"127.0.0.1:{port}", 10) as server, pytest.raises(EngineStopped, match=advice) as stopped:
-            post_with_retries(server, [Transfer(id=b"t" * 16)], b"t" * 16, with_balances=False)
+            post_legs(server, [Transfer(b"d" * 16, b"c" * 16, 5, 1, id=b"t" * 16)], b"t" * 16, with_balances=False)
     finally:
         engine.stop(None)
     assert "too large for gRPC" in str(stopped.value)
