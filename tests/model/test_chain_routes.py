@@ -8,6 +8,7 @@ from tests.model.chain_route_scenarios import holding, sale
 from tests.model.driving import recovery_worker, router
 from tests.model.explore import explore
 from tests.model.original_search import SearchRules, is_wrongly_refused, list_reachable_worlds
+from tests.model.route_visibility import VisibilityRules, list_violations
 from tests.model.scenarios import A, C
 from tests.model.setup import Scenario
 from tests.model.world import Event, World
@@ -41,3 +42,14 @@ def test_refund_between_split_accounts_has_one_true_outcome() -> None:
 @pytest.mark.parametrize("rule", SearchRules._fields)
 def test_search_for_originals_needs_each_rule(rule: str) -> None:
     assert any(map(is_wrongly_refused, list_reachable_worlds(SearchRules()._replace(**{rule: False}))))
+
+
+def test_reads_agree_with_the_response_to_a_chain_that_took_both_routes() -> None:
+    assert not list_violations(VisibilityRules())
+
+
+@pytest.mark.parametrize(
+    ("rule", "violation"), [("defers_retries", "missing credit"), ("rejects_outdated_chains", "false refusal")]
+)
+def test_reads_of_a_chain_with_two_routes_need_each_rule(rule: str, violation: str) -> None:
+    assert list_violations(VisibilityRules()._replace(**{rule: False})) == {violation}
