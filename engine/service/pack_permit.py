@@ -2,6 +2,7 @@
 
 Followers, standbys and backups cannot consult the leader's gate. The leader therefore logs one empty record of a gated
 version, and each of them packs after it has stored that record (`engine.storage.journal.packs.enables_packs`).
+Combined log records start at the same time, because they too end the way back to the earlier release.
 """
 
 from typing import Final
@@ -24,6 +25,7 @@ class PackPermit:
         self._replica = replica
         self._due: tuple[float, int] | None = None
         """The time and the log index from which the record may be logged, or None while the gate is closed."""
+        replica.batcher.may_combine = lambda: replica.machine.store.uses_packs and replica.gate.allows(LEVEL_9)
 
     def check(self, now_s: float) -> None:
         """Propose the record if it is due. A proposal that is lost is repeated after another wait."""

@@ -23,7 +23,13 @@ from engine.core.ledger_state import LedgerState
 from engine.core.settings import decode_settings
 from engine.core.settings_change import DeleteCursor, SaveCursor, apply_cursor_change, decode_change
 from engine.storage.journal.block_span import BlockSpan
-from engine.storage.span_sections import build_malformed_error, decode_span_steps, find_payloads, read_span_origins
+from engine.storage.span_sections import (
+    build_malformed_error,
+    decode_span_steps,
+    find_payloads,
+    read_span_origins,
+    read_span_rules,
+)
 
 
 def replay_span(ledger_state: LedgerState, span: BlockSpan) -> None:
@@ -79,7 +85,7 @@ def _replay_in_kernel(ledger_state: LedgerState, span: BlockSpan) -> None:
         if (steps := decode_span_steps(day)) is None:
             replay_rows(ledger_state, day.rows, row_times, origins)
         else:
-            replay_steps(ledger_state, steps, row_times, day.versions.repeat(day.row_counts), origins)
+            replay_steps(ledger_state, steps, row_times, read_span_rules(day)[1].repeat(day.row_counts), origins)
     times_ns = span.timestamps_ns[(span.versions >= IN_DOUBT_RULES) | (span.kinds == int(RecordKind.CHANGE))]
     if len(times_ns):
         advance_position(ledger_state, span.rows, times_ns.item(-1), IN_DOUBT_RULES)

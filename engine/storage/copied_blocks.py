@@ -8,7 +8,7 @@ from engine.storage.account_metadata import list_metadata_changes
 from engine.storage.journal.block import BlockDamaged
 from engine.storage.journal.block_span import BlockSpan, join_blocks, verify_span
 from engine.storage.journal.journal import JournalHead
-from engine.storage.span_sections import find_payloads, split_at_settings
+from engine.storage.span_sections import find_payloads, read_span_texts, split_at_settings
 from engine.storage.store import Store
 
 
@@ -34,7 +34,7 @@ def verify_copied_blocks(blocks: Iterable[bytes | memoryview], head: JournalHead
 
 def add_copied_payloads(store: Store, span: BlockSpan) -> None:
     """Add a span's texts, account metadata and changes of cold history to the store's memory."""
-    for payload in span.extras(find_payloads(span, RecordKind.TEXTS)):
+    if payload := read_span_texts(span):
         store.texts.add_payload(payload)
     kinds = RecordKind.COLD, RecordKind.EVENTS, RecordKind.CHANGE
     indexes = [index for kind in kinds for index in find_payloads(span, kind).tolist()]

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from engine.core.batch_io import BatchResult, StepBatchResult
+from engine.core.formats.log_record import COMBINED_VERSION, VERSION_OFFSET, read_parts
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, KIND_BYTE, RECORD_BYTES, Words, as_words
 from engine.storage.ids.index import BatchLookup, LaterSteps
 from engine.storage.journal.block import (
@@ -48,7 +49,7 @@ class JournalWriter:
     """
 
     def __init__(self, state: StoredState, observe: Callable[[Words], None]) -> None:
-        self._ids, self._recent = state.ids, state.store.journal.recent
+        self._ids, self._recent, self._texts = state.ids, state.store.journal.recent, state.store.texts
         self.head = state.head
         self.unsaved_bytes = 0
         self._observe, self._unreported_rows = observe, bytearray()
@@ -77,7 +78,9 @@ class JournalWriter:
             self._collect_rows(rows.tobytes())
         else:
             self._report(rows)
-        self._advance(PackedBlock(position, log_index, data, settled_ranges), term, len(rows), digest)
+        if settled_ranges is not None and (len(result.requested_index) or len(result.origins)):
+            settled_ranges = None  # A compact block has no room for these sections.
+        self._advance(PackedBlock(position, log_index, data, settled_ranges), preamble, term, len(rows), digest)
 
     def append_small(
         self,
@@ -92,7 +95,8 @@ class JournalWriter:
         """Do the work of `append` for packed transfers that moved their requested amounts, except for indexing them."""
         _, _, position, previous_hash = self.head
         data, digest = encode_small_block(preamble, rows, log_index, term, time_ns, position, previous_hash, extra)
-        self._advance(PackedBlock(position, log_index, data, settled_ranges), term, len(rows) // RECORD_BYTES, digest)
+        block = PackedBlock(position, log_index, data, settled_ranges)
+        self._advance(block, preamble, term, len(rows) // RECORD_BYTES, digest)
         self._unreported_rows += rows
         if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX or not self._has_reported:
             self._report_collected()
@@ -126,7 +130,9 @@ class JournalWriter:
         self._has_reported = True
         self._observe(rows)
 
-    def _advance(self, block: PackedBlock, term: int, row_count: int, digest: bytes) -> None:
+    def _advance(self, block: PackedBlock, preamble: bytes, term: int, row_count: int, digest: bytes) -> None:
+        if preamble[VERSION_OFFSET] == COMBINED_VERSION and (texts_bytes := read_parts(preamble)[2]):
+            self._texts.add_payload(preamble[-texts_bytes:])
         self._recent.append(block, row_count)
         self.unsaved_bytes += len(block.data)
         self.head = JournalHead(block.log_index, term, block.first_position + row_count, digest)

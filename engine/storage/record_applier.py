@@ -11,6 +11,7 @@ from engine.core.apply.batch import (
     apply_change,
     apply_settings,
     apply_staged_batch,
+    execute_staged_batch,
 )
 from engine.core.apply.marks import attach_marks
 from engine.core.apply.steps import (
@@ -30,16 +31,16 @@ from engine.core.formats.log_record import (
     RecordKind,
     decode_log_record,
     read_encoded_marks,
-    read_format_version,
+    read_parts,
     read_record_kind,
     renumber_caller_rows,
 )
 from engine.core.formats.records import Words
 from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.outcomes import ResultFlag
-from engine.core.runs.apply import AppliedRuns, apply_run_record
+from engine.core.runs.apply import AppliedRuns, apply_run_record, continue_with_runs
 from engine.core.runs.request import is_run_payload
-from engine.core.runs.results import RunResults
+from engine.core.runs.results import CombinedResults, RunResults
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -62,7 +63,7 @@ from engine.storage.record_loader import (
 from engine.storage.stored_state import StoredState
 from engine.storage.tagged_settings import apply_tagged_settings
 
-Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults
+Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 RetryObserver: TypeAlias = Callable[[npt.NDArray[np.uint64], int], None]
 _OPENING_STEPS: Final = (int(Step.RESERVE), int(Step.DECIDE))
@@ -89,7 +90,7 @@ class RecordApplier:
         try:
             if kind == RecordKind.EVENTS:
                 loaded = load_events(self._loader, self._ids, decode_log_record(data), is_preload=True)
-            elif kind == RecordKind.STEPS and read_format_version(data) != RUN_RULES:
+            elif kind == RecordKind.STEPS and read_parts(data)[1] != RUN_RULES:
                 loaded = preload_first_steps(self._loader, self._ids, decode_log_record(data))
         except (LogRecordDamaged, StepsDecodeError) as error:
             raise _build_damage_error(head.log_index + 1, error) from error
@@ -172,10 +173,13 @@ class RecordApplier:
         self.pending_block = PendingBlock(
             log_index, term, record.preamble, extra, result, buffer, None, lookup, was_preloaded
         )
-        may_have_retries = lookup is None or not is_entire_batch(result.rows, lookup)
-        if may_have_retries and len(retries := (result.results["flags"] & _REPLAYED).nonzero()[0]):
-            self._report_retries(result.results["position"][retries], log_index)
+        if lookup is None or not is_entire_batch(result.rows, lookup):
+            self._report_retried_transfers(result.results, log_index)
         return result.results
+
+    def _report_retried_transfers(self, results: npt.NDArray[np.void], log_index: int) -> None:
+        if len(retries := (results["flags"] & _REPLAYED).nonzero()[0]):
+            self._report_retries(results["position"][retries], log_index)
 
     def _apply_steps(
         self, log_index: int, term: int, loaded: LoadedSteps, responds: bool, *, was_preloaded: bool = False
@@ -227,12 +231,22 @@ class RecordApplier:
         self.report_retried_steps(steps, responses, block.log_index)
         return responses
 
-    def _apply_runs(self, log_index: int, term: int, record: LogRecord) -> RunResults:
-        request, buffer, lookup, stored_rows = load_runs(
-            self._loader, self._store.journal, record, self._ledger_state.group
-        )
-        applied = apply_run_record(self._ledger_state, request, buffer.rows, stored_rows, record.timestamp_ns)
-        return self.finish_runs(log_index, term, record.preamble, applied, buffer, lookup)
+    def _apply_runs(self, log_index: int, term: int, record: LogRecord) -> RunResults | CombinedResults:
+        ledger_state = self._ledger_state
+        loaded = load_runs(self._loader, self._store.journal, record, ledger_state.group)
+        request, buffer, batch, lookup, stored_rows, local_transfers = loaded
+        if local_transfers is None:
+            applied = apply_run_record(ledger_state, request, batch, stored_rows, record.timestamp_ns)
+            return self.finish_runs(log_index, term, record.preamble, applied, buffer, lookup)
+        local = execute_staged_batch(ledger_state, local_transfers, record.timestamp_ns, record.version)
+        applied = continue_with_runs(ledger_state, request, batch, stored_rows, local.timestamp_ns, local.rows)
+        if is_entire_batch(rows := applied.batch.rows, lookup):
+            rows = buffer.rows
+        else:
+            self._report_retried_transfers(local.results, log_index)
+        applied = applied._replace(batch=local._replace(rows=rows))
+        run_results = self.finish_runs(log_index, term, record.preamble, applied, buffer, lookup)
+        return CombinedResults(local.results, run_results)
 
     def finish_runs(
         self,
@@ -245,7 +259,10 @@ class RecordApplier:
     ) -> RunResults:
         """Do the rest of `apply` after the kernel has run on runs and settlements."""
         rows, end = applied.batch.rows, self._ledger_state.next_position
-        preamble = renumber_caller_rows(preamble, end - applied.results.first_position, applied.is_skipped)
+        local_count, is_skipped = len(applied.batch.results), applied.is_skipped
+        if local_count and is_skipped is not None:
+            is_skipped = np.concatenate((np.zeros(local_count, np.bool_), is_skipped))
+        preamble = renumber_caller_rows(preamble, local_count + end - applied.results.first_position, is_skipped)
         ranges = applied.settled_ranges if len(applied.settled_ranges) else None
         has_keys = lookup is not None and is_entire_batch(rows, lookup)
         commits = None if ranges is None or has_keys else list_commit_rows(rows, end)

@@ -44,6 +44,7 @@ from engine.core.cross_group.step_summary import are_canonical_runs
 from engine.core.formats.log_record import (
     CALL_ORDER_RULES,
     CALLER,
+    COMBINED_VERSION,
     HEADER,
     HEADER_BYTES,
     READABLE_VERSIONS,
@@ -51,6 +52,7 @@ from engine.core.formats.log_record import (
     RecordKind,
     decode_log_record,
     list_ordered_ranges,
+    read_parts,
     renumber_caller_rows,
 )
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
@@ -136,6 +138,11 @@ class SmallRecordApplier:
         )
         start = HEADER_BYTES + callers * CALLER.size + names_bytes + padding
         end, arrays = start + row_count * RECORD_BYTES, self._arrays
+        if version == COMBINED_VERSION:
+            transfer_rules, step_rules, texts_bytes = read_parts(data)
+            if transfer_rules and step_rules:
+                return False
+            version, padding = transfer_rules or step_rules, padding - texts_bytes
         kinds = data[start + KIND_BYTE : end : RECORD_BYTES]
         if row_count > ROWS_MAX or padding > _PADDING_BYTES_MAX or kinds.strip(_INDEPENDENT_KINDS):
             return False

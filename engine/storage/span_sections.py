@@ -8,24 +8,49 @@ from itertools import pairwise
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from engine.core.batch_io import NO_ORIGINS
 from engine.core.cross_group.joined_steps import decode_joined_steps
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError
-from engine.core.formats.log_record import RecordKind
+from engine.core.formats.log_record import COMBINED_VERSION, PARTS, PARTS_OFFSET, RecordKind
 from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.journal.block import BlockDamaged
+from engine.storage.journal.block import HEADER_BYTES, BlockDamaged
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.row_reader import RowBuffers
 
 _ORIGIN_BYTES: Final = 16
+_PARTS: Final = np.dtype([("transfer_rules", "<u2"), ("step_rules", "<u2"), ("texts_bytes", "<u4")])
 
 
 def find_payloads(span: BlockSpan, kind: RecordKind) -> Indexes:
     """Return the indexes of the blocks of one kind that have a payload."""
     return np.flatnonzero((span.kinds == int(kind)) & (span.extra_sizes != 0))
+
+
+def read_span_rules(span: BlockSpan) -> tuple[Indexes, Indexes]:
+    """Return the version that selects the rules of each block's local rows, and that of its steps."""
+    (indexes, parts), transfer_rules, step_rules = _read_parts(span), span.versions.copy(), span.versions.copy()
+    transfer_rules[indexes], step_rules[indexes] = parts["transfer_rules"], parts["step_rules"]
+    return np.where(transfer_rules, transfer_rules, step_rules), np.where(step_rules, step_rules, transfer_rules)
+
+
+def read_span_texts(span: BlockSpan) -> bytes:
+    """Return the encoded texts of all TEXTS records and combined records."""
+    (indexes, parts), payloads = _read_parts(span), span.extras(find_payloads(span, RecordKind.TEXTS))
+    sizes = parts["texts_bytes"].astype(np.int64)
+    if ((offsets := span.rows_offsets[indexes] - sizes) < span.offsets[indexes]).any():
+        raise build_malformed_error(span, BlockDamaged("its descriptions and metadata are larger than the block"))
+    return b"".join((*payloads, span.gather(offsets, sizes).tobytes()))
+
+
+def _read_parts(span: BlockSpan) -> tuple[Indexes, npt.NDArray[np.void]]:
+    """Return the indexes of the blocks of combined records, and the `PARTS` of each."""
+    indexes = np.flatnonzero(span.versions == COMBINED_VERSION)
+    offsets = span.offsets[indexes] + (HEADER_BYTES + PARTS_OFFSET)
+    return indexes, span.gather(offsets, np.full(len(indexes), PARTS.size)).view(_PARTS)
 
 
 def find_blocks(span: BlockSpan, row_indexes: Indexes) -> Indexes:

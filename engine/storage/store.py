@@ -56,6 +56,7 @@ from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.padding import GapPadding
 from engine.storage.read_ahead import advise, find_mapped_range
+from engine.storage.span_sections import read_span_texts
 
 # Limits how much of the data file counts toward the process's resident memory.
 #
@@ -241,16 +242,16 @@ class Store:
 
     def _note_archived(self, span: BlockSpan) -> None:
         """Update the texts and the catalog of cold history in memory, as applying these blocks would."""
+        if texts := read_span_texts(span):
+            self.texts.add_payload(texts)
         command_rows = np.flatnonzero(extract_kinds(span.rows[:, LAST_WORD]) >= Kind.CREATE_ACCOUNT)
-        is_wanted = np.isin(span.kinds, (RecordKind.COLD, RecordKind.TEXTS))
+        is_wanted = span.kinds == int(RecordKind.COLD)
         is_wanted[span.row_starts.searchsorted(command_rows, "right") - 1] = True
         indexes = np.flatnonzero(is_wanted)
         for index, kind, extra in zip(
             indexes.tolist(), span.kinds[indexes].tolist(), span.extras(indexes), strict=True
         ):
-            if kind == RecordKind.TEXTS:
-                self.texts.add_payload(extra)
-            elif kind == RecordKind.COLD:
+            if kind == RecordKind.COLD:
                 self.cold.apply(span.log_indexes.item(index), extra)
             elif self.texts.has_any and kind == RecordKind.EVENTS:
                 self.note_applied_rows(span.rows[span.row_starts[index] : span.row_starts[index + 1]])

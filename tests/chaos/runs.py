@@ -8,7 +8,8 @@ from typing import Final
 import grpc
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.log_record import RUN_RULES, decode_log_record, read_format_version
+from engine.core.formats.combined_record import count_local_rows
+from engine.core.formats.log_record import RUN_RULES, decode_log_record, read_parts
 from engine.service.resharding.peer_clients import READ_JOURNAL
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
@@ -70,9 +71,7 @@ def read_run_records(cluster: Cluster, group: int) -> Iterator[tuple[int, bytes]
     with grpc.insecure_channel(cluster.address_of(replica), [("grpc.max_receive_message_length", -1)]) as channel:
         read = channel.unary_unary(READ_JOURNAL, ReadJournalRequest.SerializeToString, ReadJournalResponse.FromString)
         while page := read(request, timeout=PATIENT_CALL_S, wait_for_ready=True).records:
-            yield from (
-                (entry.log_index, entry.record) for entry in page if read_format_version(entry.record) == RUN_RULES
-            )
+            yield from ((entry.log_index, entry.record) for entry in page if read_parts(entry.record)[1] == RUN_RULES)
             request.after_log_index = page[-1].log_index
 
 
@@ -90,12 +89,13 @@ def count_run_transfers(cluster: Cluster, archive: Path) -> Counter[str]:
     for group in back_up(cluster, archive).groups:
         records = dict(read_run_records(cluster, group.group))
         for block in (decode_block(data) for _, data in read_blocks(archive, group)):
-            if read_format_version(block.preamble) != RUN_RULES:
+            if read_parts(block.preamble)[1] != RUN_RULES:
                 continue
             steps = decode_block_steps(block)
             stored = Counter([] if steps is None else steps.steps["step"].tolist())
             counts.update(reserved=stored[Step.RESERVE], decided=stored[Step.DECIDE], settled=stored[Step.COMMIT])
             if block.header.log_index in records:  # The log may have been trimmed.
                 record = decode_log_record(records[block.header.log_index])
-                counts["skipped"] += len(record.rows) - stored[Step.RESERVE] - stored[Step.DECIDE]
+                counts["skipped"] += len(record.rows) - count_local_rows(record)
+                counts["skipped"] -= stored[Step.RESERVE] + stored[Step.DECIDE]
     return counts

@@ -140,6 +140,15 @@ def apply_staged_batch(
 
     `apply_events` describes the behavior.
     """
+    result = execute_staged_batch(ledger_state, staged_batch, timestamp_ns, rules)
+    advance_position(ledger_state, result.rows, result.timestamp_ns, rules)
+    return result
+
+
+def execute_staged_batch(
+    ledger_state: LedgerState, staged_batch: StagedBatch, timestamp_ns: int, rules: int
+) -> BatchResult:
+    """Do the work of `apply_staged_batch` without advancing the journal position, so that the record can continue."""
     work = staged_batch.work
     require(staged_batch.unknown_count == 0, ExitCode.APPLY_FAILED, UNKNOWN_KIND_MESSAGE)
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
@@ -153,7 +162,6 @@ def apply_staged_batch(
     rows = (
         work.batch[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, work.batch[:stored_count]))
     )
-    advance_position(ledger_state, rows, time_ns, rules)
     return build_batch_result(work, rows, stored_count, time_ns)
 
 

@@ -7,6 +7,7 @@ Layout, little-endian::
     names    the callers' identities in UTF-8, concatenated in caller order
     padding  zeros up to a multiple of 8, so that the rows are aligned
     marks    192 bytes each (`engine.core.split.marks`); the header counts them as padding
+    texts    only in version 20, which has no marks; the header counts them as padding too
     rows     count x 128 bytes (`engine.core.formats.records`)
     extra    a payload that depends on the `RecordKind`
 
@@ -72,6 +73,7 @@ The format version also selects the rules, so that a record has the same outcome
 19. Used only for records with tagged account settings (`engine.core.formats.tagged_settings`), and for STEPS records
     that take locks (`engine.core.balance_locks`) or withdraw a single transfer. All versions obey the locks.
     A split account can be blocked, and BUCKET rows copy its blocks.
+20. Used only for combined records, whose parts keep their own versions (`engine.core.formats.combined_record`).
 """
 
 import struct
@@ -107,17 +109,25 @@ CONTROL_RULES: Final = 18
 ISOLATION_RULES: Final = 19
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
-READABLE_VERSIONS: Final = range(1, ISOLATION_RULES + 1)
+COMBINED_VERSION: Final = 20
+READABLE_VERSIONS: Final = range(1, COMBINED_VERSION + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
 """The 64-byte header of a log record.
 
 Its fields are the xxh3-64 checksum of all later bytes, the format version, the kind, the row count, the leader's
-timestamp (ns), the caller count, the sizes of names, padding and extra, the term (0 until Raft knows it) and the
+timestamp (ns), the caller count, the sizes of names, padding and extra, `PARTS` (0 before version 20) and the
 duplicate count.
 """
 HEADER_BYTES: Final = 64
+VERSION_OFFSET: Final = 8
+PARTS: Final = struct.Struct("<HHI")
+"""The version of a combined record's local transfers, the version of its steps, and the size of its texts.
+
+A part that is absent has the value 0.
+"""
+PARTS_OFFSET: Final = 40
 _ROW_COUNT: Final = struct.Struct("<I")
 _ROW_COUNT_OFFSET: Final = 12
 DUPLICATES: Final = struct.Struct("<QII")
@@ -206,7 +216,7 @@ class LogRecord(NamedTuple):
     preamble: bytes
     """The log record's encoded header, caller table and caller identities, which the journal stores unchanged."""
     version: int = FORMAT_VERSION
-    """The format version, which selects the rules for applying the record."""
+    """The format version that selects the rules. In a combined record, it is that of the first rows."""
 
     @property
     def callers(self) -> tuple[Caller, ...]:
@@ -325,6 +335,8 @@ def read_single_transfer_time(data: bytes | memoryview) -> int | None:
     if len(data) < HEADER_BYTES:
         return None
     checksum, version, kind, rows, time_ns, callers, names_bytes, padding, extra_bytes, _, _ = HEADER.unpack_from(data)
+    if version == COMBINED_VERSION:
+        version = PARTS.unpack_from(data, PARTS_OFFSET)[0]
     if rows != 1 or kind != _EVENTS or version != FORMAT_VERSION or extra_bytes:
         return None
     is_complete = len(data) == HEADER_BYTES + callers * CALLER.size + names_bytes + padding + RECORD_BYTES
@@ -353,6 +365,9 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
     record_kind = _KINDS.get(kind)  # A dict lookup is faster than calling the enum.
     if record_kind is None:
         raise LogRecordDamaged(_UNKNOWN_KIND.format(kind))
+    if version == COMBINED_VERSION:
+        transfer_rules, step_rules, _ = read_parts(view)
+        version = transfer_rules or step_rules
     return LogRecord(
         record_kind,
         timestamp_ns,
@@ -381,6 +396,14 @@ def read_format_version(preamble: bytes | memoryview) -> int:
     return int(HEADER.unpack_from(preamble)[1])
 
 
+def read_parts(preamble: bytes | memoryview) -> tuple[int, int, int]:
+    """Return the fields of `PARTS` for an EVENTS or STEPS record of any version."""
+    _, version, kind = HEADER.unpack_from(preamble)[:3]
+    if version == COMBINED_VERSION:
+        return PARTS.unpack_from(preamble, PARTS_OFFSET)
+    return version * (kind == _EVENTS), version * (kind == _STEPS), 0
+
+
 def list_ordered_ranges(preamble: bytes) -> list[tuple[int, int, int]]:
     """Return the first row, the row count and the flags of each caller that has flags."""
     table = preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(preamble)[5] * CALLER.size]
@@ -389,7 +412,7 @@ def list_ordered_ranges(preamble: bytes) -> list[tuple[int, int, int]]:
 
 def read_encoded_marks(preamble: bytes) -> bytes:
     """Return the account marks of a log record, which are stored at the end of its preamble."""
-    marks_bytes = HEADER.unpack_from(preamble)[7] // 8 * 8
+    marks_bytes = 0 if preamble[VERSION_OFFSET] == COMBINED_VERSION else HEADER.unpack_from(preamble)[7] // 8 * 8
     return preamble[len(preamble) - marks_bytes :]
 
 

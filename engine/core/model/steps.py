@@ -184,7 +184,11 @@ class StepModel(VariableLegRules, Model):
         """Apply one log record of two-phase commit steps, whose header has the time `timestamp_ns`."""
         self._start_batch(timestamp_ns)
         self._expire_due()
-        expired_count, responses, positions, changed_flags = len(self._rows), [], [], []
+        return self.continue_with_steps(record)
+
+    def continue_with_steps(self, record: StepRecord) -> ModelStepResult:
+        """Apply steps after the rows that the current log record has so far, and finish that record."""
+        earlier_count, responses, positions, changed_flags = len(self._rows), [], [], []
         self._row_amounts = []
         for decoded_step in decode_model_steps(record, self.rules):
             row_count = len(self._rows)
@@ -192,7 +196,7 @@ class StepModel(VariableLegRules, Model):
             changed_flags.append(len(self._rows) > row_count)
             positions.append(response if isinstance(response, int) else NO_POSITION)
             responses.append(_to_step_response(response))
-        journal_payload = self._encode_journal_payload(record, np.array(changed_flags, np.bool_), expired_count)
+        journal_payload = self._encode_journal_payload(record, np.array(changed_flags, np.bool_), earlier_count)
         self._forget_withdrawn()
         batch_result = self._finish_batch([])
         return ModelStepResult(

@@ -41,9 +41,9 @@ class AppliedRuns(NamedTuple):
     """The effects of one log record of runs and settlements."""
 
     batch: BatchResult
-    """The new journal rows: reservation expiries, then the accepted transfers, then the settled transfers."""
+    """The new journal rows: expiries, local transfers, accepted transfers, and then the settled transfers."""
     extra: bytes
-    """The runs that describe the journal rows after the expiries. It is empty if there are no such rows."""
+    """The runs that describe the accepted and settled rows. It is empty if there are no such rows."""
     results: RunResults
     is_skipped: npt.NDArray[np.bool_] | None
     """For each transfer of the runs and then of the settlements, whether it left no row. None if all left one."""
@@ -91,13 +91,25 @@ def apply_run_record(
     holds the stored rows of the runs' ids. Raises `EngineStopped(APPLY_FAILED)` if a journal row contradicts its open
     transaction.
     """
-    work, arrays = allocate_work_arrays(batch, preloaded_rows, 0), allocate_run_arrays(len(batch))
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
-    start_batch(ledger_state, work, time_ns, len(expiry_rows), RUN_RULES)
+    return continue_with_runs(ledger_state, request, batch, preloaded_rows, time_ns, expiry_rows)
+
+
+def continue_with_runs(
+    ledger_state: LedgerState,
+    request: RunRequest,
+    batch: Words,
+    preloaded_rows: PreloadedRows,
+    time_ns: int,
+    earlier_rows: Words,
+) -> AppliedRuns:
+    """Do the rest of `apply_run_record` after a record's `earlier_rows`, which the journal position has not passed."""
+    work, arrays = allocate_work_arrays(batch, preloaded_rows, 0), allocate_run_arrays(len(batch))
+    start_batch(ledger_state, work, time_ns, len(earlier_rows), RUN_RULES)
     sizes = execute_runs(ledger_state, request, work, arrays)
     require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
-    return build_run_result(ledger_state, request, work, arrays, sizes, expiry_rows)
+    return build_run_result(ledger_state, request, work, arrays, sizes, earlier_rows)
 
 
 def execute_runs(
@@ -125,7 +137,7 @@ def build_run_result(
     work: WorkArrays,
     arrays: RunArrays,
     sizes: tuple[int, int, int],
-    expiry_rows: Words,
+    earlier_rows: Words,
 ) -> AppliedRuns:
     """Advance the journal position after `execute_runs` has returned `sizes`, and collect the record's effects."""
     (accepted_count, stored_count, run_count), batch, row_count = sizes, work.batch, len(request.rows)
@@ -133,7 +145,7 @@ def build_run_result(
     settled_ranges = list_settled_ranges(request.settlements)
     if stored_count - accepted_count < len(batch) - row_count:
         settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
-    rows = np.concatenate((expiry_rows, batch[:stored_count])) if len(expiry_rows) else batch[:stored_count]
+    rows = np.concatenate((earlier_rows, batch[:stored_count])) if len(earlier_rows) else batch[:stored_count]
     advance_position(ledger_state, rows, time_ns, RUN_RULES)
     skipped = NONE_SKIPPED if accepted_count == row_count else is_skipped[:row_count].nonzero()[0]
     return AppliedRuns(

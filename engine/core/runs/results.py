@@ -26,6 +26,13 @@ class RunResults(NamedTuple):
     """The ascending indexes of the transfers for which the group stored nothing."""
 
 
+class CombinedResults(NamedTuple):
+    """The results of a log record that has local transfers before its runs."""
+
+    transfers: npt.NDArray[np.void]
+    runs: RunResults
+
+
 def split_results(results: RunResults, row_counts: Sequence[int]) -> Iterator[RunResults]:
     """Yield the results of each request that was joined into one. `row_counts` holds their numbers of rows."""
     first_row = skipped_before = 0

@@ -3,8 +3,8 @@
 A log record costs far more than a transfer, so a lane sends all of its waiting work in one *combined* request:
 
 1. Each part is validated on its own. A part holds steps, runs, local transfers or lookups, for any number of callers.
-2. All parts enter the batcher in one turn of the event loop. They therefore make one record per kind, and those records
-   share one sync and one message to each follower.
+2. All parts enter the batcher in one turn of the event loop. Local transfers, runs and texts therefore make one record,
+   and ordinary steps make another. Those records share one sync and one message to each follower.
 3. The leader responds after every part has answers or a fault.
 
 The invariant is that a combined request waits only for this group's own log, because one transfer would otherwise
@@ -15,7 +15,7 @@ runs the same code, but may be held. Routers of earlier releases send only those
 After a crash, the sender repeats the request at the next leader, which is safe because every part is idempotent.
 
 For example, a request has 20 COMMIT steps, 30 RESERVE steps with descriptions, and 10 local transfers. The leader
-proposes three records together: the descriptions, all 50 steps, and the transfers.
+proposes two records together: all 50 steps with the descriptions, and the transfers.
 """
 
 import asyncio

@@ -12,6 +12,7 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESPONSE, StepResponses
 from engine.core.formats.records import LAST_WORD, Kind, Words
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
+from engine.core.runs.results import CombinedResults
 from engine.core.value_counts import count_distinct_values
 from engine.rpc.process.metrics import Histogram
 from engine.service.writing.submission import Results, words_of_results
@@ -64,6 +65,8 @@ class ApplyCounters:
     def add_results(self, seconds: float, results: "Results | None") -> None:
         """Buffer one record's results for counting, and record how long it took to apply."""
         self.apply_times.observe(seconds)
+        if isinstance(results, CombinedResults):
+            results = results.transfers
         if isinstance(results, np.ndarray):
             self._buffered_results.append(words_of_results(results)[:, _OUTCOME_WORD])
         elif isinstance(results, StepResponses):

@@ -5,8 +5,8 @@ records are in flight, a record less than half full waits for one to complete, s
 more numerous. A bulk backlog makes them up to four times as large. Small records overlap only if they wait for the
 network or the disk (`pipeline_pacer`).
 
-Steps of open cross-group transactions go before new transfers, because they release reserved money. Use this module
-only on the event loop.
+Steps of open cross-group transactions go before new transfers, because they release reserved money. Runs, local
+transfers and texts that are due together share one combined record. Use this module only on the event loop.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 from engine import short_path
 from engine.config import LimitsConfig
 from engine.core.batch_io import RESULT_DTYPE
+from engine.core.formats.combined_record import can_combine, join_runs
 from engine.core.formats.log_record import FORMAT_VERSION, RecordKind, encode_log_record
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.records import RECORD_BYTES, Words
@@ -44,6 +45,7 @@ from engine.service.writing.submission import (
     SingleSubmission,
     Submission,
     ends_in_open_chain,
+    join_proposals,
 )
 from engine.service.writing.text_queue import TextQueue
 from engine.service.writing.transfer_queue import TransferQueue
@@ -98,6 +100,8 @@ class Batcher:
 
         Its argument says whether any two-phase commit steps are proposed but not yet applied.
         """
+        self.may_combine: Callable[[], bool] = lambda: False
+        """Returns whether the group may log combined records (`engine.core.formats.combined_record`)."""
         self._texts = TextQueue(clock_ns)
         self.map_budget = MapBudget(limits.store_map_bytes_max)
         self._ready_proposals: deque[Proposal] = deque()
@@ -177,16 +181,17 @@ class Batcher:
 
         If nothing else is queued or in flight, the transfer is proposed before this method returns.
         """
+        was_idle = self.is_idle
         submission.size_bytes = self._admit_rows(RECORD_BYTES, submission.caller, texts)
         submission.first_seen_ns, submission.arrived_s = self._clock_ns(), self._loop.time()
         submission.packed_results, submission.missing = bytearray(_RESULT_BYTES), []
-        is_alone = not texts and self.is_idle and short_path.is_taken()
+        is_alone = was_idle and (not texts or (self._texts.are_few and self.may_combine())) and short_path.is_taken()
         proposal = self._transfers.build_single_record(submission) if is_alone else None
         if proposal is None:
             self._transfers.admit(submission)
             self._pump_soon()
         else:
-            self._propose_at_once(proposal)
+            self._propose_at_once(self._texts.attach_to(proposal) if texts and self._texts.has_pending else proposal)
         if not submission.has_ended():
             submission.on_release = self._release
             self._deadlines.add(submission)
@@ -490,14 +495,30 @@ class Batcher:
         Descriptions and text references go first. Runs of open transactions overtake new steps.
         """
         if not self._ready_proposals:
-            proposal = self.runs.next_record() if self.runs.has_urgent and not self.steps.has_urgent else None
-            for queue in self._queues:
-                proposal = proposal or queue.next_record()
-            if self._texts.has_pending and (proposal is not None or self._texts.needs_flush):
-                self._ready_proposals.extend(self._texts.take_records())
-            if proposal is not None:
-                self._ready_proposals.append(proposal)
+            proposals, texts = self._build_records(), self._texts
+            if texts.has_pending and (proposals or texts.needs_flush):
+                if proposals and texts.are_few and can_combine(proposals[0].record) and self.may_combine():
+                    proposals[0] = texts.attach_to(proposals[0])
+                else:
+                    self._ready_proposals.extend(texts.take_records())
+            self._ready_proposals.extend(proposals)
         return self._ready_proposals.popleft() if self._ready_proposals else None
+
+    def _build_records(self) -> list[Proposal]:
+        """Build the record of the first queue that is due. Runs take the due local transfers along."""
+        are_runs_first = self.runs.has_urgent and not self.steps.has_urgent
+        for queue in (self.runs, *self._queues) if are_runs_first else self._queues:
+            if proposal := queue.next_record():
+                return self._add_local_transfers(proposal) if queue is self.runs else [proposal]
+        return []
+
+    def _add_local_transfers(self, runs: Proposal) -> list[Proposal]:
+        may_join = self._transfers.has_pending and not self._marked.has_pending and can_combine(runs.record)
+        if not (may_join and self.may_combine()) or (transfers := self._transfers.next_record()) is None:
+            return [runs]
+        if not can_combine(transfers.record):
+            return [runs, transfers]
+        return [join_proposals(join_runs(transfers.record, runs.record), transfers, runs)]
 
     def _keeps_order(self) -> bool:
         return self.needs_ordered_record(self.steps.are_in_flight or self.runs.are_in_flight)

@@ -16,7 +16,7 @@ from engine.core.cross_group.step_record import PAYLOAD_HEADER
 from engine.core.formats.log_record import CALLER, HEADER_BYTES, RUN_RULES, RecordKind, encode_log_record
 from engine.core.formats.records import RECORD_BYTES
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, encode_requests
-from engine.core.runs.results import RunResults, split_results
+from engine.core.runs.results import CombinedResults, RunResults, split_results
 from engine.failpoints import Failpoint
 from engine.rpc.faults import Fault
 from engine.service.writing.clock import stamp_after
@@ -122,6 +122,8 @@ class RunQueue(RequestQueue[RunSubmission, RunSubmission]):
         )
 
     def _store_results(self, parts: list[RunSubmission], log_index: int, results: "Results | bytes") -> None:
+        if isinstance(results, CombinedResults):
+            results = results.runs
         if isinstance(results, RunResults):
             _reach_failpoints(FAILPOINTS_AFTER_LOGGING, parts)
             row_counts = [len(submission.record.rows) for submission in parts]

@@ -24,7 +24,7 @@ from engine.core.formats.log_record import Caller as RecordCaller
 from engine.core.formats.records import LAST_WORD, LINKED_BIT, RECORD_BYTES, Kind, Words, extract_kinds
 from engine.core.id_claims import ClaimResults
 from engine.core.outcomes import ResultFlag
-from engine.core.runs.results import RunResults
+from engine.core.runs.results import CombinedResults, RunResults
 from engine.replication.interface import IMMEDIATE_RECORD_BYTES_MAX, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, outcome_unknown
 from engine.rpc.texts import Texts
@@ -436,7 +436,7 @@ OUTCOME_UNKNOWN_MESSAGE: Final = (
     "money, so retry the same ids"
 )
 
-Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | ClaimResults"
+Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults"
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
 two-phase commit step, or the results of runs or of id claims.
 """
@@ -476,6 +476,21 @@ class Proposal:
         self.on_failure = failed
         self.proposed_s = 0.0
         self.settled = False
+
+
+def join_proposals(record: bytes, first: Proposal, second: Proposal) -> Proposal:
+    """Return the proposal of a combined record. Both of its parts receive its results or its fault."""
+
+    def deliver(log_index: int, results: "Results | bytes") -> None:
+        first.on_applied(log_index, results)
+        second.on_applied(log_index, results)
+
+    def fail(fault: Fault) -> None:
+        first.on_failure(fault)
+        second.on_failure(fault)
+
+    first.record = second.record = b""
+    return Proposal(record, deliver, fail)
 
 
 class ProposalTracker:

@@ -1,4 +1,4 @@
-"""Queues the descriptions and text references of transfers, and logs them in shared records before those transfers.
+"""Queues the descriptions and text references of transfers, and logs them with or before those transfers.
 
 A log that loses a record also loses all later records, so no transfer is ever committed without its texts. Recently
 logged texts are skipped. An older text may be logged again, which is harmless. Use this module only on the event loop.
@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
+from engine.core.formats.combined_record import TEXTS_BYTES_MAX, attach_texts
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.texts import encode_texts
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.rpc.texts import Texts
-from engine.service.writing.submission import Proposal
+from engine.service.writing.submission import Proposal, join_proposals
 
 RECORD_BYTES_TARGET: Final = 256 << 10
 WAITING_BYTES_MAX: Final = 64 << 20
@@ -90,10 +91,20 @@ class TextQueue:
         self._waiters.append(waiter)
         return waiter
 
+    @property
+    def are_few(self) -> bool:
+        """Whether the queued texts fit in a record of transfers or steps."""
+        return self._waiting_bytes <= TEXTS_BYTES_MAX
+
+    def attach_to(self, proposal: Proposal) -> Proposal:
+        """Empty the queue, and return the proposal of a record that holds its texts as well."""
+        texts, waiters = self._take()
+        record = attach_texts(proposal.record, encode_texts(texts))
+        return join_proposals(record, self._track(record, texts, waiters), proposal)
+
     def take_records(self) -> Iterator[Proposal]:
         """Empty the queue, and yield log records that hold its descriptions and text references."""
-        texts, waiters = list(self._waiting.items()), self._waiters
-        self._waiting, self._waiting_bytes, self._waiters = Texts(), 0, []
+        texts, waiters = self._take()
         start_index, size = 0, 0
         for end, (_, value) in enumerate(texts, 1):
             size += len(value) + _TEXT_HEADER_BYTES
@@ -112,16 +123,22 @@ class TextQueue:
         self._recently_logged.clear()
         _fail(waiters, fault)
 
+    def _take(self) -> tuple[list[tuple[bytes, bytes]], TextWaiters]:
+        texts, waiters = list(self._waiting.items()), self._waiters
+        self._waiting, self._waiting_bytes, self._waiters = Texts(), 0, []
+        return texts, waiters
+
     def _build_proposal(self, texts: list[tuple[bytes, bytes]], waiters: TextWaiters) -> Proposal:
+        payload = encode_texts(texts)
+        record = encode_log_record(RecordKind.TEXTS, b"", timestamp_ns=self._clock_ns(), callers=[], extra=payload)
+        return self._track(record, texts, waiters)
+
+    def _track(self, record: bytes, texts: list[tuple[bytes, bytes]], waiters: TextWaiters) -> Proposal:
         references = [reference for reference, _ in texts]
         self._in_flight.update(references)
         self._recently_logged.update(dict.fromkeys(references))
         while len(self._recently_logged) > RECENT_TEXTS_MAX:
             self._recently_logged.popitem(last=False)
-        encoded_texts = encode_texts(texts)
-        record = encode_log_record(
-            RecordKind.TEXTS, b"", timestamp_ns=self._clock_ns(), callers=[], extra=encoded_texts
-        )
         return Proposal(
             record, partial(self._on_applied, references, waiters), partial(self._on_lost, references, waiters)
         )

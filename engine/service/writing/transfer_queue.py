@@ -25,6 +25,7 @@ from engine.core.formats.log_record import (
     encode_single_transfer,
 )
 from engine.core.formats.records import RECORD_BYTES, as_words
+from engine.core.runs.results import CombinedResults
 from engine.rpc.faults import Fault, outcome_unknown
 from engine.service.writing.call_settings import SETTINGS_BYTES_TARGET, encode_record_settings
 from engine.service.writing.request_queue import EXPIRED_IN_QUEUE, QueueContext, RequestQueue
@@ -325,6 +326,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
     def _store_results(self, parts: list[SubmissionSlice], log_index: int, results: "Results | bytes") -> None:
         rows = parts[-1].record_row + parts[-1].rows
         self._rows_in_flight -= rows
+        if isinstance(results, CombinedResults):
+            results = results.transfers
         if isinstance(results, bytes):
             parts[0].submission.store_results(parts[0].first_row, results, log_index)
         elif isinstance(results, np.ndarray):

@@ -10,6 +10,7 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
+from engine.core.formats.combined_record import count_local_rows
 from engine.core.formats.log_record import read_encoded_marks, read_record_kind
 from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds, extract_outcomes
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
@@ -342,7 +343,9 @@ def _scan_records(
     for tail_record in tail:
         record, steps = decode_tail_record(tail_record)
         if record.timestamp_ns > moment_ns:
-            rows = record.rows if steps is None else steps.rows
+            rows = (
+                record.rows if steps is None else np.concatenate((record.rows[: count_local_rows(record)], steps.rows))
+            )
             yield describe_record(record.timestamp_ns, record.preamble, record.extra, rows, steps)
         elif steps is not None:
             open_commits.add_record(steps)

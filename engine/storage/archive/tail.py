@@ -16,6 +16,7 @@ import msgspec
 from blake3 import blake3
 
 from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
+from engine.core.formats.combined_record import count_local_rows
 from engine.core.formats.log_record import (
     LogRecord,
     LogRecordDamaged,
@@ -165,7 +166,7 @@ def decode_tail_record(logged: TailRecord) -> tuple[LogRecord, StepRecord | None
     try:
         record = decode_log_record(logged.record)
         if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
-            return record, describe_as_steps(decode_runs(record.rows, record.extra))
+            return record, describe_as_steps(decode_runs(record.rows[count_local_rows(record) :], record.extra))
         return record, decode_steps(record.rows, record.extra) if record.kind == RecordKind.STEPS else None
     except (LogRecordDamaged, StepsDecodeError) as error:
         raise EngineStopped(

@@ -4,10 +4,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from engine.core.apply.batch import StagedBatch, stage_batch
 from engine.core.batch_io import PreloadedRows
 from engine.core.cross_group.step_record import StepsDecodeError
-from engine.core.formats.log_record import RUN_RULES, LogRecord
-from engine.core.formats.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words
+from engine.core.formats.combined_record import count_local_rows
+from engine.core.formats.log_record import RUN_RULES, LogRecord, read_parts
+from engine.core.formats.records import ID, LAST_WORD, RECORD_BYTES, RECORD_WORDS, STEP_SHIFT, Words, copy_word_pairs
 from engine.core.kernel.constants import STEP_COMMIT
 from engine.core.runs.apply import expand_ranges, list_settled_ranges
 from engine.core.runs.request import SETTLED_ROWS_MAX, RunRequest, decode_runs, require_valid_runs
@@ -25,29 +27,49 @@ class LoadedRuns(NamedTuple):
 
     request: RunRequest
     buffer: BlockBuffer
-    """The future journal block, which holds the rows of the runs and then the journal rows to settle."""
+    """The future journal block, which holds any local transfers and then `batch`."""
+    batch: Words
+    """The rows of the runs, and then the journal rows to settle."""
     lookup: BatchLookup
+    """The lookup with the keys of all rows of `buffer`."""
     preloaded_rows: PreloadedRows
+    local_transfers: StagedBatch | None = None
 
 
 def load_runs(loader: BatchLoader, journal: Journal, record: LogRecord, group: int) -> LoadedRuns:
     """Load the record that is applied next, and add its ids to the Bloom filter. Raises `StepsDecodeError`."""
-    if record.version != RUN_RULES:
+    if read_parts(record.preamble)[1] != RUN_RULES:
         raise StepsDecodeError(
             f"a log record of version {record.version} cannot hold batched cross-group transfers, so the record is "
             "damaged"
         )
-    row_count, request = len(record.rows), decode_runs(record.rows, record.extra)
-    batch_rows = row_count + min(request.settled_count, SETTLED_ROWS_MAX)
-    buffer = allocate_block_buffer(len(record.preamble), batch_rows, len(record.extra))
-    buffer.rows[:row_count] = record.rows
-    request, is_settled = RunRequest(buffer.rows[:row_count], request.runs, request.settlements), None
+    local_count = count_local_rows(record)
+    request = decode_runs(record.rows[local_count:], record.extra)
+    block_rows = len(record.rows) + min(request.settled_count, SETTLED_ROWS_MAX)
+    buffer = allocate_block_buffer(len(record.preamble), block_rows, len(record.extra))
+    buffer.rows[: len(record.rows)] = record.rows
+    batch, row_count = buffer.rows[local_count:], len(request.rows)
+    request, is_settled = RunRequest(batch[:row_count], request.runs, request.settlements), None
     if require_valid_runs(request, group):
-        _copy_ranges(journal, list_settled_ranges(request.settlements), buffer.rows[row_count:])
-        is_settled = np.zeros(batch_rows, np.bool_)
+        _copy_ranges(journal, list_settled_ranges(request.settlements), batch[row_count:])
+        is_settled = np.zeros(len(batch), np.bool_)
         is_settled[row_count:] = True
-    lookup = loader.ids.find_and_register(buffer.rows, is_settled)
-    return LoadedRuns(request, buffer, lookup, loader.load_from_lookup(buffer.rows, lookup, request))
+    lookup = loader.ids.find_and_register(batch, is_settled)
+    loaded = LoadedRuns(request, buffer, batch, lookup, loader.load_from_lookup(batch, lookup, request))
+    return _load_local_transfers(loader, record, loaded, buffer.rows[:local_count]) if local_count else loaded
+
+
+def _load_local_transfers(loader: BatchLoader, record: LogRecord, runs: LoadedRuns, rows: Words) -> LoadedRuns:
+    """Stage the local transfers of a combined record, and make its runs skip their ids."""
+    lookup, preloaded_rows = loader.ids.find_and_register(rows), runs.preloaded_rows
+    staged = stage_batch(rows, loader.load_for_events(rows, lookup), record.ordered_ranges)
+    keys = np.concatenate((lookup.keys, runs.lookup.keys))
+    sorted_keys = np.sort(keys)
+    if np.count_nonzero(sorted_keys[1:] == sorted_keys[:-1]):
+        run_ids, local_ids = (np.frombuffer(copy_word_pairs(part, ID), "S16") for part in (runs.batch, rows))
+        # A run skips every transfer that has an `id_row`, and never reads that row.
+        preloaded_rows = preloaded_rows._replace(id_row=np.where(np.isin(run_ids, local_ids), 0, preloaded_rows.id_row))
+    return LoadedRuns(runs.request, runs.buffer, runs.batch, lookup._replace(keys=keys), preloaded_rows, staged)
 
 
 def _copy_ranges(journal: Journal, ranges: Words, target: Words) -> None:

@@ -16,6 +16,7 @@ from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, S
 from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, find_bound_rows, measured_step_mask
 from engine.core.cross_group.step_responses import ReportedState
 from engine.core.formats.log_record import (
+    COMBINED_VERSION,
     MARK_RULES,
     RUN_RULES,
     RecordKind,
@@ -50,6 +51,7 @@ from engine.core.split.marks import MARK_BYTES, decode_marks
 from engine.storage.journal.block import HEADER_BYTES, Block
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.step_rows import decode_block_steps
+from engine.storage.span_sections import read_span_rules
 from engine.storage.store import StoreRole
 from engine.storage.tagged_settings import read_tagged_settings
 from engine.storage.verify.plain_posts import book_chain
@@ -81,8 +83,8 @@ class _VerificationModel(SpillingModel):
         self._local_ledgers = dict[bytes, int]()
         """The ledger of each caller's account that has passed the placement checks since the settings last changed."""
 
-    def apply_block(self, chains: SpanChains, index: int, time_ns: int) -> ModelBatchResult:
-        """Do the work of `apply_chains` for one block of a span, without the results for callers."""
+    def begin_block(self, chains: SpanChains, index: int, time_ns: int) -> None:
+        """Start one block of a span with its expiries and local requests."""
         self._start_batch(time_ns)
         self._expire_due()
         for start, end, is_plain, has_reused_id in chains.list_chains(index):
@@ -91,6 +93,10 @@ class _VerificationModel(SpillingModel):
             else:
                 events = list(unpack(chains.packed_requests[start * RECORD_BYTES : end * RECORD_BYTES]))
                 (self._store_as_failed if has_reused_id else self._apply_chain)(events)
+
+    def apply_block(self, chains: SpanChains, index: int, time_ns: int) -> ModelBatchResult:
+        """Do the work of `apply_chains` for one block of a span, without the results for callers."""
+        self.begin_block(chains, index, time_ns)
         return self._finish_batch([])
 
     def _check_account_placement(self, event: Event, is_local: Sequence[bool], **options: bool) -> Outcome | None:
@@ -170,16 +176,20 @@ class OutcomeChecker:
         model, starts = self._model, span.row_starts.tolist()
         is_events = span.kinds == int(RecordKind.EVENTS)
         may_have_marks = span.rows_offsets - span.offsets >= HEADER_BYTES + MARK_BYTES
-        columns = is_events, span.kinds == int(RecordKind.TEXTS), may_have_marks | is_events & (span.extra_sizes > 0)
-        for index, (has_events, has_texts, has_details, version, time_ns) in enumerate(
-            zip(*(column.tolist() for column in (*columns, span.versions, span.timestamps_ns)), strict=True)
+        may_have_marks &= span.versions != COMBINED_VERSION
+        columns = span.kinds, may_have_marks | is_events & (span.extra_sizes > 0), *read_span_rules(span)
+        for index, (kind, has_details, rules, step_rules, time_ns) in enumerate(
+            zip(*(column.tolist() for column in (*columns, span.timestamps_ns)), strict=True)
         ):
-            model.rules, model.marks, model.tagged_settings = version, {}, {}
+            model.rules, model.marks, model.tagged_settings, has_events = rules, {}, {}, kind == RecordKind.EVENTS
             if has_details:
                 block = span.block(index)
                 model.set_marks(decode_marks(read_encoded_marks(block.preamble)))
                 model.tagged_settings = read_tagged_settings(block, range(len(block.rows))) if has_events else {}
-            if not has_events and not has_texts:
+            if kind == RecordKind.STEPS:
+                self._check_steps(span.block(index), chains, index, step_rules)
+                continue
+            if not has_events and kind != RecordKind.TEXTS:
                 _compare_block(block := span.block(index), *self._apply_payload(block))
                 continue
             result = model.apply_block(chains, index, time_ns) if has_events else model.advance_time(time_ns)
@@ -232,8 +242,8 @@ class OutcomeChecker:
         }
         expect(digests == actual_digests, "the open cross-group transactions differ from a replay of the ledger rules")
 
-    def _apply_payload(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
-        """Apply a block of another kind than EVENTS and TEXTS, and return the result and the expected payload."""
+    def _apply_payload(self, block: Block) -> tuple[ModelBatchResult, bytes]:
+        """Apply a block without transfers, steps or texts, and return the result and the expected payload."""
         time_ns = block.header.timestamp_ns
         if block.extra and read_record_kind(block.preamble) == RecordKind.SETTINGS:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
@@ -243,17 +253,23 @@ class OutcomeChecker:
             return self._model.advance_time(time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CLAIMS:
             return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]
-        steps = decode_block_steps(block)
-        if steps is not None:
-            steps = with_digests(steps)
-            refused_rows = steps.rows[extract_outcomes(steps.rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX]
-            self._model.refusals = {event.id: event.outcome for event in unpack(refused_rows.tobytes())}
-            step_result = self._model.apply_steps(
-                self._add_bucket_amounts(_restore_logged_steps(block, steps), block), time_ns
-            )
-            _check_digests(block, steps, step_result)
-            return step_result, step_result.extra
-        return self._model.apply_chains([], time_ns), block.extra  # Ignored steps still expire reservations.
+        return self._model.apply_chains([], time_ns), block.extra
+
+    def _check_steps(self, block: Block, chains: SpanChains, index: int, step_rules: int) -> None:
+        """Check a STEPS block, which may start with expiries and local transfers."""
+        model, time_ns = self._model, block.header.timestamp_ns
+        if (steps := decode_block_steps(block)) is None:
+            _compare_block(block, model.apply_block(chains, index, time_ns), block.extra)
+            return
+        steps = with_digests(steps)
+        refused_rows = steps.rows[extract_outcomes(steps.rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX]
+        model.refusals = {event.id: event.outcome for event in unpack(refused_rows.tobytes())}
+        logged_steps = self._add_bucket_amounts(_restore_logged_steps(block, steps), block)
+        model.begin_block(chains, index, time_ns)
+        model.rules = step_rules
+        result = model.continue_with_steps(logged_steps)
+        _check_digests(block, steps, result)
+        _compare_block(block, result, result.extra)
 
     def _add_bucket_amounts(self, steps: StepRecord, block: Block) -> StepRecord:
         """Return the two-phase commit steps with the available amounts filled in for refused balancing transfers.

@@ -5,10 +5,11 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.formats.log_record import RecordKind
+from engine.core.formats.log_record import COMBINED_VERSION, RecordKind
 from engine.core.formats.records import AMOUNT, LAST_WORD, TIMESTAMP, Kind, as_records
 from engine.core.outcomes import Outcome
 from engine.storage.journal.block_span import BlockSpan
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.verify.plain_posts import find_plain_posts, list_posts
 from engine.storage.verify.report import expect
 
@@ -17,14 +18,15 @@ CALLER_BITS_MASK: Final = np.uint64(0xFFFFFFFF)
 
 
 class SpanChains:
-    """The requests in a span's EVENTS blocks. Row indexes count from the span's first row."""
+    """The local transfers and account commands in a span. Row indexes count from the span's first row."""
 
     def __init__(self, span: BlockSpan, recurring_ids: Collection[bytes]) -> None:
         """Decode a span. Raises `EngineStopped(CHECK_FAILED)` if a block lists an amount for a missing row."""
         records, requests, is_plain = as_records(span.rows), span.rows.copy(), find_plain_posts(span, recurring_ids)
         self.requested_amounts = dict[int, dict[int, int]]()
         """The requested amounts that differ from the moved amounts, by block and by row within the block."""
-        for index in np.flatnonzero(span.requested_counts * (span.kinds == int(RecordKind.EVENTS))).tolist():
+        may_have_requests = (span.kinds == int(RecordKind.EVENTS)) | (span.versions == COMBINED_VERSION)
+        for index in np.flatnonzero(span.requested_counts * may_have_requests).tolist():
             block, start = span.block(index), span.row_starts.item(index)
             amounts = self.requested_amounts[index] = {}
             for row, words in zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True):
@@ -36,11 +38,11 @@ class SpanChains:
         self.packed_requests, self.posts = requests.tobytes(), list_posts(span)
         self.rows: list[bytes] = records.view("V128").tolist()
 
-        is_expiry = records["kind"] == int(Kind.EXPIRE)
-        bounds = np.union1d(np.flatnonzero((records["leg"] == 0) | is_expiry), span.row_starts)
+        is_other_row = (records["kind"] == int(Kind.EXPIRE)) | (read_row_steps(span.rows) != 0)
+        bounds = np.union1d(np.flatnonzero((records["leg"] == 0) | is_other_row), span.row_starts)
         starts, ends = bounds[:-1], bounds[1:]
         is_plain &= records["leg"] == np.arange(len(records)) - starts.repeat(ends - starts)
-        has_failed, is_request = records["outcome"] == int(Outcome.CHAIN_FAILED), ~is_expiry[starts]
+        has_failed, is_request = records["outcome"] == int(Outcome.CHAIN_FAILED), ~is_other_row[starts]
         columns = starts, ends, np.logical_and.reduceat(is_plain, starts), np.logical_and.reduceat(has_failed, starts)
         self._chains = list(zip(*(column[is_request].tolist() for column in columns), strict=True))
         self._first_chains = starts[is_request].searchsorted(span.row_starts).tolist()

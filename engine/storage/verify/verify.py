@@ -31,7 +31,7 @@ from engine.storage.ids.index import IdempotencyIndex
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import JournalHead
-from engine.storage.span_sections import find_payloads
+from engine.storage.span_sections import find_payloads, read_span_texts
 from engine.storage.store import MAP_BYTES_MAX, Store
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
 from engine.storage.verify.derived import check_checkpoint, check_views
@@ -225,9 +225,7 @@ def _verify_store(
 
 def _check_texts(store: Store, span: BlockSpan) -> None:
     try:
-        texts = [
-            text for payload in span.extras(find_payloads(span, RecordKind.TEXTS)) for text in decode_texts(payload)
-        ]
+        texts = decode_texts(read_span_texts(span))
     except TextsDamaged as error:
         raise build_damaged_error(f"after log index {span.log_indexes[0]}, {error}") from error
     stored_texts = store.texts.read_stored_values(dict(texts)) if texts else {}

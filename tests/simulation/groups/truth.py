@@ -23,7 +23,7 @@ from engine.core.outcomes import Outcome, is_conflict
 from engine.core.placement import compute_account_slot
 from engine.core.reshard_history import build_moved_slot_mask
 from engine.core.runs.request import RunRequest, decode_runs, is_run_payload
-from engine.core.runs.results import RunResults
+from engine.core.runs.results import CombinedResults, RunResults
 from engine.core.settings import NEWEST_HASH_VERSION
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.storage.state_machine import StateMachine
@@ -136,7 +136,11 @@ class Truth:
 
     def _follow(self, group: int, rows: Words, first_position: int, record: LogRecord, gave: Any) -> None:
         stored = stored_rows(rows)
-        if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
+        if isinstance(gave, CombinedResults):
+            count, end = len(gave.transfers), gave.runs.first_position - first_position
+            self._events(group, np.array(record.rows[:count]), gave.transfers, stored_rows(rows[:end]))
+            self._follow(group, rows[end:], first_position + end, record._replace(rows=record.rows[count:]), gave.runs)
+        elif record.kind == RecordKind.STEPS and is_run_payload(record.extra):
             self._follow_runs(group, decode_runs(np.array(record.rows), record.extra), gave, rows, first_position)
         elif record.kind == RecordKind.STEPS:
             self._steps(group, record, gave, stored)

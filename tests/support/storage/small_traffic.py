@@ -8,6 +8,7 @@ import numpy as np
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.cross_group.step_record import build_steps, encode_steps
+from engine.core.formats.combined_record import attach_texts, can_combine, join_runs
 from engine.core.formats.log_record import (
     BUCKET_RULES,
     FORMAT_VERSION,
@@ -20,7 +21,7 @@ from engine.core.formats.log_record import (
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import RECORD_BYTES, AccountFlag, Flag, Kind
 from engine.core.formats.texts import encode_texts
-from engine.core.runs.results import RunResults
+from engine.core.runs.results import CombinedResults, RunResults
 from tests.support.core.histories import HERE, SECOND, name, settings
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_run_record
 from tests.support.core.step_histories import FAR_ACCOUNTS, OURS
@@ -44,10 +45,13 @@ class SmallTraffic:
 
     def next_record(self) -> bytes:
         self._time_ns += self._random.choice((0, 1000, SECOND // 10))
-        return self._random.choices((self._steps, self._runs, self._local, self._texts), (8, 3, 2, 1))[0]()
+        builders = self._steps, self._runs, self._local, self._texts, self._combined
+        record = self._random.choices(builders, (8, 3, 2, 1, 1))[0]()
+        return attach_texts(record, self._draw_text()) if can_combine(record) and self._is_rare() else record
 
     def note_results(self, results: object) -> None:
         """Take the results of the latest record, from which later records settle its runs."""
+        results = results.runs if isinstance(results, CombinedResults) else results
         if isinstance(results, RunResults) and (length := self._reserved_count - len(results.skipped)) > 0:
             self._settlements.append(Settlement(*results[:2], self._time_ns, length))
 
@@ -81,7 +85,13 @@ class SmallTraffic:
         return self._encode(RecordKind.EVENTS, b"".join(self._chain([LOCAL] * length) for length in lengths))
 
     def _texts(self) -> bytes:
-        return self._encode(RecordKind.TEXTS, b"", encode_texts([(name(next(self._numbers)), b"\1Coffee")]))
+        return self._encode(RecordKind.TEXTS, b"", self._draw_text())
+
+    def _draw_text(self) -> bytes:
+        return encode_texts([(name(next(self._numbers)), b"\1Coffee")])
+
+    def _combined(self) -> bytes:
+        return join_runs(self._local(), self._runs())
 
     def _runs(self) -> bytes:
         self._reserved_count, parts = self._random.choice((0, 1, 3, 20)), list[Run | Settlement]()

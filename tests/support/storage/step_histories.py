@@ -31,7 +31,7 @@ from engine.core.formats.log_record import Caller, RecordKind, encode_log_record
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT_ALL, RECORD_DTYPE, AccountFlag, Flag, Kind
 from engine.core.placement import compute_account_slot
-from engine.core.runs.results import RunResults
+from engine.core.runs.results import CombinedResults, RunResults
 from engine.core.settings import Ledger, Settings, SlotRange
 from engine.core.split.buckets import build_bucket_row
 from engine.service.api.buckets import read_bucket_states
@@ -66,6 +66,8 @@ def plain_answer(answer: Any) -> Any:
     """Convert a record's results to plain values that can be compared with `==`."""
     if isinstance(answer, StepResponses):
         return (answer.entries.tobytes(), answer.amounts.tobytes(), answer.reservations.tobytes(), answer.transactions)
+    if isinstance(answer, CombinedResults):
+        return tuple(map(plain_answer, answer))
     if isinstance(answer, RunResults):
         return (answer.first_position, answer.first_timestamp_ns, answer.skipped.tolist())
     return answer.tolist()

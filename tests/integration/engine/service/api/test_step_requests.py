@@ -15,6 +15,7 @@ from engine.core.formats.log_record import RecordKind, decode_log_record
 from engine.core.formats.records import AccountFlag
 from engine.core.formats.texts import encode_reference_text, encode_texts
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.runs.results import decode_results
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Reason, fault_from_status
@@ -26,6 +27,7 @@ from engine.storage.cross_group.original_lookup import FOUND, ORIGINAL
 from postingengine.texts import reference_of
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.support.core.protocol_rows import linked
+from tests.support.core.run_requests import Run, build_request, encode_payload
 from tests.support.service.peer_groups import EPOCH, NEVER_MS, accounts_of, running
 
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
@@ -73,13 +75,13 @@ class Leader:
     def build_local(self):
         return self.groups.chain(next(self._numbers), credit=self.payee).rows
 
-    async def send(self, *parts, timeout_s=30):
+    async def send(self, *parts, timeout_s=30, format_level=FORMAT_LEVEL):
         self.records, self.barriers = [], []
         rows, messages = zip(*parts, strict=True)
         request = peer.StepRequest(cluster_id=self.groups.config.cluster_id, rows=b"".join(rows), parts=messages)
         data = await self.groups.clients[0].call(STEP, request.SerializeToString(), time.monotonic() + timeout_s)
         response = peer.StepResponse.FromString(data)
-        assert response.format_level == FORMAT_LEVEL
+        assert response.format_level == format_level
         return response.parts
 
 
@@ -94,6 +96,7 @@ async def leader(tmp_path, monkeypatch):
 
 
 async def test_multiplexed_requests_share_log_records_and_one_fsync_but_keep_their_caller_names(leader):
+    leader.replica.machine.store.uses_packs = True
     open_post, *new_posts = (leader.build_crossing() for _ in range(4))
     await leader.groups.reserve(open_post)
     texts = encode_texts([(reference_of("order 1"), encode_reference_text("order 1"))])
@@ -106,11 +109,30 @@ async def test_multiplexed_requests_share_log_records_and_one_fsync_but_keep_the
     assert read_step_states(committed) + read_step_states(reserved) == [State.COMMITTED] + [State.RESERVED] * 3
     assert read_results(posted)["outcome"].tolist() == [0, Outcome.POSTED, Outcome.POSTED]
     assert [(record.kind, [caller[:3] for caller in record.callers]) for record, _ in leader.records] == [
-        (RecordKind.TEXTS, []),
         (RecordKind.STEPS, [(0, 1, "ann"), (1, 2, "bob"), (3, 1, "cy")]),
         (RecordKind.EVENTS, [(0, 1, "dan"), (1, 1, "eve")]),
     ]
     assert len({durable_index for _, durable_index in leader.records}) == 1
+
+
+@pytest.mark.parametrize(("backup_level", "record_count"), [(FORMAT_LEVEL, 1), (8, 3)])
+async def test_texts_transfers_and_runs_share_one_record_unless_a_reader_is_older(leader, backup_level, record_count):
+    leader.replica.machine.store.uses_packs = True
+    leader.replica.gate.note_backup(backup_level)
+    await leader.groups.reserve(leader.build_crossing())  # This creates the transit account.
+    runs = build_request(Run(Step.RESERVE, 0, 1, [leader.build_crossing().rows]))
+    texts = {reference_of("order 1"): encode_reference_text("order 1")}
+    reserved, posted = await leader.send(
+        build_part(peer.PART_KIND_RUNS, runs.rows.tobytes(), payload=encode_payload(runs)),
+        transfers_part(leader.build_local(), texts=encode_texts(texts.items())),
+        format_level=backup_level,
+    )
+    assert read_results(posted)["outcome"].tolist() == [Outcome.POSTED]
+    assert not len(decode_results(reserved.answers, 1).skipped)
+    assert len(leader.records) == record_count
+    assert (
+        await leader.replica.applier.run(lambda: leader.replica.machine.store.texts.read_stored_values(texts)) == texts
+    )
 
 
 async def test_invalid_or_paused_sub_request_does_not_affect_the_rest_of_a_multiplexed_request(leader):
