@@ -15,7 +15,6 @@ from apps.common.connection import (
     underlying_fault,
     unreachable_group_json,
 )
-from apps.common.event_stream import build_event_client
 from apps.common.output import json_option, print_json, print_line, print_table
 from apps.common.settings_changes import build_incomplete_error, get_operator_name
 from apps.common.target import ClusterTarget
@@ -163,7 +162,7 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
     day_report = build_day_report(date, known_at or date, response.groups, ledgers)
     unmatched: Sequence[UnmatchedSummary] = ()
     if statement_ledgers := [ledger for ledger in day_report.ledgers.values() if is_statement_ledger(ledger.code)]:
-        with target.connect() as server, build_event_client(server) as client:
+        with target.connect() as server, server.build_client() as client:
             unmatched = find_unmatched_at_cutoff(
                 server, client, statement_ledgers, parse_day(date), day_report.until - 1
             )
