@@ -91,10 +91,11 @@ func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([
 	ctx, cancel := c.withDeadline(ctx)
 	defer cancel()
 	c = c.WithConsistency(Linearizable)
-	reservations, err := c.GetChain(ctx, hold)
+	chain, err := c.GetChain(ctx, hold)
 	if err != nil {
 		return nil, err
 	}
+	reservations := selectPayment(chain, hold)
 	if err := checkHold(reservations); err != nil {
 		return nil, err
 	}
@@ -136,16 +137,31 @@ func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([
 	return legs, nil
 }
 
+// selectPayment returns a leg with the other sources of its payment. Every leg without Remainder starts a payment.
+func selectPayment(chain []*StoredTransfer, anyLeg ID) []*StoredTransfer {
+	start, isFound := 0, false
+	for index, leg := range chain {
+		if leg.Flags&Remainder == 0 {
+			if isFound {
+				return chain[start:index]
+			}
+			start = index
+		}
+		isFound = isFound || leg.ID == anyLeg
+	}
+	if !isFound {
+		return nil
+	}
+	return chain[start:]
+}
+
 func checkHold(hold []*StoredTransfer) error {
 	if len(hold) == 0 {
 		return invalid("hold", "the hold has no legs: check its id")
 	}
-	for index, leg := range hold {
+	for _, leg := range hold {
 		if leg.Kind != KindReserve {
 			return invalid("hold", "the leg %v of the hold is not a reservation: check the hold's id", leg.ID)
-		}
-		if index > 0 && leg.Flags&Remainder == 0 {
-			return invalid("hold", "the chain has unrelated reservations: commit or release each one by its own id")
 		}
 	}
 	return nil

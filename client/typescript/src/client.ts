@@ -46,7 +46,7 @@ import { bytesOf, idOf, newId } from "./ids.js";
 import { allRows, firstPage, pageMessage, type PageOptions, type Pages, type ResultPage } from "./pages.js";
 import { RequestQueues } from "./request-queues.js";
 import { Routers } from "./routers.js";
-import { endingLegs, hasChanged, legsFromSources, type Payment } from "./sources.js";
+import { endingLegs, hasChanged, legsFromSources, type Payment, selectPayment } from "./sources.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { nanoseconds } from "./times.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
@@ -276,7 +276,7 @@ export class PostingClient {
   }
 
   async #endHold(hold: string, amount: bigint, options: Omit<Follower, "amount">): Promise<Result[]> {
-    const reservations = await this.chain(hold);
+    const reservations = selectPayment(await this.chain(hold), hold);
     let earlierAttempt: Found[] = [];
     try {
       earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.chain(options.id) : [];

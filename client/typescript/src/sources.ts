@@ -3,7 +3,7 @@
 
 import { AMOUNT_ALL, halvesOf } from "./amounts.js";
 import type { Found } from "./finding.js";
-import { bytesOf, legId, newId } from "./ids.js";
+import { bytesOf, idOf, legId, newId } from "./ids.js";
 import { sum } from "./shares.js";
 import { type Follower, following, type Transfer, withFlag } from "./transfers.js";
 
@@ -30,6 +30,23 @@ export function legsFromSources(sources: readonly string[], payment: Omit<Transf
 /** A reservation and the amount to commit. An amount of zero releases the reservation. */
 type Part = [reservation: Found, amount: bigint];
 
+/** Returns a leg with the other sources of its payment. Every leg without REMAINDER starts a payment. */
+export function selectPayment(chain: readonly Found[], anyLeg: string): Found[] {
+  const id = idOf(bytesOf(anyLeg, "hold"));
+  let start = chain.findIndex((leg) => leg.id === id);
+  if (start < 0) {
+    throw new TypeError("the hold is missing from its chain: check its id");
+  }
+  let end = start + 1;
+  while (start > 0 && chain[start]?.flags?.includes("REMAINDER")) {
+    start -= 1;
+  }
+  while (chain[end]?.flags?.includes("REMAINDER")) {
+    end += 1;
+  }
+  return chain.slice(start, end);
+}
+
 /** Returns whether a hold differs from its first state, so that an earlier attempt to end it may have other legs. */
 export function hasChanged(hold: readonly Found[]): boolean {
   return hold.some((leg) => leg.reservationState !== "OPEN" || leg.adjustedAmount !== undefined || leg.remaining !== leg.moved);
@@ -48,9 +65,6 @@ export function endingLegs(
   halvesOf(amount, "amount");
   if (hold.some(({ kind }) => kind !== "RESERVE")) {
     throw new TypeError("the hold has a leg that is not a reservation: check its id");
-  }
-  if (hold.slice(1).some(({ flags }) => !flags?.includes("REMAINDER"))) {
-    throw new TypeError("the chain has unrelated reservations: commit or release each one by its own id");
   }
   const repeatedParts = repeatParts(hold, amount, earlierAttempt);
   if (amount > 0n && repeatedParts === undefined) {

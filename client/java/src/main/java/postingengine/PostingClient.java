@@ -449,7 +449,7 @@ public class PostingClient implements AutoCloseable {
   }
 
   private List<Transfer> buildEnding(UUID id, UUID hold, BigDecimal amount, Deadline deadline) {
-    List<StoredTransfer> reservations = currentReads.getChain(hold, deadline);
+    List<StoredTransfer> reservations = Sources.selectPayment(currentReads.getChain(hold, deadline), hold);
     List<StoredTransfer> earlierAttempt = Sources.hasChanged(reservations) ? findChain(id, deadline) : List.of();
     return Sources.buildEnding(id, reservations, amount, earlierAttempt);
   }

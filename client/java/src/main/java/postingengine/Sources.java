@@ -50,6 +50,26 @@ final class Sources {
     }
   }
 
+  /** Returns a leg with the other sources of its payment. Every leg without REMAINDER starts a payment. */
+  static List<StoredTransfer> selectPayment(List<StoredTransfer> chain, UUID anyLeg) {
+    List<StoredTransfer> payment = new ArrayList<>();
+    boolean isFound = false;
+    for (StoredTransfer leg : chain) {
+      if (!leg.transfer().flags().contains(TransferFlag.TRANSFER_FLAG_REMAINDER)) {
+        if (isFound) {
+          break;
+        }
+        payment.clear();
+      }
+      payment.add(leg);
+      isFound |= leg.transfer().id().equals(anyLeg);
+    }
+    if (!isFound) {
+      throw Fields.invalid("hold", "must be a leg of its chain", anyLeg);
+    }
+    return payment;
+  }
+
   /** Returns whether a hold differs from its first state, so that an earlier attempt to end it may have other legs. */
   static boolean hasChanged(List<StoredTransfer> hold) {
     return hold.stream().anyMatch(leg -> leg.state() != ReservationState.RESERVATION_STATE_OPEN
@@ -66,9 +86,6 @@ final class Sources {
     for (StoredTransfer leg : hold) {
       if (leg.transfer().kind() != TransferKind.TRANSFER_KIND_RESERVE) {
         throw Fields.invalid("hold", "must have only reservations as its legs", leg.transfer());
-      }
-      if (leg != hold.get(0) && !leg.transfer().flags().contains(TransferFlag.TRANSFER_FLAG_REMAINDER)) {
-        throw Fields.invalid("hold", "has unrelated reservations: end each one by its own id", leg.transfer());
       }
     }
     if (amount != null) {
