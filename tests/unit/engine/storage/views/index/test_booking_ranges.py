@@ -87,7 +87,7 @@ def sample(tmp_path_factory: pytest.TempPathFactory, paging: None) -> Iterator[S
         post_between_groups(machine, random, twins.model.last_timestamp)
         with_ranges = covering(stack.enter_context(views_of(machine, folder / "ranges", RUN_ROWS)), machine)
         # The indexing thread must store its last run before the patch below can affect that run.
-        until(lambda: with_ranges.covered.position - with_ranges._manifest.end_position < RUN_ROWS // 2)
+        until(lambda: with_ranges.covered.position - with_ranges.indexer._manifest.end_position < RUN_ROWS // 2)
         patch.setattr(run, "find_booking_ranges", lambda *_: None)
         without_ranges = covering(stack.enter_context(views_of(machine, folder / "lists", RUN_ROWS)), machine)
         yield Sample(with_ranges, without_ranges, [BUSY_ACCOUNT, QUIET_ACCOUNT, transit_account], machine)

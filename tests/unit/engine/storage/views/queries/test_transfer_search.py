@@ -284,7 +284,7 @@ def test_older_data_folder_is_reindexed_while_serving_reads(tmp_path: Path, firs
         unstarted = Views(tmp_path / "views", machine.store, machine.ledger_state, map_bytes_max=1 << 26, run_rows=100)
         with pytest.raises(SearchIndexNotReady, match="0 % done"):
             unstarted.find_transfers(TransferSearchQuery(history.accounts[1]), SearchPageRequest(True, 5))
-        unstarted._store.close()
+        unstarted.indexer._store.close()
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             until(lambda: all(run.mentions for run in views.indexer._runs))
