@@ -28,9 +28,6 @@ READS_KEY: Final = "postingengine-reads"
 """The response header with which a router accepts that stream."""
 SHARES_CONNECTIONS: Final = "2"
 """The value of `READS_KEY` if the router also accepts frames on its binary transport connections for posts."""
-SHARED_TAG: Final = b"\x7a"
-"""The protobuf tag of field 15, which the messages of StreamTransfers must never use."""
-SHARED_HEAD_BYTES: Final = 4
 HEARTBEAT: Final = bytes(4)
 """A frame without results, which a leader sends while a client's reads are slow."""
 BATCH_SCALE_KEY: Final = "postingengine-batch-scale"
@@ -79,12 +76,6 @@ def encode_requests(method: int, first_number: int, timeouts_s: Sequence[float],
     timeouts_ms = [int(min(seconds * 1000, TIMEOUT_MS_MAX)) if seconds > 0 else 0 for seconds in timeouts_s]
     columns = struct.pack(f"<{2 * len(requests)}I", *timeouts_ms, *map(len, requests))
     return b"".join((_REQUEST_HEADER.pack(method, first_number, len(requests)), columns, *requests))
-
-
-def wrap_request(frame: bytes) -> bytes:
-    """Return the message that carries a request frame on a connection for posts. The size is a three-byte varint."""
-    size = len(frame)
-    return b"%b%c%c%c%b" % (SHARED_TAG, size & 0x7F | 0x80, size >> 7 & 0x7F | 0x80, size >> 14, frame)
 
 
 def decode_requests(frame: bytes) -> RequestFrame:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import StepResponses, StepResponsesDecodeError, decode_step_responses
 from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
-from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Reason, outcome_unknown
+from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, outcome_unknown
 from engine.rpc.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import STEP, Metadata
 from engine.rpc.wire.steps import prepend_rows
@@ -84,8 +84,3 @@ async def send_steps(
         )
         raise CallFailed(outcome_unknown(message))
     return StepReplies(step_responses, response.log_index)
-
-
-def means_runs_unsupported(fault: Fault) -> bool:
-    """Return whether a group rejected runs because its leader or another of its replicas runs an earlier release."""
-    return fault.reason in (Reason.STEPS_UNREADABLE, Reason.CALL_UNKNOWN)

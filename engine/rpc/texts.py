@@ -315,8 +315,6 @@ class GroupTexts:
         """Start with an empty cache. `get_client` returns the client for a group, and may raise `CallFailed`."""
         self._cluster_id, self._get_client = cluster_id, get_client
         self._stored_keys: dict[int, OrderedDict[bytes, None]] = {}
-        self.groups_with_metadata = set[int]()
-        """The groups that have accepted metadata, which shows that their replicas are upgraded."""
 
     def select_missing(self, group: int, texts: Texts) -> Texts:
         """Return the descriptions and text references in `texts` that the group may not have stored yet."""
@@ -341,8 +339,6 @@ class GroupTexts:
                 message = f"group {group} did not answer within the deadline; try again shortly"
                 fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=message)
             raise CallFailed(fault) from error
-        if group not in self.groups_with_metadata and has_metadata(texts):
-            self.groups_with_metadata.add(group)
         stored_keys = self._stored_keys.setdefault(group, OrderedDict())
         stored_keys.update(dict.fromkeys(texts))
         while len(stored_keys) > CACHED_KEYS_MAX:

@@ -56,7 +56,6 @@ from engine.service.api.post_requests import (
     serve_post,
 )
 from engine.service.api.reads import build_read_queues
-from engine.service.api.separate_labels import require_upgraded
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
 from engine.service.reading.account_sums import AccountSumReader
@@ -266,7 +265,7 @@ class PostingServicer:
         """Update accounts through the log."""
         require_count(len(request.updates), "updates")
         if any(update.HasField("name") for update in request.updates):
-            require_upgraded(self._replica)
+            self._replica.gate.require_names_and_limits()
         deadline = deadline_s(context, self._post_timeout_s)
         zones = await resolve_zone_numbers(self._replica, request.updates, caller_identity(context), deadline)
         results, indexes = await self._post_accounts(encode_updates(request.updates, zones), request.attempt, context)
@@ -337,7 +336,7 @@ class PostingServicer:
         deadline = deadline_s(context, self._post_timeout_s)
         await self._freezes.wait_before_closures(rows, deadline)
         if names_limits:
-            require_upgraded(self._replica)
+            self._replica.gate.require_names_and_limits()
             await ensure_day_ends_logged(self._replica, caller.identity, deadline)
             await ensure_default_zone_logged(self._replica, caller.identity, deadline)
         with WriteScope():

@@ -22,9 +22,10 @@ from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.settings_change import encode_change
 from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.rpc.account_codec import AccountCommands
-from engine.rpc.faults import CallFailed, Reason, outcome_unknown, refused
+from engine.rpc.faults import CallFailed, outcome_unknown
 from engine.rpc.message_codec import ids_to_words
 from engine.rpc.responses import BatchResponse
+from engine.rpc.upgrade_gate.levels import LEVEL_4
 from engine.service.api.post_requests import post
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
@@ -35,22 +36,6 @@ _NAMES_UNKNOWN: Final = outcome_unknown(
     "the accounts exist, but their names may not be stored; retry with the same ids"
 )
 _EFFECTIVE_OUTCOMES: Final = (Outcome.ACCOUNT_CREATED, Outcome.ACCOUNT_UPDATED)
-
-
-def require_upgraded(replica: Replica) -> None:
-    """Raise `CallFailed` if any replica of the group cannot apply account names or velocity limits."""
-    if outdated_ids := outdated_replicas(replica):
-        replica_label = f"replica {outdated_ids[0]} of group {replica.identity.group}"
-        message = (
-            f"{replica_label} runs a release that does not support account names and velocity limits: finish "
-            "`posting-engine upgrade`, then retry"
-        )
-        raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
-
-
-def outdated_replicas(replica: Replica) -> list[str]:
-    """Return the ids of this group's replicas that run a release without account names."""
-    return [peer.replica for peer in replica.log.status().peers if peer.is_older_release]
 
 
 async def post_with_separate_labels(
@@ -64,7 +49,8 @@ async def _post_and_label(
     replica: Replica, commands: AccountCommands, caller: Caller, deadline_s: float
 ) -> BatchResponse:
     response = await post(replica, commands.rows, commands.faults, caller, deadline_s, commands.texts)
-    if outdated_replicas(replica):  # A creation must not fail for its name, because everyday commands give names.
+    # A creation must not fail for its name, because everyday commands give names.
+    if not replica.gate.allows(LEVEL_4):
         return response
     try:
         async with asyncio.timeout(replica.identity.config.limits.post_deadline_ms_default / 1000):

@@ -17,8 +17,7 @@ from engine.core.formats import versions
 from engine.core.kernel.step_payload import are_single_transfer_steps
 from engine.core.validation import fault_text
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.upgrade_gate.levels import LEVEL_7, LEVEL_8
-from engine.service.api.separate_labels import outdated_replicas
+from engine.rpc.upgrade_gate.levels import LEVEL_4, LEVEL_7, LEVEL_8
 from engine.service.replica import Replica
 from engine.service.writing.single_step import SingleStep
 from engine.service.writing.submission import Caller
@@ -98,12 +97,10 @@ def require_supported_steps(replica: Replica, steps: StepRecord | SingleStep, fe
         replica.gate.require("LIMIT_EXEMPT", LEVEL_7)
     if features & versions.ADJUSTMENT:
         replica.gate.require("ADJUST", LEVEL_7)
-    if features & versions.MEASURED_STEP and (outdated_ids := outdated_replicas(replica)):
-        message = (
-            f"replica {outdated_ids[0]} of group {replica.identity.group} runs a release that cannot apply this kind "
-            "of cross-group transaction: finish the upgrade"
-        )
-        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
+    if features & versions.MEASURED_STEP and (
+        fault := replica.gate.find_fault("this kind of cross-group transaction", LEVEL_4)
+    ):
+        raise CallFailed(invalid(Reason.STEPS_UNREADABLE, fault.message))
     if isinstance(steps, SingleStep) or caller.is_recovery_worker:
         return
     # These faults call the steps invalid, so that the router sends the other steps of a shared request separately.

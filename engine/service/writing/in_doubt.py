@@ -104,9 +104,9 @@ class InDoubtResolver:
     def needs_ordered_record(self, status: Callable[[], LogStatus], steps_in_flight: bool) -> bool:
         """Return whether the next log record must process each call's transfers strictly in order.
 
-        It must if a transfer could have to wait for an undecided cross-group transaction, and every replica is known to
-        support ordered records. `steps_in_flight` means that some two-phase commit steps are proposed but not yet
-        applied.
+        It must if a transfer could have to wait for an undecided cross-group transaction, and every replica has shown
+        its release to the upgrade gate. `steps_in_flight` means that some two-phase commit steps are proposed but
+        not yet applied.
         """
         ledger_state = self._machine.ledger_state
         if ledger_state.settings is None or all(
@@ -114,7 +114,7 @@ class InDoubtResolver:
         ):
             return False
         log = status()
-        if any(peer.is_older_release or peer.since_contact_s >= NEVER_HEARD_S for peer in log.peers):
+        if any(peer.since_contact_s >= NEVER_HEARD_S for peer in log.peers):
             return False
         is_behind = self._machine.head.term != log.term  # an earlier leader's steps may be unapplied
         soon_ns = max(self._now_ns(), ledger_state.last_timestamp_ns) + DUE_SOON_NS
