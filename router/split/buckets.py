@@ -118,7 +118,8 @@ class BucketManager:
                         "the directory of split accounts could not be read because of an unexpected error; if this "
                         "repeats, report it as a bug"
                     )
-                await asyncio.sleep(DIRECTORY_REFRESH_S if self._is_read else FIRST_READ_RETRY_S)
+                has_one_group = self._directory.loaded.is_set() and self._directory.placement.single_group is not None
+                await asyncio.sleep(DIRECTORY_REFRESH_S if self._is_read or has_one_group else FIRST_READ_RETRY_S)
         finally:
             if self._refresh_task is not None:  # Stop the read before the channels close.
                 self._refresh_task.cancel()
