@@ -8,7 +8,7 @@ import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
-from engine.core.formats.log_record import RUN_RULES, RecordKind, read_format_version
+from engine.core.formats.log_record import COMBINED_VERSION, RUN_RULES, RecordKind, read_format_version
 from engine.core.formats.records import LAST_WORD, STEP_SHIFT, TIMESTAMP, Words
 from engine.core.kernel.constants import STEP_ABORT, STEP_DECIDE
 from engine.core.ledger_state import LedgerState
@@ -37,7 +37,7 @@ class BlockRows(NamedTuple):
     group: int
     """The group whose log produced the rows."""
     has_runs: bool = False
-    """Whether a row comes from a run or a settlement (`engine.core.runs`)."""
+    """Whether a row comes from a run or a settlement (`engine.core.runs`), or from a step of a combined record."""
     sides: Sides | None = None
     """The groups that own the accounts of the last `n` rows, shape (n, 2). All other rows are local."""
     is_reported: npt.NDArray[np.bool_] | None = None
@@ -77,7 +77,7 @@ def _split_details(rows: Words, details: Words, group: int, sides: Sides, is_rep
             sides[row, side] = details[row, SIDES + side] if step else group
         is_own_abort = step == STEP_ABORT and details[row, COORDINATOR] == group
         is_reported[row] = not step or step == STEP_DECIDE or is_own_abort
-        has_runs |= bool(step) and details[row, RECORD_VERSION] == np.uint64(RUN_RULES)
+        has_runs |= bool(step) and details[row, RECORD_VERSION] in (np.uint64(RUN_RULES), np.uint64(COMBINED_VERSION))
     return has_runs
 
 
@@ -87,8 +87,9 @@ def describe_block(block: Block, ledger_state: LedgerState) -> BlockRows:
     last_ns = rows.item(-1, TIMESTAMP) if len(rows) else 0
     if sides is None:
         return BlockRows(block.header, rows, last_ns, group)
-    has_runs = read_format_version(block.preamble) == RUN_RULES
-    if has_runs and are_reserve_runs(block.extra, len(rows)):  # These transfers are indexed when they are settled.
+    has_runs = read_format_version(block.preamble) in (RUN_RULES, COMBINED_VERSION)
+    # Reserved transfers are indexed when they are settled.
+    if has_runs and is_run_payload(block.extra) and are_reserve_runs(block.extra, len(rows)):
         return BlockRows(block.header, rows[:0], last_ns, group, has_runs)
     is_reported = _is_reported_here(block, sides, group)
     return BlockRows(block.header, rows, last_ns, group, has_runs, sides, is_reported, read_booking_times(block))
