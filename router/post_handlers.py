@@ -24,7 +24,7 @@ from engine.rpc.driver.sender import StepFailpoints
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
 from engine.rpc.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.grpc.server import Context
-from engine.rpc.moved_amounts import mask_open_amounts
+from engine.rpc.moved_amounts import mask_open_amounts, start_moved_amounts
 from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
 from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
 from engine.rpc.short_calls import ShortCall
@@ -210,7 +210,7 @@ class PostHandlers:
         on_partial = (
             None
             if send_partial is None or item_faults or not batch.is_packed
-            else _partial_response_sender(send_partial, is_open)
+            else _partial_response_sender(send_partial, batch.words, is_open)
         )
         posting_deadline_s = deadline_s - compute_bulk_margin_s(len(batch.words), deadline_s - time.monotonic())
         response, posted = await self._post_valid(
@@ -360,16 +360,21 @@ class PostHandlers:
 
 
 def _partial_response_sender(
-    send_partial: SendPartialResponse, is_open: npt.NDArray[np.bool_] | None
+    send_partial: SendPartialResponse, transfers: Words, is_open: npt.NDArray[np.bool_] | None
 ) -> PartialResultsCallback:
     """Return a callback that sends a partial response with the outcomes of the transfers that have finished.
 
-    The transfers marked in `is_open` wait for the final response, which includes the amounts that they moved.
+    A transfer marked in `is_open` waits for the final response, unless its group has reported the amount moved.
     """
 
     def send(answers: BatchResults, rows: RowIndexes) -> None:
-        ready_rows = rows if is_open is None else rows[~is_open[rows]]
-        send_partial(serialize_post_response(answers.partial_response(ready_rows), is_packed=True))
+        moved = None
+        if is_open is not None:
+            amounts, is_known = answers.collect_moved()
+            moved, _ = start_moved_amounts(transfers, answers.results, is_open)
+            np.copyto(moved, amounts, where=(is_open & is_known)[:, None])
+            rows = rows[(is_known | ~is_open)[rows]]
+        send_partial(serialize_post_response(answers.partial_response(rows), moved, is_packed=True))
 
     return send
 
