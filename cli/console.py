@@ -50,7 +50,8 @@ def console(
     directly, so it keeps working while part of the cluster is down.
 
     In a secure cluster, visitors present a certificate or token and see what their roles allow. The console's own
-    certificate needs the read and audit roles. In any other cluster, the console listens only on loopback.
+    certificate needs the read and audit roles. In any other cluster, the console listens only on loopback, unless you
+    pass --plain.
 
     Install its dependencies with `make console` in a checkout, or with `pip install 'posting-engine[console]'`.
     """
