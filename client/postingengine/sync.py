@@ -19,7 +19,7 @@ import grpc
 from google.protobuf.message import Message
 
 from postingengine import real_time
-from postingengine.accounts import CODES_AGE_S_MAX, CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
+from postingengine.accounts import CODES_REFRESH_S_MAX, Ledger, Ledgers, by_name, measured, no_ledger
 from postingengine.aio import TIMEOUT_S, TIMEOUT_S_MAX, AsyncClient, limit_of
 from postingengine.amounts import Amount, LedgerName
 from postingengine.balances import add_balances
@@ -28,6 +28,7 @@ from postingengine.events import Event, EventBatch
 from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable, fault_of
 from postingengine.following import Begin, Wanted
 from postingengine.ids import ID_BYTES
+from postingengine.ledger_codes import LedgerCache
 from postingengine.posting import Posting
 from postingengine.queries import Queries
 from postingengine.reading import Reader, ResponseType, find_item_error
@@ -37,7 +38,7 @@ from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_T
 from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAttempt, Submission, parse_direct_targets
 from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.retry import SHORT_ATTEMPT_S
-from postingengine.shared import documented_as
+from postingengine.shared import documented_as, run_without_loop
 from postingengine.subscriptions import CALL_S
 from postingengine.tracing import ClientTracing, Tracer
 
@@ -66,18 +67,9 @@ def _run_in_caller_thread(
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        return _run_without_loop(method(_BlockingCalls(self), *args, **kwargs))
+        return run_without_loop(method(_BlockingCalls(self), *args, **kwargs))
 
     return call
-
-
-def _run_without_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
-    try:
-        coroutine.send(None)
-    except StopIteration as stop_iteration:
-        result: Value = stop_iteration.value
-        return result
-    raise RuntimeError("a blocking call unexpectedly needed an event loop: report this as a bug")
 
 
 def _run_on_loop(
@@ -106,7 +98,7 @@ def _iterate_pages(
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
         iterator = method(_BlockingCalls(self), *args, **kwargs)
-        while (item := _run_without_loop(_next(iterator))) is not None:
+        while (item := run_without_loop(_next(iterator))) is not None:
             yield item
 
     return call
@@ -175,9 +167,7 @@ class Client:
         """Create a client. It connects and starts its thread on first use. `AsyncClient` explains the arguments."""
         tls_credentials = chosen(credentials, ca, cert, key)
         # A direct post counts as one call in flight and takes one place in the queue.
-        may_go_direct = (tls_credentials is None or tls_credentials.tls) and min(
-            calls_in_flight_max, queue_transfers_max
-        ) > 1
+        may_go_direct = min(calls_in_flight_max, queue_transfers_max) > 1
         self._direct_targets = (
             parse_direct_targets(parse_addresses(addresses), tls_credentials) if may_go_direct else ()
         )
@@ -195,8 +185,7 @@ class Client:
         )
         self._spread_load = spread_load
         self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else ClientTracing(tracer)
-        self._ledgers: Ledgers = {}
-        self._codes_expire_s = float("inf")
+        self._codes = LedgerCache[Ledgers]({})
         self._is_closed = False
         self._reset_state()
         forking.register_client(self)
@@ -418,22 +407,22 @@ class Client:
 
     def _measure(self, amount: Amount, ledger: LedgerName, until_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number, loading the ledgers by `until_s` if necessary."""
-        if isinstance(ledger, str) and (now_s := real_time.monotonic()) > self._codes_expire_s:
-            try:
-                self._load_ledgers(min(CODES_REFRESH_S_MAX, (until_s - now_s) / 2))
-            except Fault:
-                self._codes_expire_s = real_time.monotonic() + CODES_AGE_S_MAX
-        amount_and_ledger = measured(amount, ledger, self._ledgers)
+        if isinstance(ledger, str) and self._codes.is_expired:
+            timeout_s = min(CODES_REFRESH_S_MAX, (until_s - real_time.monotonic()) / 2)
+            self._codes.refresh_blocking(partial(self._read_ledgers, timeout_s), Fault)
+        amount_and_ledger = measured(amount, ledger, self._codes.ledgers)
         if amount_and_ledger is None:
             self._load_ledgers(until_s - real_time.monotonic())
-            amount_and_ledger = measured(amount, ledger, self._ledgers)
+            amount_and_ledger = measured(amount, ledger, self._codes.ledgers)
         if amount_and_ledger is None:
-            raise no_ledger(ledger, self._ledgers)
+            raise no_ledger(ledger, self._codes.ledgers)
         return amount_and_ledger
 
+    def _read_ledgers(self, timeout_s: float) -> Ledgers:
+        return by_name(self.ledgers(timeout_s=timeout_s).values())
+
     def _load_ledgers(self, timeout_s: float) -> None:
-        self._ledgers = by_name(self.ledgers(timeout_s=timeout_s).values())
-        self._codes_expire_s = real_time.monotonic() + CODES_AGE_S_MAX
+        self._codes.store(self._read_ledgers(timeout_s))
 
     def _until_s(self, timeout_s: float | None) -> float:
         return real_time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
@@ -572,11 +561,11 @@ class _BlockingReader(Reader):
 
     def __init__(self, client: Client) -> None:
         super().__init__(client._merge_log_indexes)
-        self._client, self.known_ledgers = client, client._ledgers
+        self._client, self.known_ledgers = client, client._codes.ledgers
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
         self._client._load_ledgers(deadline_s - real_time.monotonic())
-        self.known_ledgers = self._client._ledgers
+        self.known_ledgers = self._client._codes.ledgers
         return {number: ledger for number, ledger in self.known_ledgers.items() if isinstance(number, int)}
 
     async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import os
 import random
-import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from math import inf
@@ -17,6 +16,7 @@ from google.protobuf.message import Message
 from postingengine import read_frames, real_time
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
+from postingengine.sending.connection_policy import GRPC_PROXY, HOST_AND_PORT, UNRESPONSIVE_S_MAX, find_socket_address
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
 from postingengine.sending.leader_links import LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
@@ -121,7 +121,6 @@ class LivenessMonitor:
 
 
 MESSAGE_BYTES_MAX: Final = 16 << 20
-_WITH_PORT: Final = re.compile(r"([^:/\s]+|\[[0-9A-Fa-f:.%\w]+\]):([0-9]{1,5})")
 _NAMED_BY_SCHEME: Final = ("dns:", "unix:", "unix-abstract:", "ipv4:", "ipv6:")
 """gRPC name-resolver schemes, which are accepted instead of host:port."""
 RECONNECT_FIRST_MS: Final = 50
@@ -130,8 +129,6 @@ CONNECT_MS_MAX: Final = 2000
 KEEPALIVE_MS: Final = 10_000
 """Keepalive ping interval. Servers allow one ping every 5 s."""
 PING_MS_MAX: Final = 3000
-UNRESPONSIVE_S_MAX: Final = 1.0
-"""If a call times out and the connection has had no response for this long, the connection is replaced."""
 RETIRE_S_MAX: Final = 3.0
 """Grace period for the calls in flight on a replaced connection."""
 CERTIFICATE_POLL_INTERVAL_S: Final = 10.0
@@ -139,8 +136,6 @@ CERTIFICATE_POLL_INTERVAL_S: Final = 10.0
 
 Without these checks, an idle channel would keep reconnecting with a CA that the servers no longer use.
 """
-GRPC_PROXY: Final = "grpc_proxy"
-"""The only proxy variable that the client honors. Web proxies such as `http_proxy` are ignored."""
 STREAM_PAUSE_FIRST_S: Final = 0.1
 STREAM_PAUSE_S_MAX: Final = 30.0
 STREAM_DOUBLINGS_MAX: Final = 9
@@ -438,8 +433,7 @@ class Endpoint:
 
     def _host(self) -> TransportHost | None:
         """Return the host for binary transport connections, or None if only gRPC can reach the server."""
-        host_port = None if GRPC_PROXY in os.environ else host_and_port(self.address)
-        if host_port is None or (self._credentials is not None and self._credentials.tls is None):
+        if (host_port := find_socket_address(self.address, self._credentials)) is None:
             return None
         # Traced posts must pass a router.
         return TransportHost(
@@ -634,13 +628,7 @@ def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
         addresses = addresses.split(",")
     parsed_addresses = tuple(address.strip() for address in addresses if address.strip())
     for address in parsed_addresses:
-        if _WITH_PORT.fullmatch(address) is None and not address.startswith(_NAMED_BY_SCHEME):
+        if HOST_AND_PORT.fullmatch(address) is None and not address.startswith(_NAMED_BY_SCHEME):
             # gRPC would otherwise use port 443, or keep resolving the name until the deadline.
             raise ValueError(f"{address!r} is not an address: write host:port, such as 127.0.0.1:7000")
     return parsed_addresses
-
-
-def host_and_port(address: str) -> tuple[str, int] | None:
-    """Split "host:port", or return None for an address that only gRPC can resolve."""
-    match = _WITH_PORT.fullmatch(address)
-    return None if match is None else (match[1].strip("[]"), int(match[2]))

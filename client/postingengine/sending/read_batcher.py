@@ -16,7 +16,6 @@ FRAME_READS: Final = 32
 """A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
 _LOST: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the response arrived")
 _TIMED_OUT: Final = ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "the server did not respond in time")
-_BATCH_NUMBER_TAG: Final = b"\x08"
 
 ReadResult: TypeAlias = bytes | ErrorStatus | None
 """A serialized response, an error, or None if the server has declined the read."""
@@ -27,11 +26,6 @@ _PendingRead: TypeAlias = "tuple[asyncio.Future[ReadResult], float, bytes]"
 def decode_failure(status: bytes) -> ErrorStatus | None:
     """Decode the result of a read whose number has the bit `FAILED`."""
     return decode_status(Status.FromString(status)) if status else None
-
-
-def rejects_reads(response: bytes) -> bool:
-    """Return whether a `StreamTransfersResponse` has no batch number, because an older server took reads for posts."""
-    return not response.startswith(_BATCH_NUMBER_TAG)
 
 
 class ReadBatcher:

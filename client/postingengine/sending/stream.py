@@ -20,10 +20,14 @@ import grpc.aio
 from postingengine import real_time
 from postingengine.faults import ErrorStatus, decode_status
 from postingengine.read_frames import BATCH_SCALE_KEY, READS_KEY, READS_MAGIC, SHARES_CONNECTIONS
+from postingengine.sending.connection_policy import (
+    IDLE_S_MAX,
+    POSTS_BEFORE_UPGRADE,
+    UNRESPONSIVE_S_MAX,
+    UpgradeSchedule,
+)
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_CONNECT_S_MAX, LeaderLinks, Search
 from postingengine.sending.link import (
-    POSTS_BEFORE_UPGRADE,
-    ROUTER_RETRY_PAUSE_S,
     TransportOffer,
     parse_offer,
     parse_router_process,
@@ -46,8 +50,6 @@ REQUEST_BYTES_MAX: Final = 128 << 10
 """Larger requests use a unary call, because they would delay the messages after them on the stream."""
 OPEN_S_MAX: Final = 5.0
 """Timeout for the server's initial metadata. A server that sends none is an older release."""
-UNRESPONSIVE_S_MAX: Final = 1.0
-"""If a batch times out and the stream has had no response for this long, the stream is closed."""
 ABANDONED_S_MAX: Final = 3.0
 """A connection is replaced if its callers have cancelled their calls for this long without any response."""
 CLOSE_S_MAX: Final = 0.5
@@ -464,10 +466,6 @@ async def _search_leader(host: TransportHost, known: Routes, group: int, refresh
 # The router's binary transport. It is connected in the background after enough posts, and posts fall back to the gRPC
 # stream if it ends.
 
-IDLE_S_MAX: Final = 10.0
-"""A binary transport connection that was idle for this long is replaced, because it has no keepalive pings."""
-WORKER_RETRY_PAUSE_S: Final = 1.0
-"""How long posts use the gRPC stream after losing a connection to one of the processes of a router."""
 DUPLICATE_S_MAX: Final = 5.0
 """How long a second connection to the same router process is used, before the client looks for a missing process."""
 REDIALS_PER_PROCESS_MAX: Final = 5
@@ -487,7 +485,7 @@ class AsyncTransportUpgrader:
         self._connection: AsyncBinaryConnection | None = None
         """The connection to the router that was opened last."""
         self._redials, self._redial_at_s = 0, 0.0
-        self._last_used_s = self._no_link_until_s = 0.0
+        self._last_used_s, self._schedule = 0.0, UpgradeSchedule()
 
     def choose_stream(self, posts: int) -> PostingStream | None:
         """Return a binary transport stream for the next request, or None to stay on the gRPC stream.
@@ -496,7 +494,7 @@ class AsyncTransportUpgrader:
         """
         now_s = self._loop.time()
         if self._active is None:
-            if posts >= POSTS_BEFORE_UPGRADE and now_s >= self._no_link_until_s:
+            if self._schedule.is_due(posts, now_s):
                 self._active, self._last_used_s = self._open(), now_s
             return None
         if self._active.ended_s is not None:
@@ -538,7 +536,6 @@ class AsyncTransportUpgrader:
         self._active = None
         if self._connection is not None and self._connection.is_duplicate:
             self._redials += 1
-        elif self._host.links_by_process:  # The port has been reachable, and other processes probably still serve it.
-            self._redials, self._no_link_until_s = 0, now_s + WORKER_RETRY_PAUSE_S
         else:
-            self._no_link_until_s = now_s + ROUTER_RETRY_PAUSE_S
+            self._redials = 0
+            self._schedule.record_failure(now_s, has_other_processes=bool(self._host.links_by_process))
