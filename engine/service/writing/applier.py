@@ -20,6 +20,7 @@ from enum import Enum
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final, TypeVar
+from weakref import WeakSet
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host import threads
@@ -167,6 +168,8 @@ class Applier:
             loop, self._inline.apply_without_responses, lambda burst: self._enqueue(partial(self._apply_burst, burst))
         )
         self._is_leader = self._is_low_priority = False
+        self._readers = WeakSet[asyncio.Task[object]]()
+        """The tasks that have requested a short job. Most tasks request only one, and need not yield."""
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
@@ -259,11 +262,15 @@ class Applier:
     async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job on the apply thread after all records queued so far, and return its result or raise its exception.
 
-        If `is_short` is set, the job may run on the event loop while the apply thread is idle.
+        If `is_short` is set, the job may run on the event loop while the apply thread is idle. It must then not read
+        the state that `StateMachine.on_rows` observers derive from transfers, because they may lag.
         """
         self._backlog.release()
         if is_short:
-            await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
+            if (task := asyncio.current_task(self._loop)) in self._readers:
+                await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
+            elif task is not None:
+                self._readers.add(task)
             if (result := self._read_inline(job)) is not None:
                 return result[0]
         future: Future[T] = Future()

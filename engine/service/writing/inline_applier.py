@@ -162,7 +162,6 @@ class InlineApplier:
             return None
         started_s = time.perf_counter()
         try:
-            self._machine.report_rows()
             return (job(),)
         finally:
             self._turn_lock.release()

@@ -660,3 +660,21 @@ async def test_follower_hands_a_long_backlog_to_the_apply_thread_in_bursts_and_r
         await bench.applier.run(lambda: None)
         assert hashed_indexes == list(range(1, burst_records * burst_count + 1))
         assert bench.applier._queued_bytes == 0
+
+
+async def test_first_short_job_of_a_task_does_not_yield():
+    idle_applier, events = applier(Machine()), []
+    asyncio.get_running_loop().call_soon(events.append, "other work")
+    for _ in range(2):
+        await idle_applier.run(lambda: events.append("read"), is_short=True)
+    assert events == ["read", "other work", "read"]
+
+
+async def test_only_a_job_that_is_not_short_waits_for_the_observers_of_rows():
+    machine = Noting()
+    machine.applied_index = 1
+    tested = applier(machine)
+    assert await tested.run(lambda: machine.reported_index, is_short=True) == 0
+    tested.start()
+    assert await tested.run(lambda: machine.reported_index) == 1
+    await tested.stop()
