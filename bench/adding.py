@@ -15,7 +15,8 @@ from typing import Final
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, LEDGER
+from apps.bench.sending import latency_metrics, live_posts, take_completed
+from bench.accounts import LEDGER
 from bench.cluster import (
     print_progress,
     run_benchmark,
@@ -24,9 +25,8 @@ from bench.cluster import (
     wait_for_replicas,
 )
 from bench.history.clusters import add_payments_option, create_history
-from bench.live import latency_metrics, live_posts, take_completed
 from bench.options import at_least, create_parser
-from bench.uniform_load import UniformLoad
+from bench.uniform_load import BATCH_TRANSFERS, BATCHES_PER_MILLION, UniformLoad
 from postingengine import AsyncClient
 
 SEED: Final = 1

@@ -19,11 +19,11 @@ from typing import Any, Final
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import BATCHES_PER_MILLION
+from bench.accounts import count_wrong_balances
 from bench.cluster import measure_command, print_progress, run_benchmark, running_cluster, stop, wait_for_replicas
 from bench.history.clusters import add_payments_option, create_history
 from bench.options import at_least, create_parser
-from bench.uniform_load import UniformLoad
+from bench.uniform_load import BATCHES_PER_MILLION, UniformLoad
 from postingengine.testing import executable
 
 SEED: Final = 1
@@ -43,7 +43,7 @@ def main() -> None:
         print_progress("restoring")
         report["restore_s"] = time_command("restore", str(archive), "--to", str(restore_folder), "--replicas", "1")
         with running_cluster(restore_folder.parent, replicas=1) as cluster:
-            report["differences"] = asyncio.run(load.count_wrong_balances(cluster))
+            report["differences"] = asyncio.run(count_wrong_balances(cluster, load.expected))
     print(json.dumps({**machine.figures(), **report}))
     if report["differences"]:
         sys.exit("the restored balances do not match the posted batches, so the results above are invalid")

@@ -18,33 +18,34 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from apps.bench.batches import account_ids, uniform_batch
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions
-from bench.bulk import ACCOUNTS_PER_CALL, BATCH_TRANSFERS, CALL_S_MAX, LEDGER, Stub, open_stub, post_batches
+from apps.bench.sending import latency_metrics, live_posts, post_batches, take_completed
+from bench.accounts import LEDGER, connect, create_accounts
 from bench.cluster import print_progress, run_benchmark, running_cluster
-from bench.live import latency_metrics, live_posts, take_completed
 from bench.options import at_least, create_parser, parse_positive_seconds
+from bench.uniform_load import BATCH_TRANSFERS, BATCHES_PER_ROUND, CALLS_IN_FLIGHT, require_posted
 from engine.config import REPLICAS_MAX
 from engine.core.formats.records import AMOUNT
-from postingengine import AsyncClient
+from engine.rpc.sockets import open_channel
+from postingengine import Account
 from postingengine.amounts import int128
-from postingengine.v1.account_pb2 import Account
+from postingengine.v1 import posting_service_pb2_grpc
 from postingengine.v1.finding_pb2 import ListAccountsRequest
-from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
-from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 
 SEED: Final = 1
 CODES: Final = 20
-BATCHES_PER_ROUND: Final = 32
 REPORT_S_MAX: Final = 300.0
 NAME_STRIDE: Final = 7919
 """A prime by which the names are shuffled, so that their order differs from that of the account table."""
+
+Stub: TypeAlias = "posting_service_pb2_grpc.PostingServiceAsyncStub"
 
 
 class Books(NamedTuple):
@@ -96,24 +97,14 @@ def _parse_options() -> argparse.Namespace:
 
 async def _prepare(cluster: BenchCluster, account_count: int, transfer_count: int) -> Books:
     ids, rng = account_ids(account_count, SEED), np.random.default_rng(SEED)
-    channel, stub = open_stub(cluster.router)
-    starts = iter(range(0, account_count, ACCOUNTS_PER_CALL))
-
-    async def create_accounts() -> None:
-        for first in starts:
-            request = CreateAccountsRequest()
-            for number, row in enumerate(ids[first : first + ACCOUNTS_PER_CALL], first):
-                name = f"Customers:{number * NAME_STRIDE % account_count} Wallet"
-                request.accounts.append(Account(id=row.tobytes(), ledger=LEDGER, code=number % CODES, name=name))
-            response = await stub.CreateAccounts(request, timeout=CALL_S_MAX)
-            if any(result.outcome != OUTCOME_ACCOUNT_CREATED for result in response.results):
-                raise RuntimeError(f"an account was not created: {response.results[0]}")
-
-    async with channel:
+    names = (f"Customers:{number * NAME_STRIDE % account_count} Wallet" for number in range(account_count))
+    accounts = (Account(ids[number].tobytes(), LEDGER, number % CODES, name=name) for number, name in enumerate(names))
+    async with connect(cluster) as client, open_channel(cluster.router) as channel:
+        stub = posting_service_pb2_grpc.PostingServiceStub(channel)
         print_progress(f"creating {account_count:,} accounts")
-        await asyncio.gather(create_accounts(), create_accounts())
+        await create_accounts(client, accounts)
         first_batch = uniform_batch(ids, BATCH_TRANSFERS, 1, ledger=LEDGER, rng=rng)
-        await post_batches(stub, [first_batch.tobytes()])
+        require_posted(await post_batches(client, [first_batch], 1))
         past_ns = (await stub.GetTotals(GetTotalsRequest(name="nobody"), timeout=REPORT_S_MAX)).time
         print_progress(f"posting {transfer_count:,} transfers")
         firsts = range(0, transfer_count, BATCH_TRANSFERS)
@@ -125,14 +116,14 @@ async def _prepare(cluster: BenchCluster, account_count: int, transfer_count: in
                 uniform_batch(ids, size, 1 + BATCH_TRANSFERS + first, ledger=LEDGER, rng=rng)
                 for first, size in sizes.items()
             )
-            await post_batches(stub, [batch.tobytes() for batch in batches])
+            require_posted(await post_batches(client, list(batches), CALLS_IN_FLIGHT))
     await wait_until_idle(cluster)
     return Books(account_count, transfer_count, past_ns, int(first_batch[:, AMOUNT].sum()))
 
 
 async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namespace) -> dict[str, float]:
     ids, rng = account_ids(books.accounts, SEED), np.random.default_rng()
-    channel, stub = open_stub(cluster.router)
+    stub = posting_service_pb2_grpc.PostingServiceStub(channel := open_channel(cluster.router))
     reports: dict[str, Callable[[], Awaitable[None]]] = {
         "by_code": partial(_read_totals, stub, books, GetTotalsRequest(by_code=True)),
         "by_name": partial(_read_totals, stub, books, GetTotalsRequest(name="Customers:*", by_level=True)),
@@ -142,7 +133,7 @@ async def _measure(cluster: BenchCluster, books: Books, options: argparse.Namesp
     await wait_until_idle(cluster)
     gc.freeze()  # A full collection of the imported modules would count as latency of the payments.
     figures, rounds = {"memory_mb_at_start": _read_memory_mb(cluster)}, list[dict[str, float]]()
-    async with channel, AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
+    async with channel, connect(cluster) as client:
 
         def pay() -> Awaitable[object]:
             debit, credit = rng.choice(len(ids), 2, replace=False)

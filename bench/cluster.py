@@ -170,11 +170,6 @@ def run_benchmark(main: Callable[[], None]) -> None:
         sys.exit(error.code if isinstance(error, EngineStopped) else ExitCode.FAILED)
 
 
-def exit_quietly_on_interrupt() -> None:
-    """Make Ctrl-C end this child process immediately, without a traceback."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-
-
 def describe_error(error: BaseException) -> str:
     """Describe an expected error in one sentence. Return "" for an unexpected error, which needs its traceback."""
     if isinstance(error, BaseExceptionGroup):

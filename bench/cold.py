@@ -15,11 +15,12 @@ from urllib.request import urlopen
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.usage import resident_mb
-from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, CALL_S_MAX, LEDGER, create_accounts, open_stub
+from bench.accounts import CALL_S_MAX, connect, count_wrong_balances
 from bench.cluster import describe_groups, run_benchmark, running_cluster
 from bench.growth import EXPECTED_BALANCES_FILE, GrowthLoad, retry_first_transfer
 from bench.history.clusters import add_payments_option, create_history
 from bench.options import at_least, create_parser
+from bench.uniform_load import BATCH_TRANSFERS, BATCHES_PER_MILLION
 from cli.cluster.kernels import compile_with_progress
 from engine.config import ReplicaConfig, load_config
 from engine.storage.environment import data_file_bytes
@@ -54,21 +55,20 @@ def main() -> None:
 async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Path, millions: int) -> dict[str, object]:
     """Post and move `millions` of transfers, and return the figures. Raises RuntimeError if a balance is wrong."""
     load, rates, began_s = GrowthLoad(0), list[float](), time.monotonic()
-    channel, stub = open_stub(cluster.router, cluster.credentials)
     memory_samples_mb = set[int]()
     sampler = asyncio.create_task(_sample_memory(cluster, memory_samples_mb))
-    async with channel:
+    async with connect(cluster) as client:
         if not load.restore_progress(expected_file):
-            await create_accounts(stub, load.ids, ledger=LEDGER)
+            await load.create_accounts(client)
         for _ in range(millions):
-            rates.append(await load.post(stub, BATCHES_PER_MILLION))
+            rates.append(await load.post(client, BATCHES_PER_MILLION))
             load.save_progress(expected_file)
             journal_rows = max(member.next_position for member in describe_groups(cluster)[0].replicas)
             wanted_rows = journal_rows - HOT_ROWS - UNMOVED_ROWS_MAX
             metrics = await asyncio.to_thread(_wait_until_dropped, replica, wanted_rows)
         elapsed_s = time.monotonic() - began_s
         sampler.cancel()
-        if await load.count_wrong_balances(stub):
+        if await count_wrong_balances(cluster, load.expected):
             raise RuntimeError("the balances do not match the posted batches")
         return {
             **metrics,
@@ -80,7 +80,7 @@ async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Pat
             "views_bytes": data_file_bytes(Path(replica.folder) / "views"),
             "own_mb": _read_own_mb(cluster),
             "own_mb_max": max(memory_samples_mb),
-            "first_retry_ms": await retry_first_transfer(stub),
+            "first_retry_ms": await retry_first_transfer(client),
         }
 
 

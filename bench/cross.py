@@ -1,7 +1,6 @@
 """Compares the cost of cross-group transfers with transfers within a group, in bulk and one at a time."""
 
 import asyncio
-import statistics
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -9,13 +8,11 @@ import numpy as np
 
 from apps.bench.batches import draw_account_pairs
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
-from bench.bulk import (
-    LEDGER,
-    open_stub,
-)
+from apps.bench.sending import LoadResult, compute_latency_ms
+from bench.accounts import count_wrong_balances
 from bench.cluster import print_progress
-from bench.single import SingleRun, post_one_by_one
 from bench.uniform_load import LoadRun, UniformLoad
+from engine.rpc.sockets import open_channel
 from postingengine.v1 import admin_service_pb2, admin_service_pb2_grpc
 
 WARM_UP_BATCHES: Final = 4
@@ -38,7 +35,7 @@ class _TransferCosts(NamedTuple):
     """Results for either the cross-group transfers or the local transfers."""
 
     bulk: LoadRun
-    idle: SingleRun
+    idle: LoadResult
     cpu_us: float
     """CPU microseconds per transfer over all nodes, including the background commits."""
 
@@ -53,7 +50,7 @@ async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> d
     cross = await _measure(cluster, load, options, crossing=True)
     await _wait_until_settled(cluster)
     idle_ms = {
-        name: statistics.median(measurement.idle.latencies_ms)
+        name: compute_latency_ms(measurement.idle.timings, 50)
         for name, measurement in (("cross", cross), ("local", local))
     }
     return {
@@ -65,7 +62,7 @@ async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> d
         "cross_group_idle_post_ms_p50": round(idle_ms["cross"], 2),
         "cross_group_local_idle_post_ms_p50": round(idle_ms["local"], 2),
         "cross_group_idle_post_ratio": round(idle_ms["cross"] / idle_ms["local"], 2),
-        "cross_group_differences": await load.count_wrong_balances(cluster),
+        "cross_group_differences": await count_wrong_balances(cluster, load.expected),
     }
 
 
@@ -84,15 +81,13 @@ async def _measure(
     rng = np.random.default_rng(options.seed)
     for count in (WARM_UP_POSTS, options.idle_posts):
         pairs = draw_account_pairs(load.groups, count, crossing=crossing, rng=rng)
-        idle_run = await post_one_by_one(cluster.router, load.ids, pairs, LEDGER, cluster.credentials)
-        load.expected += idle_run.balance_changes
+        idle_run = await load.post_singles(pairs)
     return _TransferCosts(bulk_run, idle_run, cpu_us)
 
 
 async def _wait_until_settled(cluster: BenchCluster) -> None:
     """Wait until no cross-group transaction is open, because commits finish after the caller gets its response."""
-    channel, _ = open_stub(cluster.router, cluster.credentials)
-    async with channel:
+    async with open_channel(cluster.router, cluster.credentials) as channel:
         admin_service = admin_service_pb2_grpc.AdminServiceStub(channel)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + SETTLE_S_MAX

@@ -9,7 +9,6 @@ import argparse
 import asyncio
 import csv
 import json
-import multiprocessing
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -23,11 +22,12 @@ import numpy as np
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import LEDGER
-from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, run_command, running_cluster
-from bench.live import latency_metrics, live_posts, take_completed
+from apps.bench.process_pool import start_load_processes
+from apps.bench.sending import latency_metrics, live_posts, take_completed
+from bench.accounts import LEDGER, create_accounts
+from bench.cluster import print_progress, run_benchmark, run_command, running_cluster
 from bench.options import at_least, create_parser
-from bench.uniform_load import UniformLoad
+from bench.uniform_load import post_until_killed
 from engine.rpc.sockets import open_channel
 from postingengine import Account, AsyncClient, id_of_name, new_id
 from postingengine.transfers import Kind, pack
@@ -37,7 +37,6 @@ from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 CUSTOMER_ACCOUNT_CODE: Final = 200
 """Account code of the accounts that receive wages and earn interest."""
 BATCH_TRANSFERS: Final = 8000
-BATCHES_PER_ROUND: Final = 32
 CALL_S_MAX: Final = 60.0
 BASELINE_S: Final = 5.0
 """Seconds for which live posts are measured before a payroll job starts.
@@ -102,7 +101,7 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
         print_progress("interest")
         interest_s = await _run_job(cluster, "interest", *terms, *rate_options)
         capitalised_s = await _run_job(cluster, "capitalise", *terms)
-    is_closing = [any(begun_s <= post.due_s <= over_s for begun_s, over_s in closes) for post in under_bulk]
+    is_closing = [any(begun_s <= due_s <= over_s for begun_s, over_s in closes) for due_s, _ in under_bulk]
     posts_during_close = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if during_close]
     other_posts = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if not during_close]
     return {
@@ -128,8 +127,7 @@ async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -
         for employee_index in range(employees)
     ]
     accounts = [*(Account(id_of_name(name), LEDGER) for name in NAMED_ACCOUNTS), *employee_accounts]
-    for start in range(0, len(accounts), BATCH_TRANSFERS):
-        (await client.create_accounts(accounts[start : start + BATCH_TRANSFERS])).results()
+    await create_accounts(client, accounts)
     employer = id_of_name(EMPLOYER_NAME)
     for start in range(0, employees, BATCH_TRANSFERS):
         batch = b"".join(
@@ -160,27 +158,10 @@ async def _run_job(cluster: BenchCluster, *words: str) -> float:
 @contextmanager
 def _background_bulk_load(cluster: BenchCluster) -> Iterator[None]:
     """Post bulk load at full speed from a child process for the duration of the block."""
-    process = multiprocessing.get_context("spawn").Process(target=_post_until_killed, args=(cluster,), daemon=True)
-    process.start()
-    try:
+    with start_load_processes(post_until_killed, [cluster]) as (process,):
         yield
-        if not process.is_alive():
-            raise RuntimeError("the bulk load ended early")
-    finally:
-        process.kill()
-        process.join()
-
-
-def _post_until_killed(cluster: BenchCluster) -> None:
-    exit_quietly_on_interrupt()
-    asyncio.run(_post_bulk(cluster))
-
-
-async def _post_bulk(cluster: BenchCluster) -> None:
-    load = UniformLoad(cluster, seed=1, accounts=2)
-    await load.create_accounts()
-    while True:
-        await load.post(BATCHES_PER_ROUND)
+        if process.connection.poll():
+            process.receive()  # The process sends nothing but its failure.
 
 
 async def _close_days(address: str, days: Sequence[str]) -> list[tuple[float, float]]:

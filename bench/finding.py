@@ -8,7 +8,6 @@ import argparse
 import asyncio
 import json
 import tempfile
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -18,6 +17,7 @@ import numpy as np
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
+from apps.bench.sending import latency_metrics, send_steps
 from apps.bench.usage import bytes_on_disk
 from bench.cluster import run_benchmark, running_cluster, wait_for_replicas
 from bench.history.clusters import add_payments_option, create_history
@@ -85,13 +85,7 @@ async def _find_newest(client: AsyncClient, account: bytes) -> list[StoredTransf
 
 async def _time_searches(name: str, search: Callable[[int], Awaitable[None]], count: int) -> dict[str, float]:
     """Run `count` searches in sequence and return the p50 and p99 latency in milliseconds."""
-    times_ms = []
-    for search_index in range(count):
-        began_s = time.perf_counter()
-        await search(search_index)
-        times_ms.append((time.perf_counter() - began_s) * 1e3)
-    median, p99 = np.percentile(times_ms, (50, 99))
-    return {f"{name}_p50": round(float(median), 2), f"{name}_p99": round(float(p99), 2)}
+    return latency_metrics(name, (await send_steps([search], zip(range(count)))).timings, digits=2)
 
 
 def _views_bytes(cluster: BenchCluster) -> int:

@@ -9,32 +9,25 @@ delivered, and every balance is compared with the sum of the batches.
 import argparse
 import asyncio
 import json
-import multiprocessing
 import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
-from multiprocessing.connection import Connection
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
-
-import numpy as np
-import numpy.typing as npt
+from typing import NamedTuple
 
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
+from apps.bench.process_pool import LoadProcess, start_load_processes
 from apps.bench.usage import read_usage
-from bench.bulk import BATCH_TRANSFERS
-from bench.cluster import exit_quietly_on_interrupt, print_progress, run_benchmark, running_cluster
+from bench.accounts import count_wrong_balances
+from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
-from bench.uniform_load import UniformLoad
+from bench.subscriber import SubscriberReport, run_subscriber
+from bench.uniform_load import BATCH_TRANSFERS, UniformLoad
 from engine.config import REPLICAS_MAX
-from engine.core.formats.records import TIMESTAMP, as_words
-from postingengine import Client
-
-DELIVERY_S_MAX: Final = 60.0
 
 
 class BulkRound(NamedTuple):
@@ -44,24 +37,6 @@ class BulkRound(NamedTuple):
     """Transfers per second."""
     cpu_us: float
     """CPU microseconds per transfer over all processes. Other load on the machine barely affects this value."""
-
-
-class Subscriber(NamedTuple):
-    """A child process that subscribes to all events, and the pipe to it."""
-
-    pid: int
-    pipe: Connection
-
-
-class SubscriberReport(NamedTuple):
-    """A subscriber's measurements for one round of load."""
-
-    lags_ms: tuple[float, float]
-    """The p50 and p99 delay from posting a transfer to receiving its event."""
-    cpu_us: float
-    """The subscriber's CPU microseconds per event."""
-    catch_up_s: float
-    """Time that the subscriber needed to catch up after the last post completed."""
 
 
 def main() -> None:
@@ -108,7 +83,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     with _subscriber(cluster.router) as subscriber:
         half_load = await load.post(options.half_batches, rate=rate)
         half_load_report = await _wait_for_report(subscriber, options.half_batches)
-    differences = await load.count_wrong_balances(cluster)
+    differences = await count_wrong_balances(cluster, load.expected)
     return {
         "replicas": options.replicas,
         "alone_transfers_per_s": round(statistics.median(result.per_s for result in rounds_alone)),
@@ -147,57 +122,18 @@ async def _measure_bulk(
 
 
 @contextmanager
-def _subscriber(address: str) -> Iterator[Subscriber]:
+def _subscriber(address: str) -> Iterator[LoadProcess]:
     """Start a process that subscribes to all new events, and kill it after the block."""
-    context = multiprocessing.get_context("spawn")
-    parent_end, child_end = context.Pipe()
-    process = context.Process(target=_run_subscriber, args=(address, child_end), daemon=True)
-    process.start()
-    try:
-        if not parent_end.poll(DELIVERY_S_MAX):
-            raise RuntimeError("the subscriber did not start receiving events")
-        parent_end.recv()
-        yield Subscriber(process.pid or 0, parent_end)
-    finally:
-        process.kill()
-        process.join()
+    with start_load_processes(run_subscriber, [address]) as (subscriber,):
+        subscriber.receive()
+        yield subscriber
 
 
-async def _wait_for_report(subscriber: Subscriber, batches: int) -> SubscriberReport:
+async def _wait_for_report(subscriber: LoadProcess, batches: int) -> SubscriberReport:
     """Wait until the subscriber has received the events of `batches` batches, and return its report."""
-    subscriber.pipe.send((batches * BATCH_TRANSFERS, time.monotonic()))
-    if not await asyncio.to_thread(subscriber.pipe.poll, DELIVERY_S_MAX):
-        raise RuntimeError("the subscriber did not receive every event")
-    report: SubscriberReport = subscriber.pipe.recv()
+    subscriber.send((batches * BATCH_TRANSFERS, time.monotonic()))
+    report: SubscriberReport = await asyncio.to_thread(subscriber.receive)
     return report
-
-
-def _run_subscriber(address: str, pipe: Connection) -> None:
-    """Receive all events and report their lag through the pipe. Runs in the child process."""
-    exit_quietly_on_interrupt()
-    lags: list[npt.NDArray[np.float64]] = []
-    target: tuple[int, float] | None = None
-    events, cpu_s = 0, 0.0
-    with Client(address) as client, closing(client.event_batches()) as batches:
-        for batch in batches:
-            if not cpu_s:
-                cpu_s = time.process_time()
-                pipe.send("follows")
-            if batch:
-                booked_ns = as_words(batch.packed)[:, TIMESTAMP].astype(np.int64)
-                lags.append((time.time_ns() - booked_ns) / 1e6)
-                events += len(batch)
-            if target is None and pipe.poll():
-                target = pipe.recv()
-            if target is not None and events >= target[0]:
-                behind_s = time.monotonic() - target[1]
-                pipe.send(SubscriberReport(_percentiles(lags), (time.process_time() - cpu_s) / events * 1e6, behind_s))
-                return
-
-
-def _percentiles(lags: Sequence[npt.NDArray[np.float64]]) -> tuple[float, float]:
-    median, p99 = np.percentile(np.concatenate(lags), (50, 99))
-    return float(median), float(p99)
 
 
 if __name__ == "__main__":

@@ -20,28 +20,20 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.balances import ExpectedBalances
+from apps.bench.batches import account_ids, uniform_batch
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
+from apps.bench.sending import post_batches
 from apps.bench.usage import resident_mb
-from bench.bulk import (
-    ACCOUNTS,
-    BATCH_TRANSFERS,
-    BATCHES_PER_MILLION,
-    CALL_S_MAX,
-    LEDGER,
-    BulkLoad,
-    Stub,
-    create_accounts,
-    open_stub,
-)
+from bench.accounts import CODE, LEDGER, connect, count_wrong_balances, create_accounts
 from bench.cluster import run_benchmark, running_cluster, wait_for_replicas
 from bench.history.clusters import add_payments_option, create_history
 from bench.options import at_least, create_parser, parse_fraction, parse_seconds
+from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, BATCHES_PER_MILLION, CALLS_IN_FLIGHT, require_posted
 from cli.cluster.kernels import compile_with_progress
-from engine.core.batch_io import RESULT_DTYPE
-from engine.core.formats.records import ID, RECORD_BYTES, Words
-from engine.core.outcomes import Outcome, ResultFlag
-from postingengine.v1.posting_service_pb2 import PostTransfersRequest
+from engine.core.formats.records import ID, Words
+from postingengine import Account, AsyncClient
 
 SEED: Final = 1
 FIRST_ID_TIME_MS: Final = 1_800_000_000_000
@@ -53,17 +45,33 @@ It holds the expected balances, followed by the number of batches posted.
 """
 
 
-class GrowthLoad(BulkLoad):
+class GrowthLoad:
     """Batches whose ids have the timestamps that `new_id()` would give them at 2,000 transfers per second."""
 
     def __init__(self, random_share: float) -> None:
         """Make the fraction `random_share` of the ids 16 random bytes instead. The very first id is never random."""
-        super().__init__(SEED, ACCOUNTS)
+        self.expected, self.batches = ExpectedBalances(account_ids(ACCOUNTS, SEED)), 0
         self._random_share = random_share
 
-    def build_batch(self, batch_index: int, rng: np.random.Generator) -> Words:
-        """Build the rows of one batch of the stream, shape (n, 16)."""
-        rows = super().build_batch(batch_index, rng)
+    async def create_accounts(self, client: AsyncClient) -> None:
+        """Create the accounts, which may be overdrawn."""
+        await create_accounts(client, (Account(row.tobytes(), LEDGER, CODE) for row in self.expected.ids))
+
+    async def post(self, client: AsyncClient, count: int) -> float:
+        """Post the next `count` batches and return the rate in transfers per second."""
+        return require_posted(await post_batches(client, self.take(count), CALLS_IN_FLIGHT)).per_s
+
+    def take(self, count: int) -> list[Words]:
+        """Return the next `count` batches, which are the same in every run, and add them to the expected balances."""
+        rng = np.random.default_rng([SEED, self.batches])
+        batches = [self._build_batch(batch_index, rng) for batch_index in range(self.batches, self.batches + count)]
+        self.batches += count
+        for batch in batches:
+            self.expected.add_transfers(batch)
+        return batches
+
+    def _build_batch(self, batch_index: int, rng: np.random.Generator) -> Words:
+        rows = uniform_batch(self.expected.ids, BATCH_TRANSFERS, 1, ledger=LEDGER, rng=rng)
         numbers = np.arange(len(rows), dtype=np.uint64) + batch_index * len(rows)
         rows[:, ID] = ((FIRST_ID_TIME_MS + numbers // IDS_PER_MS) << 16 | 7 << 12 | numbers % IDS_PER_MS).byteswap()
         is_random = (rng.random(len(rows)) < self._random_share) & (numbers > 0)
@@ -72,14 +80,14 @@ class GrowthLoad(BulkLoad):
 
     def save_progress(self, file: Path) -> None:
         """Save the expected balances and the number of posted batches, so that a later run can continue."""
-        np.save(file, np.append(self.expected, self.batches))
+        np.save(file, np.append(self.expected.posted, self.batches))
 
     def restore_progress(self, file: Path) -> bool:
         """Continue from a file that `save_progress` wrote, or return False if the file does not exist."""
         if not file.exists():
             return False
         saved_state = np.load(file)
-        self.expected, self.batches = saved_state[:-1], int(saved_state[-1])
+        self.expected.posted[:], self.batches = saved_state[:-1], int(saved_state[-1])
         return True
 
 
@@ -126,22 +134,21 @@ def main() -> None:
 async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Post a million transfers at a time, saving the expected balances so that a later run can continue."""
     load, until_s = GrowthLoad(options.random_share), time.monotonic() + options.seconds
-    channel, stub = open_stub(cluster.router, cluster.credentials)
-    async with channel:
+    async with connect(cluster) as client:
         if not load.restore_progress(expected_file):
-            await create_accounts(stub, load.ids, ledger=LEDGER)
+            await load.create_accounts(client)
             # From here on, an interrupted run can be continued.
             load.save_progress(expected_file)
         samples: list[GrowthSample] = []
         while len(samples) < options.millions and time.monotonic() < until_s:
             cpu_before_s = cluster.node_cpu_s()
-            per_s = await load.post(stub, BATCHES_PER_MILLION)
+            per_s = await load.post(client, BATCHES_PER_MILLION)
             load.save_progress(expected_file)
             samples.append(_take_sample(cluster, round(per_s), cluster.node_cpu_s() - cpu_before_s, load.batches))
             template = "million {}: {:,} per second; a replica uses {} ns each, {} MB and {} MB of files; disks {} MB"
             print(template.format(*samples[-1]), file=sys.stderr)
-        retry_ms = await retry_first_transfer(stub)
-        differences = await load.count_wrong_balances(stub)
+        retry_ms = await retry_first_transfer(client)
+        differences = await count_wrong_balances(cluster, load.expected)
     return {
         "millions": [million._asdict() for million in samples],
         "first_retry_ms": retry_ms,
@@ -149,14 +156,13 @@ async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Nam
     }
 
 
-async def retry_first_transfer(stub: Stub) -> float:
+async def retry_first_transfer(client: AsyncClient) -> float:
     """Retry the ledger's first transfer and return the latency in ms. Raise RuntimeError unless it is replayed."""
-    request = PostTransfersRequest(packed=GrowthLoad(0).take(1)[0][:RECORD_BYTES])
+    packed = GrowthLoad(0).take(1)[0][0].tobytes()
     sent_s = time.perf_counter()
-    response = await stub.PostTransfers(request, timeout=CALL_S_MAX)
+    (result,) = (await client.post_batch(packed)).results()
     latency_ms = (time.perf_counter() - sent_s) * 1e3
-    (result,) = np.frombuffer(response.packed_results, RESULT_DTYPE)
-    if result["outcome"] != Outcome.POSTED or not int(result["flags"]) & ResultFlag.REPLAYED:
+    if not (result.posted and result.replayed):
         raise RuntimeError(f"a retry of the first transfer did not return its stored outcome, but {result}")
     return round(latency_ms, 1)
 

@@ -18,12 +18,12 @@ from typing import Final, NamedTuple
 
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions
+from apps.bench.sending import LoadResult, compute_latency_ms
 from apps.common.credentials import select_credentials
-from bench.bulk import LEDGER
+from bench.accounts import count_wrong_balances
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.options import at_least, create_parser
-from bench.single import SingleRun, post_singles, round_robin_pairs
-from bench.uniform_load import UniformLoad
+from bench.uniform_load import UniformLoad, round_robin_pairs
 from engine.config import REPLICAS_MAX
 from postingengine.certificates import Shown
 
@@ -88,24 +88,20 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
         cpu_us[f"bulk_cpu_us_{name}"].append(cpu_s / run.posted * 1e6)
         return run.per_s
 
-    async def singles(name: str, count: int, in_flight: int) -> SingleRun:
+    async def singles(name: str, count: int, in_flight: int) -> LoadResult:
         side, pairs = sides[name], round_robin_pairs(ACCOUNTS, count)
-        run = await post_singles(
-            side.cluster.router, side.load.ids, pairs, LEDGER, in_flight=in_flight, credentials=side.credentials
-        )
-        side.load.expected += run.balance_changes
-        return run
+        return await side.load.post_singles(pairs, in_flight, side.credentials)
 
     async def in_flight(name: str) -> float:
         before_s = _cpu_s(sides[name])
         run = await singles(name, options.singles, SINGLES_IN_FLIGHT)
         cpu_us[f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us_{name}"].append(
-            (_cpu_s(sides[name]) - before_s) / run.posted * 1e6
+            (_cpu_s(sides[name]) - before_s) / run.calls * 1e6
         )
-        return run.posted / run.seconds
+        return run.calls / run.seconds
 
     async def alone(name: str) -> float:
-        return statistics.median((await singles(name, options.idle_posts, 1)).latencies_ms)
+        return compute_latency_ms((await singles(name, options.idle_posts, 1)).timings, 50)
 
     print_progress(f"bulk, in {options.turns + 1} rounds")
     bulk_rates = await _measure_alternately(bulk, options.turns)
@@ -124,7 +120,7 @@ async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Name
         **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
         "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
         **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
-        "differences": sum([await side.load.count_wrong_balances(side.cluster) for side in sides.values()]),
+        "differences": sum([await count_wrong_balances(side.cluster, side.load.expected) for side in sides.values()]),
     }
 
 

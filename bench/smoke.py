@@ -14,7 +14,6 @@ The options and the keys of the JSON line are released, so they must not change.
 import argparse
 import asyncio
 import json
-import statistics
 import sys
 import tempfile
 import time
@@ -23,23 +22,18 @@ from typing import Final
 
 from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions, read_cpu_ticks
-from bench.bulk import (
-    ACCOUNTS,
-    BATCH_TRANSFERS,
-    LEDGER,
-)
+from apps.bench.sending import LoadResult, latency_metrics
+from bench.accounts import count_wrong_balances
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.cross import CrossOptions, measure_cross_group
 from bench.options import at_least, create_parser
-from bench.single import SingleRun, post_one_by_one, post_singles, round_robin_pairs
-from bench.uniform_load import LoadRun, UniformLoad
+from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, LoadRun, UniformLoad, round_robin_pairs
 from engine.config import REPLICAS_MAX
-from postingengine.amounts import uint128
-from postingengine.v1.account_pb2 import Limits
+from postingengine import Limits
 
 WARM_UP_BATCHES: Final = 12
 SINGLES_IN_FLIGHT: Final = 256
-GENEROUS_LIMITS: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
+GENEROUS_LIMITS: Final = Limits(payment_max=10**6, day_max=10**12, month_max=10**13)
 """Velocity limits so high that every payment is checked and counted but none is refused."""
 
 
@@ -86,7 +80,6 @@ def _run_cross_group(options: argparse.Namespace) -> dict[str, object]:
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
     load, count = UniformLoad(cluster, options.seed), WARM_UP_BATCHES + options.batches
-    ids = load.ids
     await load.create_accounts(GENEROUS_LIMITS if options.limits else None)
     await load.post(WARM_UP_BATCHES)
     nodes_before, disk_before = cluster.node_usage(), cluster.data_bytes()
@@ -99,19 +92,16 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     pairs = round_robin_pairs(ACCOUNTS, options.singles)
     print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
     cpu_before_singles_s = _cpu_s(cluster)
-    singles = await post_singles(
-        cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
-    )
-    singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.posted / 1e6)
+    singles = await load.post_singles(pairs, SINGLES_IN_FLIGHT)
+    singles_cpu_us = _cpu_us_per_post(cpu_before_singles_s, _cpu_s(cluster), singles.calls / 1e6)
     print_progress("waiting until the replicas are idle")
     idle_after_s = await wait_until_idle(cluster)
     print_progress(f"{options.idle_posts} posts, one at a time")
     cpu_before_idle_s, processors_before = _cpu_s(cluster), read_cpu_ticks()
     idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
-    idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
-    idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.posted / 1e6)
+    idle = await load.post_singles(idle_pairs)
+    idle_cpu_us = _cpu_us_per_post(cpu_before_idle_s, _cpu_s(cluster), idle.calls / 1e6)
     idle_stolen_share = read_cpu_ticks().stolen_share_since(processors_before)
-    load.expected += singles.balance_changes + idle.balance_changes
     cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(nodes_before, nodes_after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
     return {
@@ -127,8 +117,8 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         "rss_mb_per_replica": round(max(usage.rss_mb for usage in nodes_after)),
         "bytes_on_disk_per_transfer": round(disk / len(cluster.node_pids) / (count * BATCH_TRANSFERS)),
         "bytes_on_disk_growth_per_transfer": round((disk - disk_before) / len(cluster.node_pids) / bulk.posted),
-        "transfers": count * BATCH_TRANSFERS + singles.posted + idle.posted,
-        "differences": await load.count_wrong_balances(cluster),
+        "transfers": count * BATCH_TRANSFERS + singles.calls + idle.calls,
+        "differences": await count_wrong_balances(cluster, load.expected),
     }
 
 
@@ -156,11 +146,10 @@ def _bulk_metrics(bulk: LoadRun, cpu_us: list[float]) -> dict[str, object]:
     }
 
 
-def _single_metrics(singles: SingleRun, idle: SingleRun) -> dict[str, object]:
+def _single_metrics(singles: LoadResult, idle: LoadResult) -> dict[str, object]:
     return {
-        f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.posted / singles.seconds),
-        "idle_post_ms_p50": round(statistics.median(idle.latencies_ms), 2),
-        "idle_post_ms_p99": round(idle.latencies_ms[int(len(idle.latencies_ms) * 0.99)], 2),
+        f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.calls / singles.seconds),
+        **latency_metrics("idle_post_ms", idle.timings, digits=2),
     }
 
 

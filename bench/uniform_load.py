@@ -3,37 +3,37 @@
 A benchmark can thus alternate the load with its own steps, on the same accounts.
 """
 
+import asyncio
 import time
 from collections.abc import Callable
+from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from apps.bench.accounts import FIRST_CUSTOMER, IntArray, RunAccounts
+from apps.bench.accounts import FIRST_CUSTOMER, RunAccounts
+from apps.bench.balances import ExpectedBalances, IntArray
 from apps.bench.batches import account_ids
 from apps.bench.histograms import merge_histograms, percentiles_ms
 from apps.bench.load import Load, Share
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.plan import DURATION_S_MAX, Plan, Stream, build_single_phase
+from apps.bench.sending import BatchRun, LoadResult, send_steps
 from apps.common.cluster_file import FILE_NAME
-from bench.bulk import (
-    ACCOUNTS,
-    BATCH_TRANSFERS,
-    CALL_S_MAX,
-    CALLS_IN_FLIGHT,
-    LEDGER,
-    create_accounts,
-    open_stub,
-    read_balances,
-)
+from bench.accounts import CODE, LEDGER, connect, create_accounts
 from engine.config import initial_settings, load_config
 from engine.core.placement import compute_account_slots
 from engine.core.settings import list_slot_owners
-from postingengine import AsyncClient
+from postingengine import Account, AsyncClient, Limits, Outcome
+from postingengine.certificates import Shown
 from postingengine.results import BatchResults
-from postingengine.v1.account_pb2 import Limits
 
+ACCOUNTS: Final = 10_000
+BATCH_TRANSFERS: Final = 8190
+BATCHES_PER_MILLION: Final = -(-1_000_000 // BATCH_TRANSFERS)
+BATCHES_PER_ROUND: Final = 32
+CALLS_IN_FLIGHT: Final = 4
 FIXED_RATE_CALLS_MAX: Final = 256
 """Most calls in flight at a fixed rate."""
 
@@ -49,21 +49,20 @@ class LoadRun(NamedTuple):
 
 
 class UniformLoad:
-    """Posts large batches between random accounts, and predicts the balances of those accounts."""
+    """Posts large batches or single transfers between random accounts, and predicts the balances of those accounts."""
 
     def __init__(self, cluster: BenchCluster, seed: int, accounts: int = ACCOUNTS) -> None:
         self._cluster, self._seed, self._runs = cluster, seed, 0
         ids = account_ids(FIRST_CUSTOMER + accounts, seed)  # The generator skips the first ids, which it reserves.
         self._accounts = RunAccounts(LEDGER, ids, account_groups(cluster, ids))
         self.ids, self.groups = ids[FIRST_CUSTOMER:], self._accounts.groups[FIRST_CUSTOMER:]
-        self.expected: IntArray = np.zeros(accounts, np.int64)
-        """The predicted balances in minor units. A benchmark adds the changes that it makes by other means."""
+        self.expected = ExpectedBalances(self.ids)
 
     async def create_accounts(self, debit_limits: Limits | None = None) -> None:
         """Create the accounts, which may be overdrawn."""
-        channel, stub = open_stub(self._cluster.router, self._cluster.credentials)
-        async with channel:
-            await create_accounts(stub, self.ids, ledger=LEDGER, debit_limits=debit_limits)
+        accounts = (Account(row.tobytes(), LEDGER, CODE, debit_limits=debit_limits) for row in self.ids)
+        async with connect(self._cluster) as client:
+            await create_accounts(client, accounts)
 
     async def post(
         self,
@@ -93,13 +92,13 @@ class UniformLoad:
             read_clocks_if_due()
             return results
 
-        cluster, plan = self._cluster, self._plan_next_run(rate, cross_share)
+        plan = self._plan_next_run(rate, cross_share)
         load = Load(post_batch, plan, self._accounts, Share(1, 0, 1), retry_s=0.0, calls_max=calls)
-        async with AsyncClient(cluster.router, credentials=cluster.credentials, timeout_s=CALL_S_MAX) as client:
+        async with connect(self._cluster) as client:
             await client.ledgers()  # Connecting must not count as latency.
             read_clocks_if_due()
             (result,) = (await load.run(0.0)).streams
-        self.expected += load.changes[FIRST_CUSTOMER:]
+        self.expected.posted += load.changes[FIRST_CUSTOMER:]
         if missing := calls * BATCH_TRANSFERS - load.posted:
             raise RuntimeError(f"{missing} transfers were not posted: {result.counts.refused | result.counts.failed}")
         p50_ms, p99_ms = percentiles_ms(merge_histograms([result.phases[0].latency]), (50.0, 99.0))
@@ -107,11 +106,17 @@ class UniformLoad:
         posted = batches * BATCH_TRANSFERS
         return LoadRun(posted, posted / (ended_s - began_s), ended_cpu_s - began_cpu_s, p50_ms, p99_ms)
 
-    async def count_wrong_balances(self, cluster: BenchCluster) -> int:
-        """Count the accounts whose balance differs from `expected`, in the loaded cluster or in a restored copy."""
-        channel, stub = open_stub(cluster.router, cluster.credentials)
-        async with channel:
-            return int((await read_balances(stub, self.ids) != self.expected).sum())
+    async def post_singles(self, pairs: IntArray, in_flight: int = 1, identity: Shown | None = None) -> LoadResult:
+        """Post one minor unit per (debit, credit) pair of indexes into `ids`. Raise RuntimeError on a refusal."""
+        accounts = [row.tobytes() for row in self.ids]
+
+        async def post(pair: list[int]) -> None:
+            if not (result := await client.post(accounts[pair[0]], accounts[pair[1]], 1, ledger=LEDGER)).posted:
+                raise RuntimeError(f"a single post ended as {result.outcome.name}")
+
+        self.expected.move(pairs, 1)
+        async with AsyncClient(self._cluster.router, credentials=identity or self._cluster.credentials) as client:
+            return await send_steps([post] * in_flight, zip(pairs.tolist()))
 
     def _plan_next_run(self, rate: float | None, cross_share: float | None) -> Plan:
         self._runs += 1
@@ -136,3 +141,26 @@ def account_groups(cluster: BenchCluster, ids: npt.NDArray[np.uint64]) -> npt.ND
     settings = initial_settings(load_config(cluster.folder / FILE_NAME))
     slots = compute_account_slots(np.ascontiguousarray(ids), 0, settings.hash_seed, settings.placement_hash)
     return np.array(list_slot_owners(settings), np.uint16)[slots]
+
+
+def round_robin_pairs(accounts: int, count: int) -> IntArray:
+    """Return about `count` (debit, credit) pairs of distinct account indexes in round-robin order, shape (n, 2)."""
+    numbers = np.arange(count)
+    pairs = np.stack((numbers % accounts, (numbers * 7 + 1) % accounts), axis=1)
+    distinct_pairs: IntArray = pairs[pairs[:, 0] != pairs[:, 1]]
+    return distinct_pairs
+
+
+def require_posted(run: BatchRun) -> BatchRun:
+    """Return the run, or raise RuntimeError unless every transfer is POSTED."""
+    if ((outcomes := np.concatenate(run.outcomes)) != Outcome.POSTED).any():
+        raise RuntimeError(f"not all transfers were posted: their outcomes are {np.unique(outcomes).tolist()}")
+    return run
+
+
+def post_until_killed(cluster: BenchCluster, _: Connection) -> None:
+    """Post batches between two new accounts at full speed, in a load process."""
+    load = UniformLoad(cluster, seed=1, accounts=2)
+    asyncio.run(load.create_accounts())
+    while True:
+        asyncio.run(load.post(BATCHES_PER_ROUND))

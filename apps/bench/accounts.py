@@ -6,12 +6,13 @@ shared accounts from the results of all generators.
 """
 
 import hashlib
-import time
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.balances import ACCOUNTS_PER_CALL, UNPREDICTABLE, ExpectedBalances, IntArray, read_balances
 from apps.bench.batches import account_ids, batch_between
 from apps.bench.plan import Plan
 from apps.bench.results import BalanceCheck, SharedBalance
@@ -21,8 +22,6 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, Client, Fault, id_of_name
 from postingengine.results import BatchResults
 
-IntArray = npt.NDArray[np.int64]
-
 SHARED_NAMES: Final = ("bank", "hot")
 BANK: Final = 0
 HOT: Final = 1
@@ -31,8 +30,6 @@ HOT_OPENING_BALANCE: Final = 10**15
 """Enough minor units for the hot account to pay for the longest run."""
 OWNER: Final = "bench"
 """The `kept_by` of all benchmark accounts, which hides them from account searches."""
-ACCOUNTS_PER_CALL: Final = 4000
-RESERVED_POLL_S: Final = 0.2
 
 
 class RunAccounts(NamedTuple):
@@ -120,32 +117,16 @@ def check_balances(client: Client, plan: Plan, accounts: RunAccounts, changes: I
 
     The check waits up to `wait_s` for cross-group transactions that still hold a reservation.
     """
-    customers, deadline_s = len(accounts.ids) - FIRST_CUSTOMER, time.monotonic() + wait_s
+    customers, expected = len(accounts.ids) - FIRST_CUSTOMER, ExpectedBalances(accounts.ids)
+    expected.posted += plan.opening_balance + changes
+    expected.posted[:FIRST_CUSTOMER] = UNPREDICTABLE
     try:
-        while True:
-            posted, is_unsettled = _read_balances(client, accounts)
-            if not is_unsettled.any() or time.monotonic() > deadline_s:
-                break
-            time.sleep(RESERVED_POLL_S)
+        is_wrong = expected.find_wrong(partial(read_balances, client), wait_s)
+        posted = read_balances(client, accounts.ids[:FIRST_CUSTOMER])[:, 0]
     except Fault as fault:
         return BalanceCheck(customers, problem=f"the balances could not be read: {fault}")
-    is_wrong = (posted != plan.opening_balance + changes) | is_unsettled
     shared = (
         SharedBalance(-customers * plan.opening_balance, int(posted[BANK]) + HOT_OPENING_BALANCE),
         SharedBalance(int(changes[HOT]), int(posted[HOT]) - HOT_OPENING_BALANCE),
     )
     return BalanceCheck(customers, int(is_wrong[FIRST_CUSTOMER:].sum()), dict(zip(SHARED_NAMES, shared, strict=True)))
-
-
-def _read_balances(client: Client, accounts: RunAccounts) -> tuple[IntArray, npt.NDArray[np.bool_]]:
-    """Return each account's posted balance, and whether the account is missing or has a reserved amount."""
-    posted, is_unsettled = np.zeros(len(accounts.ids), np.int64), np.ones(len(accounts.ids), np.bool_)
-    with report_progress("checking", len(accounts.ids), "accounts") as advance:
-        for first in range(0, len(accounts.ids), ACCOUNTS_PER_CALL):
-            balances = client.balances([row.tobytes() for row in accounts.ids[first : first + ACCOUNTS_PER_CALL]])
-            for index, balance in enumerate(balances, first):
-                if balance is not None:
-                    posted[index] = balance.credits_posted - balance.debits_posted
-                    is_unsettled[index] = bool(balance.debits_reserved or balance.credits_reserved)
-            advance(len(balances))
-    return posted, is_unsettled

@@ -1,4 +1,4 @@
-"""Builds packed batches of random transfers for load tests, before timing starts."""
+"""Builds packed batches of random transfers for load tests, and reads their outcomes."""
 
 from typing import Final
 
@@ -18,8 +18,15 @@ from engine.core.formats.records import (
     Words,
 )
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
+from postingengine.results import PACKED_RESULT, BatchResults
+
+Outcomes = npt.NDArray[np.uint16]
 
 AMOUNT_MAX: Final = 100
+_OUTCOME_DTYPE: Final = np.dtype(
+    {"names": ["outcome"], "formats": ["<u2"], "offsets": [16], "itemsize": PACKED_RESULT.size}
+)
+"""The outcome within a packed result. The engine's own result type would make every load process import Numba."""
 
 
 def account_ids(count: int, seed: int) -> npt.NDArray[np.uint64]:
@@ -111,25 +118,6 @@ def build_commits(rows: Words, ids: npt.NDArray[np.uint64]) -> Words:
     return commits
 
 
-# Expected balances are computed from the batches alone, so that they are independent of the engine.
-
-
-def expected_balances(batches: list[Words], ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-    """Return the balance (credits minus debits, in minor units) that these batches should leave on each of `n`
-    accounts, shape (n,).
-
-    `ids` lists the accounts, shape (n, 2).
-    """
-    order = np.argsort(_as_sort_keys(ids))
-    sorted_keys = _as_sort_keys(ids)[order]
-    total = np.zeros(len(ids), np.int64)
-    for batch in batches:
-        amounts = batch[:, AMOUNT].astype(np.int64)
-        np.subtract.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, DEBIT : DEBIT + 2]))], amounts)
-        np.add.at(total, order[np.searchsorted(sorted_keys, _as_sort_keys(batch[:, CREDIT : CREDIT + 2]))], amounts)
-    return total
-
-
-def _as_sort_keys(id_pairs: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
-    """View each of `n` ids, given as a pair of uint64, as one sortable value. Shape (n,)."""
-    return np.ascontiguousarray(id_pairs).view([("low", "<u8"), ("high", "<u8")]).ravel()
+def extract_outcomes(results: BatchResults) -> Outcomes:
+    """Return the outcome of each transfer of a batch, or 0 if it has none. Shape (n,)."""
+    return np.frombuffer(results.packed, _OUTCOME_DTYPE)["outcome"]

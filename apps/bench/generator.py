@@ -1,29 +1,42 @@
-"""Runs one generator's part of a benchmark: it opens the accounts, sends the load and checks the balances."""
+"""Runs one generator's part of a benchmark: it opens the accounts, sends the load and checks the balances.
 
+1. Each load process connects to the cluster, and reports that it is ready.
+2. The generator sends the Unix time at which the warm-up begins.
+3. Each process sends its count of posted transfers twice per second. Any further message to it ends its load.
+4. Each process sends a `_Completion` and exits.
+"""
+
+import asyncio
 import os
 import platform
 import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from importlib.metadata import version
+from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
 import click
 
-from apps.bench.accounts import HOT, check_balances, open_accounts, require_unused_run
-from apps.bench.load import Share
-from apps.bench.load_process import Completion, Job
+from apps.bench.accounts import HOT, RunAccounts, check_balances, open_accounts, require_unused_run
+from apps.bench.balances import IntArray
+from apps.bench.load import Load, Share
+from apps.bench.load_process import build_connection_error, report_ready
 from apps.bench.machine import MachineConditions
 from apps.bench.plan import Plan
-from apps.bench.process_pool import ProcessPool, start_load_processes
+from apps.bench.process_pool import LoadProcess, start_load_processes, wait_for_messages
 from apps.bench.progress import show_load_progress
-from apps.bench.results import BalanceCheck, GeneratorResult
+from apps.bench.results import BalanceCheck, GeneratorResult, ProcessResult
+from apps.bench.scheduler import create_precise_runner
 from apps.bench.traffic import require_placement
 from apps.common.target import ClusterTarget
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Client, Fault
+from postingengine import AsyncClient, Client, Fault
 
+STOP: Final = "stop"
+PROGRESS_INTERVAL_S: Final = 0.5
 START_DELAY_S: Final = 0.1
 """Time for the start message to reach every load process."""
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
@@ -38,6 +51,23 @@ class TargetCluster(NamedTuple):
     cluster_id: str
     description: str
     ledger: int
+
+
+class _Job(NamedTuple):
+    """The work of one load process."""
+
+    target: ClusterTarget
+    addresses: tuple[str, ...]
+    plan: Plan
+    accounts: RunAccounts
+    share: Share
+
+
+class _Completion(NamedTuple):
+    """The measurements of a load process, and the balance changes that its transfers should have caused."""
+
+    result: ProcessResult
+    changes: IntArray
 
 
 def run_generator(
@@ -71,12 +101,14 @@ def run_generator(
         if prepare_hot_account is not None:
             prepare_hot_account(accounts.ids[HOT].tobytes())
         shares = [Share(generator, process, processes) for process in range(processes)]
-        jobs = [Job(target, _rotate_addresses(cluster.addresses, share), plan, accounts, share) for share in shares]
-        with start_load_processes(jobs) as pool:
+        jobs = [_Job(target, _rotate_addresses(cluster.addresses, share), plan, accounts, share) for share in shares]
+        with start_load_processes(_run_job, jobs) as pool:
+            for process in pool:
+                process.receive(target.deadline)
             conditions = MachineConditions()
             with around_load or nullcontext():
                 start_at = _choose_start(plan)
-                completions = _follow_load(pool, plan, start_at)
+                completions = _follow_load(pool, plan, start_at, target.deadline)
         machine = conditions.figures()
         machine |= {"host": platform.node(), "cores": os.cpu_count() or 0, "version": version("posting-engine")}
         results = [completion.result for completion in completions]
@@ -107,12 +139,50 @@ def _choose_start(plan: Plan) -> float:
     return plan.start_at
 
 
-def _follow_load(pool: ProcessPool, plan: Plan, start_at: float) -> list[Completion]:
-    pool.start(start_at)
-    with stop_on_first_signal(pool.stop), show_load_progress(plan, start_at) as show_progress:
-        while (completions := pool.poll()) is None:
-            show_progress(pool.posted)
-    return completions
+def _follow_load(pool: list[LoadProcess], plan: Plan, start_at: float, deadline_s: float) -> list[_Completion]:
+    def send_to_all(message: object) -> None:
+        for process in pool:
+            process.send(message)
+
+    posted, completions = dict.fromkeys(pool, 0), dict[LoadProcess, _Completion]()
+    send_to_all(start_at)
+    with stop_on_first_signal(partial(send_to_all, STOP)), show_load_progress(plan, start_at) as show_progress:
+        while running := [process for process in pool if process not in completions]:
+            for process in wait_for_messages(running, deadline_s):
+                if isinstance(message := process.receive(), _Completion):
+                    completions[process] = message
+                else:
+                    posted[process] = message
+            show_progress(sum(posted.values()))
+    return [completions[process] for process in pool]
+
+
+def _run_job(job: _Job, generator: Connection) -> None:
+    with create_precise_runner() as runner:  # A rounded timer would count as latency.
+        runner.run(_send_load(job, generator))
+
+
+async def _send_load(job: _Job, generator: Connection) -> None:
+    loop, deadline_s = asyncio.get_running_loop(), job.target.deadline
+    async with AsyncClient(job.addresses, credentials=job.target.load_identity(), timeout_s=deadline_s) as client:
+        try:
+            await client.accounts([job.accounts.ids[HOT].tobytes()])
+        except Fault as fault:
+            raise build_connection_error(fault) from fault
+        load = Load(client.post_batch, job.plan, job.accounts, job.share, deadline_s)
+        report_ready(generator)
+        start_at = await asyncio.to_thread(generator.recv)
+        running = asyncio.create_task(load.run(start_at - time.time()))
+
+        def stop() -> None:
+            loop.remove_reader(generator.fileno())
+            load.stop()
+
+        loop.add_reader(generator.fileno(), stop)
+        while not running.done():
+            await asyncio.wait([running], timeout=PROGRESS_INTERVAL_S)
+            generator.send(load.posted)
+        generator.send(_Completion(running.result(), load.changes))
 
 
 @contextmanager

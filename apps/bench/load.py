@@ -19,9 +19,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from apps.bench.accounts import RunAccounts, derive_seed
+from apps.bench.balances import ExpectedBalances
+from apps.bench.batches import Outcomes, extract_outcomes
 from apps.bench.plan import Plan, Stream
 from apps.bench.recorder import Recorder
 from apps.bench.results import ProcessResult
@@ -29,16 +30,12 @@ from apps.bench.schedule import Schedule
 from apps.bench.scheduler import Scheduler, Start
 from apps.bench.traffic import Call, generate_calls
 from postingengine import Fault, Outcome
-from postingengine.results import PACKED_RESULT, BatchResults
+from postingengine.results import BatchResults
 
 PostBatch = Callable[[bytes], Awaitable[BatchResults]]
 
 POSTED: Final = int(Outcome.POSTED)
 NO_OUTCOME: Final = 0
-OUTCOME_DTYPE: Final = np.dtype(
-    {"names": ["outcome"], "formats": ["<u2"], "offsets": [16], "itemsize": PACKED_RESULT.size}
-)
-"""The outcome within a packed result. The engine's own result type would make every load process import Numba."""
 SEND_GRACE_S: Final = 1.0
 """Time after the end of the load in which calls that were due before the end are still sent."""
 UNSENT_SAMPLES_MAX: Final = 1000
@@ -68,7 +65,7 @@ class Share(NamedTuple):
 
 
 class _Response(NamedTuple):
-    outcomes: npt.NDArray[np.uint16]
+    outcomes: Outcomes
     """The outcome of each transfer, or `NO_OUTCOME`."""
     faults: list[tuple[Fault, int]]
     """Each fault with the number of transfers that it affects."""
@@ -102,7 +99,8 @@ class Load:
         generated now, so that generating them takes no CPU time from a cluster on the same machine.
         """
         self._post, self._plan, self._retry_s = post, plan, retry_s
-        self.changes = np.zeros(len(accounts.ids), np.int64)
+        self._expected = ExpectedBalances(accounts.ids)
+        self.changes = self._expected.posted
         """The change of each account's balance that the posted transfers should have caused."""
         self._streams = []
         for number, stream in enumerate(plan.streams):
@@ -177,7 +175,7 @@ class Load:
             recorder.record_response(ended_s, posted, len(outcomes) - posted)
         counts.posted += posted
         counts.crossed += int(np.count_nonzero(call.crosses & is_posted))
-        self._apply(call, is_posted)
+        self._expected.move(call.pairs, call.amounts * is_posted)
         if posted == len(outcomes):
             return
         refusals = outcomes[~is_posted & (outcomes != NO_OUTCOME)]
@@ -198,14 +196,9 @@ class Load:
         except Fault as fault:
             return _Response(np.full(len(call.amounts), NO_OUTCOME, np.uint16), [(fault, len(call.amounts))])
         faults = [(fault, 1) for fault in results.faults.values()]
-        return _Response(np.frombuffer(results.packed, OUTCOME_DTYPE)["outcome"], faults)
+        return _Response(extract_outcomes(results), faults)
 
-    def _apply(self, call: Call, is_posted: npt.NDArray[np.bool_]) -> None:
-        amounts = call.amounts * is_posted
-        np.subtract.at(self.changes, call.pairs[:, 0], amounts)
-        np.add.at(self.changes, call.pairs[:, 1], amounts)
-
-    def _keep_for_retry(self, call: Call, outcomes: npt.NDArray[np.uint16]) -> None:
+    def _keep_for_retry(self, call: Call, outcomes: Outcomes) -> None:
         """Keep the transfers that have no outcome, because their money may have moved."""
         if (is_unknown := outcomes == NO_OUTCOME).any():
             rows = np.frombuffer(call.packed, np.uint8).reshape(len(outcomes), -1)[is_unknown]
@@ -224,7 +217,7 @@ class Load:
                 call = self._unknown_calls.pop()
                 outcomes, _ = await self._request(call)
                 self._unknown_transfers -= len(outcomes)
-                self._apply(call, outcomes == POSTED)
+                self._expected.move(call.pairs, call.amounts * (outcomes == POSTED))
                 self._keep_for_retry(call, outcomes)
                 if outcomes.any():
                     deadline_s = self._now_s() + self._retry_s

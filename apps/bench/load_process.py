@@ -1,87 +1,83 @@
-"""The main module of a load process, and the messages that it exchanges with its parent over a socket pair.
+"""The main module of the load processes, which `apps.bench.process_pool` starts.
 
 The load runs in processes of its own, so that it can use several cores and the progress bar cannot delay a call.
 
-1. The parent sends a `Job`. The process connects to the cluster, and responds with `READY` or with a `Failure`.
-2. The parent sends the Unix time at which the warm-up begins.
-3. The process sends its count of posted transfers twice per second. Any further message from the parent ends the load.
-4. The process sends a `Completion` and exits.
+1. The benchmark starts a launcher with one socket per load process, and sends it a function and its jobs.
+2. Unpickling them imports their modules. The launcher then forks a process per job, so the imports are paid for once.
+3. Each process sends its process id, and calls the function with its job and its socket.
+4. If the function raises an error, the process sends a `Failure`.
+
+SIGTERM makes the launcher kill its processes. It also receives that signal if the benchmark crashes.
 """
 
-import asyncio
 import contextlib
 import gc
+import multiprocessing
+import os
+import signal
 import sys
-import time
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from apps.bench.accounts import HOT, IntArray, RunAccounts
-from apps.bench.load import Load, Share
-from apps.bench.plan import Plan
-from apps.bench.results import ProcessResult
-from apps.bench.scheduler import create_precise_runner
 from apps.common.child_process import exit_with_parent
-from apps.common.target import ClusterTarget
-from postingengine import AsyncClient, Fault
+from engine.exit_codes import EngineStopped, ExitCode
 
 READY: Final = "ready"
-STOP: Final = "stop"
-PROGRESS_INTERVAL_S: Final = 0.5
-
-
-class Job(NamedTuple):
-    """The work of one load process."""
-
-    target: ClusterTarget
-    addresses: tuple[str, ...]
-    plan: Plan
-    accounts: RunAccounts
-    share: Share
 
 
 class Failure(NamedTuple):
-    """The reason why a load process could not reach the cluster."""
+    """The error that has ended a load process."""
 
+    code: ExitCode
     message: str
 
 
-class Completion(NamedTuple):
-    """The measurements of a load process, and the balance changes that its transfers should have caused."""
+def report_ready(benchmark: Connection) -> None:
+    """Report that this process is connected and can begin its load."""
+    gc.freeze()  # A collection of all existing objects would pause the load for tens of milliseconds.
+    benchmark.send(READY)
 
-    result: ProcessResult
-    changes: IntArray
+
+def build_connection_error(cause: Exception) -> EngineStopped:
+    """Return the error of a load process that cannot reach the cluster."""
+    return EngineStopped(ExitCode.UNREACHABLE, f"a load process could not connect: {cause}; check --server")
 
 
 def main() -> None:
-    """Run one job. The arguments are the parent's process id and the file descriptor of the socket."""
-    parent_pid, descriptor = map(int, sys.argv[1:])
-    exit_with_parent(parent_pid)
-    runner = create_precise_runner()  # A rounded timer would count as latency.
-    with Connection(descriptor) as parent, runner, contextlib.suppress(EOFError, ConnectionError):
-        runner.run(_run_job(parent.recv(), parent))
+    """Run the launcher. The arguments are the benchmark's process id and the file descriptors of the sockets."""
+    benchmark_pid, *descriptors = map(int, sys.argv[1:])
+    exit_with_parent(benchmark_pid)
+    connections: list[Connection] = [Connection(descriptor) for descriptor in descriptors]
+    run, jobs = connections[0].recv()
+    gc.freeze()  # A collection in a forked process would copy the shared pages.
+    for index, job in enumerate(jobs):
+        arguments = (run, job, connections[index:], os.getpid())
+        multiprocessing.get_context("fork").Process(target=_run_job, args=arguments).start()
+        connections[index].close()
+    processes = multiprocessing.active_children()
+
+    def kill_processes(*_: object) -> None:
+        for process in processes:
+            process.kill()
+
+    signal.signal(signal.SIGTERM, kill_processes)
+    for process in processes:
+        process.join()
 
 
-async def _run_job(job: Job, parent: Connection) -> None:
-    loop, deadline_s = asyncio.get_running_loop(), job.target.deadline
-    async with AsyncClient(job.addresses, credentials=job.target.load_identity(), timeout_s=deadline_s) as client:
+def _run_job(
+    run: Callable[[Any, Connection], None], job: object, connections: Sequence[Connection], launcher_pid: int
+) -> None:
+    exit_with_parent(launcher_pid)
+    benchmark, *other_connections = connections
+    for connection in other_connections:
+        connection.close()  # An inherited socket would hide the exit of its own process.
+    with contextlib.suppress(ConnectionError):
         try:
-            await client.accounts([job.accounts.ids[HOT].tobytes()])
-        except Fault as fault:
-            parent.send(Failure(str(fault)))
-            return
-        load = Load(client.post_batch, job.plan, job.accounts, job.share, deadline_s)
-        gc.freeze()  # A collection of all imported modules would pause the load for tens of milliseconds.
-        parent.send(READY)
-        start_at = await asyncio.to_thread(parent.recv)
-        running = asyncio.create_task(load.run(start_at - time.time()))
-
-        def stop() -> None:
-            loop.remove_reader(parent.fileno())
-            load.stop()
-
-        loop.add_reader(parent.fileno(), stop)
-        while not running.done():
-            await asyncio.wait([running], timeout=PROGRESS_INTERVAL_S)
-            parent.send(load.posted)
-        parent.send(Completion(running.result(), load.changes))
+            benchmark.send(os.getpid())
+            run(job, benchmark)
+        except EngineStopped as error:
+            benchmark.send(Failure(error.code, str(error)))
+        except Exception as error:
+            benchmark.send(Failure(ExitCode.FAILED, f"a load process failed: {type(error).__name__}: {error}"))

@@ -1,124 +1,91 @@
-"""Starts, follows and stops the load processes of one generator. `apps.bench.load_process` describes the messages."""
+"""Starts and stops the load processes of every benchmark. `apps.bench.load_process` describes their start."""
 
 import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeVar
 
-from apps.bench.load_process import STOP, Completion, Failure, Job
+from apps.bench.load_process import Failure
 from engine.exit_codes import EngineStopped, ExitCode
 
+Job = TypeVar("Job")
+
 SILENCE_S_MAX: Final = 120.0
-"""Longest time, in addition to the deadline of a call, for which a load process may send nothing."""
-ENTRY_POINT: Final = "from {} import main; main()"
+"""Longest time, in addition to the time of its work, for which a load process may send nothing."""
+STOP_S_MAX: Final = 10.0
+ENTRY_POINT: Final = "from apps.bench.load_process import main; main()"
 
 
-class LoadProcess(NamedTuple):
+class LoadProcess:
     """A running load process."""
 
-    pid: int
-    connection: Connection
+    def __init__(self, connection: Connection) -> None:
+        """Wait until the process at the other end of `connection` has started."""
+        self.connection = connection
+        self.pid: int = self.receive()
 
+    def send(self, message: object) -> None:
+        """Send a message. If the process has exited, the next `receive` reports that."""
+        with contextlib.suppress(ConnectionError):
+            self.connection.send(message)
 
-class ProcessPool:
-    """The connections to the running load processes. Its methods raise `EngineStopped` if a process fails."""
-
-    def __init__(self, connections: Sequence[Connection], timeout_s: float) -> None:
-        self._connections, self._timeout_s = connections, timeout_s
-        self._posted = dict.fromkeys(connections, 0)
-        self._completions: dict[Connection, Completion] = {}
-
-    @property
-    def posted(self) -> int:
-        """The number of transfers that all processes have posted so far."""
-        return sum(self._posted.values())
-
-    def wait_until_ready(self) -> None:
-        """Wait until every process has connected to the cluster."""
-        for connection in self._connections:
-            receive_message(*self._wait([connection]))
-
-    def start(self, start_at: float) -> None:
-        """Make every process begin its warm-up at the given Unix time."""
-        self._send_to_all(start_at)
-
-    def stop(self) -> None:
-        """Make every process end its load early and report."""
-        self._send_to_all(STOP)
-
-    def poll(self) -> list[Completion] | None:
-        """Wait for the next messages. Return the results if every process has finished, and otherwise None."""
-        if running := [connection for connection in self._connections if connection not in self._completions]:
-            for connection in self._wait(running):
-                if isinstance(message := receive_message(connection), Completion):
-                    self._completions[connection] = message
-                else:
-                    self._posted[connection] = message
-            return None
-        return [self._completions[connection] for connection in self._connections]
-
-    def _send_to_all(self, message: object) -> None:
-        for connection in self._connections:
-            with contextlib.suppress(ConnectionError):  # The next read reports a process that has exited.
-                connection.send(message)
-
-    def _wait(self, connections: Sequence[Connection]) -> list[Connection]:
-        if not (readable := wait(connections, self._timeout_s)):
+    def receive(self, work_s: float = 0.0) -> Any:
+        """Return the next message, which may take `work_s`. Raises `EngineStopped` if the process fails or hangs."""
+        wait_for_messages([self], work_s)
+        try:
+            message = self.connection.recv()
+        except (EOFError, ConnectionError) as error:
             raise EngineStopped(
                 ExitCode.FAILED,
-                f"a load process has not responded for {self._timeout_s:g} s"
-                ": lower the load, or use a machine with more processors",
-            )
-        return [connection for connection in connections if connection in readable]
+                "a load process ended unexpectedly, so there are no results"
+                ": check the machine's free memory, and run the benchmark again",
+            ) from error
+        if isinstance(message, Failure):
+            raise EngineStopped(*message)
+        return message
 
 
-def receive_message(connection: Connection) -> Any:
-    """Return a load process's next message. Raises `EngineStopped` if the process failed or exited."""
-    try:
-        message = connection.recv()
-    except (EOFError, ConnectionError) as error:
+def wait_for_messages(processes: Sequence[LoadProcess], work_s: float) -> list[LoadProcess]:
+    """Wait for any message, and return the processes that have sent one. Raises `EngineStopped` on a timeout."""
+    if not (readable := wait([process.connection for process in processes], timeout_s := SILENCE_S_MAX + work_s)):
         raise EngineStopped(
             ExitCode.FAILED,
-            "a load process ended unexpectedly, so there are no results"
-            ": check the machine's free memory, and run the benchmark again",
-        ) from error
-    if isinstance(message, Failure):
-        raise EngineStopped(
-            ExitCode.UNREACHABLE, f"a load process could not connect: {message.message}; check --server"
+            f"a load process has not responded for {timeout_s:g} s"
+            ": lower the load, or use a machine with more processors",
         )
-    return message
+    return [process for process in processes if process.connection in readable]
 
 
 @contextlib.contextmanager
-def spawn_load_process(module: str) -> Iterator[LoadProcess]:
-    """Run a module's `main` in a new process. On exit, kill the process if it still runs."""
-    connection, child_end = Pipe()
-    with child_end:
-        process = subprocess.Popen(
-            [sys.executable, "-c", ENTRY_POINT.format(module), str(os.getpid()), str(child_end.fileno())],
-            stdin=subprocess.DEVNULL,
-            pass_fds=[child_end.fileno()],
-            process_group=0,  # Ctrl-C reaches only the parent, which then stops the load.
-        )
-    try:
-        with connection:
-            yield LoadProcess(process.pid, connection)
-    finally:
-        process.kill()
-        process.wait()
+def start_load_processes(run: Callable[[Job, Connection], None], jobs: Sequence[Job]) -> Iterator[list[LoadProcess]]:
+    """Call `run` in one new process per job. On exit, kill the processes that still run.
 
-
-@contextlib.contextmanager
-def start_load_processes(jobs: Sequence[Job]) -> Iterator[ProcessPool]:
-    """Start one process per job and yield after all have connected. On exit, kill the processes that still run."""
+    `run` must not be defined in the main module, because the processes import it by name.
+    """
     with contextlib.ExitStack() as stack:
-        connections = [stack.enter_context(spawn_load_process(Job.__module__)).connection for _ in jobs]
-        for connection, job in zip(connections, jobs, strict=True):
-            with contextlib.suppress(ConnectionError):  # The next read reports a process that has exited.
-                connection.send(job)
-        pool = ProcessPool(connections, SILENCE_S_MAX + jobs[0].target.deadline)
-        pool.wait_until_ready()
-        yield pool
+        connections, child_ends = zip(*(map(stack.enter_context, Pipe()) for _ in jobs), strict=True)
+        descriptors = [child_end.fileno() for child_end in child_ends]
+        launcher = subprocess.Popen(
+            [sys.executable, "-c", ENTRY_POINT, str(os.getpid()), *map(str, descriptors)],
+            stdin=subprocess.DEVNULL,
+            pass_fds=descriptors,
+            process_group=0,  # Ctrl-C reaches only the benchmark, which then stops the load.
+        )
+        stack.callback(_stop_launcher, launcher)
+        for child_end in child_ends:
+            child_end.close()
+        with contextlib.suppress(ConnectionError):  # The next read reports a launcher that has exited.
+            connections[0].send((run, jobs))
+        yield [LoadProcess(connection) for connection in connections]
+
+
+def _stop_launcher(launcher: "subprocess.Popen[bytes]") -> None:
+    launcher.terminate()
+    try:
+        launcher.wait(STOP_S_MAX)
+    except subprocess.TimeoutExpired:
+        launcher.kill()
+        launcher.wait()

@@ -7,7 +7,8 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from apps.bench.accounts import FIRST_CUSTOMER, HOT, IntArray, RunAccounts
+from apps.bench.accounts import FIRST_CUSTOMER, HOT, RunAccounts
+from apps.bench.balances import IntArray
 from apps.bench.batches import batch_between, draw_account_pairs
 from apps.bench.plan import Stream
 from engine.core.formats.records import AMOUNT, ID

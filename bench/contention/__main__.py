@@ -19,9 +19,10 @@ from typing import Final
 
 import numpy as np
 
+from apps.bench.balances import ExpectedBalances
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
-from bench.bulk import open_stub
+from bench.accounts import connect
 from bench.cluster import print_progress, run_benchmark, running_cluster
 from bench.contention.accounts import (
     DRAINED_ACCOUNT,
@@ -31,7 +32,7 @@ from bench.contention.accounts import (
     generate_accounts,
     split_accounts,
 )
-from bench.contention.checks import ClusterAuditor, ConservationResult, ExpectedBalances, check_conservation
+from bench.contention.checks import ClusterAuditor, ConservationResult, check_conservation
 from bench.contention.drain import DrainResult, drain
 from bench.contention.figures import HOT_MIXES, drain_metrics, payroll_metrics, ratio_metrics
 from bench.contention.journals import JournalRowCounter
@@ -39,7 +40,6 @@ from bench.contention.mixes import MixGenerator, MixShares
 from bench.contention.page import render_page
 from bench.contention.payroll import run_payroll
 from bench.contention.ratios import UNIFORM, MixRates, RatioBenchmark, RatioOptions
-from bench.contention.sending import RetryingSender
 from bench.options import (
     at_least,
     create_parser,
@@ -109,57 +109,48 @@ def _run_split_drain(options: argparse.Namespace) -> dict[str, object]:
 
 async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tuple[DrainResult, ConservationResult]:
     accounts = generate_accounts(cluster, ordinary=DRAIN_ACCOUNTS, employees=0, seed=options.seed)
-    channel, stub = open_stub(cluster.router)
-    async with channel:
-        await create_workload_accounts(stub, accounts)
+    client = connect(cluster)
+    await create_workload_accounts(client, accounts)
     await split_accounts(cluster.router, [accounts.ids[DRAINED_ACCOUNT].tobytes()], options.buckets)
-    rng, sender, expected_balances = (
-        np.random.default_rng(options.seed),
-        RetryingSender(cluster.router),
-        ExpectedBalances(accounts.ids),
-    )
+    rng, expected_balances = np.random.default_rng(options.seed), ExpectedBalances(accounts.ids)
     auditor = ClusterAuditor(cluster.router, options.buckets)
     mix = MixGenerator(accounts, MixShares(0.0, -1.0, 0.0, options.zipf_exponent), rng)
-    drain_result = await drain(sender, accounts, mix, expected_balances, money=options.drain_money)
-    check_result = await check_conservation(cluster.router, auditor, expected_balances)
-    await sender.close()
+    drain_result = await drain(client, accounts, mix, expected_balances, money=options.drain_money)
+    check_result = await check_conservation(cluster, auditor, expected_balances)
+    await client.close()
     await auditor.close()
     return drain_result, check_result
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> tuple[dict[str, object], MixRates | None]:
     accounts = generate_accounts(cluster, ordinary=options.accounts, employees=0, seed=options.seed)
-    channel, stub = open_stub(cluster.router)
-    async with channel:
-        await create_workload_accounts(stub, accounts)
+    client = connect(cluster)
+    await create_workload_accounts(client, accounts)
     shares = MixShares(options.cross_share, options.hot_cross_share, options.holds_share, options.zipf_exponent)
-    mix, expected_balances, sender = (
-        MixGenerator(accounts, shares, np.random.default_rng(options.seed)),
-        ExpectedBalances(accounts.ids),
-        RetryingSender(cluster.router),
-    )
+    mix = MixGenerator(accounts, shares, np.random.default_rng(options.seed))
+    expected_balances = ExpectedBalances(accounts.ids)
     gc.freeze()
     auditor, journals = ClusterAuditor(cluster.router, options.groups), JournalRowCounter(cluster.metrics)
     workloads, ratios, check_results = options.workloads, None, list[ConservationResult]()
     figures: dict[str, object] = {name: getattr(options, name) for name in ("groups", "replicas", "seed")}
     if set(workloads) & set(MIXES):
-        ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, _ratio_options(options)).run()
+        ratios = await RatioBenchmark(client, auditor, journals, mix, expected_balances, _ratio_options(options)).run()
         figures |= ratio_metrics(ratios)
-        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
+        check_results.append(await check_conservation(cluster, auditor, expected_balances))
     hot_mixes = tuple(name for name in HOT_MIXES if name in workloads)
     if hot_mixes and options.groups > 1:
         await split_accounts(
             cluster.router, [accounts.ids[account_index].tobytes() for account_index in (FEES, PAYER)], options.groups
         )
         hot_options = _ratio_options(options)._replace(mixes=hot_mixes)
-        split_ratios = await RatioBenchmark(sender, auditor, journals, mix, expected_balances, hot_options).run()
+        split_ratios = await RatioBenchmark(client, auditor, journals, mix, expected_balances, hot_options).run()
         figures |= ratio_metrics(split_ratios, without=False)
-        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
+        check_results.append(await check_conservation(cluster, auditor, expected_balances))
     if "drain" in workloads:
         print_progress("the drain")
-        figures |= drain_metrics(await drain(sender, accounts, mix, expected_balances, money=options.drain_money))
-        check_results.append(await check_conservation(cluster.router, auditor, expected_balances))
-    await sender.close()
+        figures |= drain_metrics(await drain(client, accounts, mix, expected_balances, money=options.drain_money))
+        check_results.append(await check_conservation(cluster, auditor, expected_balances))
+    await client.close()
     await auditor.close()
     figures["differences"] = sum(result.differences for result in check_results)
     figures["books_balanced"] = all(result.balanced for result in check_results)

@@ -1,20 +1,17 @@
 """The accounts of the contention workloads, and the group that owns each one."""
 
-import asyncio
-import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-import grpc
 import numpy as np
 import numpy.typing as npt
 
 from apps.bench.local_cluster import BenchCluster
-from bench.bulk import ACCOUNTS_PER_CALL, create_accounts, open_stub
-from bench.contention.sending import PAUSE_S, RETRYABLE_CODES
+from bench.accounts import CODE, create_accounts
 from bench.uniform_load import account_groups
-from postingengine.v1 import admin_service_pb2_grpc, posting_service_pb2_grpc
-from postingengine.v1.account_pb2 import AccountFlag
+from engine.rpc.sockets import open_channel
+from postingengine import Account, AccountFlag, AsyncClient
+from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 
 LEDGER: Final = 1
@@ -29,7 +26,7 @@ account and funding bank.
 """
 LIMITED_ACCOUNTS: Final = (PAYER, EMPLOYER, DRAINED_ACCOUNT)
 MERCHANTS: Final = 100
-CREATED_S_MAX: Final = 90.0
+SPLIT_S_MAX: Final = 90.0
 
 
 class WorkloadAccounts(NamedTuple):
@@ -47,12 +44,6 @@ class WorkloadAccounts(NamedTuple):
     employees: range
     """Indexes of the employee accounts, which cannot be overdrawn."""
 
-    def find_indexes(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        """Return the index of each account in `ids`, which has shape (m, 2)."""
-        order = np.argsort(self.ids[:, 0])  # The first halves of the ids are random, so they are unique.
-        indexes: npt.NDArray[np.int64] = order[np.searchsorted(self.ids[order, 0], ids[:, 0])]
-        return indexes
-
 
 def generate_accounts(cluster: BenchCluster, *, ordinary: int, employees: int, seed: int) -> WorkloadAccounts:
     """Generate the account ids from the seed, without creating the accounts."""
@@ -69,39 +60,18 @@ def generate_accounts(cluster: BenchCluster, *, ordinary: int, employees: int, s
     )
 
 
-async def create_workload_accounts(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", cast: WorkloadAccounts
-) -> None:
+async def create_workload_accounts(client: AsyncClient, cast: WorkloadAccounts) -> None:
     """Create all accounts. Raise RuntimeError if any account is not created."""
-    is_limited = np.zeros(len(cast.ids), bool)
-    is_limited[list(LIMITED_ACCOUNTS)] = True
-    is_limited[cast.employees.start : cast.employees.stop] = True
-    await _create_with_retries(stub, cast.ids[~is_limited])
-    await _create_with_retries(stub, cast.ids[is_limited], AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS)
+    flags = dict.fromkeys((*LIMITED_ACCOUNTS, *cast.employees), AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
+    accounts = (
+        Account(row.tobytes(), LEDGER, CODE, flags.get(index, AccountFlag.NONE)) for index, row in enumerate(cast.ids)
+    )
+    await create_accounts(client, accounts)
 
 
 async def split_accounts(address: str, accounts: Sequence[bytes], groups: int) -> None:
     """Split each account into one bucket per group, through a router. Raises `grpc.aio.AioRpcError`."""
-    channel, _ = open_stub(address)
-    async with channel:
+    async with open_channel(address) as channel:
         admin_service = admin_service_pb2_grpc.AdminServiceStub(channel)
         for account in accounts:
-            await admin_service.SplitAccount(
-                SplitAccountRequest(account=account, buckets=groups), timeout=CREATED_S_MAX
-            )
-
-
-async def _create_with_retries(
-    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", ids: npt.NDArray[np.uint64], *flags: AccountFlag
-) -> None:
-    """Create accounts in chunks, retrying a chunk after a transient error."""
-    until_s = time.monotonic() + CREATED_S_MAX
-    id_chunks = [ids[start : start + ACCOUNTS_PER_CALL] for start in range(0, len(ids), ACCOUNTS_PER_CALL)]
-    while id_chunks:
-        try:
-            await create_accounts(stub, id_chunks[-1], ledger=LEDGER, flags=flags)
-            id_chunks.pop()
-        except grpc.aio.AioRpcError as error:
-            if error.code() not in RETRYABLE_CODES or time.monotonic() > until_s:
-                raise
-            await asyncio.sleep(PAUSE_S)
+            await admin_service.SplitAccount(SplitAccountRequest(account=account, buckets=groups), timeout=SPLIT_S_MAX)

@@ -2,16 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-import numpy as np
-import numpy.typing as npt
-
-from bench.bulk import CALL_S_MAX, open_stub, read_balances
-from bench.contention.sending import Outcomes
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, Kind, Words, extract_kinds
-from engine.core.outcomes import Outcome
+from apps.bench.balances import ExpectedBalances
+from apps.bench.local_cluster import BenchCluster
+from bench.accounts import CALL_S_MAX, count_wrong_balances
+from engine.rpc.sockets import open_channel
 from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 
@@ -26,7 +22,7 @@ class ClusterAuditor:
 
     def __init__(self, address: str, groups: int) -> None:
         """Connect to the router. `groups` is the number of groups; a single group never has money in transit."""
-        self._channel, _ = open_stub(address)
+        self._channel = open_channel(address)
         self._admin = admin_service_pb2_grpc.AdminServiceStub(self._channel)
         self._groups = groups
 
@@ -60,38 +56,6 @@ class ClusterAuditor:
         return bool(page.chains)
 
 
-MONEY_MOVING_KINDS: Final = (int(Kind.POST), int(Kind.COMMIT))
-
-
-class ExpectedBalances:
-    """Expected balances, accumulated from the transfers that were reported as posted."""
-
-    def __init__(self, ids: npt.NDArray[np.uint64]) -> None:
-        """Start with a zero balance for each account in `ids`, shape (n, 2)."""
-        self.ids = ids
-        self._order = np.argsort(ids[:, 0])  # The first halves of the ids are random, so they are unique.
-        self._ascending = ids[self._order, 0]
-        self.change = np.zeros(len(ids), np.int64)
-        """Credits minus debits per account in minor units, shape (n,)."""
-        self.refused = 0
-
-    def add(self, batches: Iterable[Words], outcomes: Iterable[Outcomes]) -> None:
-        """Update the expected balances from batches of packed transfers, given the outcome of each transfer."""
-        for batch, row_outcomes in zip(batches, outcomes, strict=True):
-            took_effect = row_outcomes == Outcome.POSTED
-            moves_money = np.isin(extract_kinds(batch[:, LAST_WORD]), MONEY_MOVING_KINDS)
-            posted_rows = batch[took_effect & moves_money]
-            np.subtract.at(
-                self.change, self._find_indexes(posted_rows[:, DEBIT]), posted_rows[:, AMOUNT].astype(np.int64)
-            )
-            np.add.at(self.change, self._find_indexes(posted_rows[:, CREDIT]), posted_rows[:, AMOUNT].astype(np.int64))
-            self.refused += int((~took_effect).sum())
-
-    def _find_indexes(self, first_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
-        indexes: npt.NDArray[np.int64] = self._order[np.searchsorted(self._ascending, first_words)]
-        return indexes
-
-
 class ConservationResult(NamedTuple):
     """Result of checking that no money was created or lost, which decides whether a benchmark run is valid."""
 
@@ -106,10 +70,9 @@ class ConservationResult(NamedTuple):
         return self.balanced and not self.differences
 
 
-async def check_conservation(address: str, books: ClusterAuditor, moved: ExpectedBalances) -> ConservationResult:
+async def check_conservation(
+    cluster: BenchCluster, books: ClusterAuditor, moved: ExpectedBalances
+) -> ConservationResult:
     """Audit every group while it is idle, and compare every balance using linearizable reads."""
     is_balanced = await books.is_balanced()
-    channel, stub = open_stub(address)
-    async with channel:
-        actual_balances = await read_balances(stub, moved.ids)
-    return ConservationResult(int((actual_balances != moved.change).sum()), is_balanced)
+    return ConservationResult(await count_wrong_balances(cluster, moved), is_balanced)

@@ -5,17 +5,18 @@ a transfer that was sent after that refusal gets posted. This check needs no kno
 account.
 """
 
-import asyncio
 import time
 from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.balances import ExpectedBalances
+from apps.bench.sending import post_packed, send_steps
 from bench.contention.accounts import BANK, DRAINED_ACCOUNT, WorkloadAccounts
-from bench.contention.checks import ExpectedBalances
 from bench.contention.mixes import MixGenerator
-from bench.contention.sending import RetryingSender
+from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
+from postingengine import AsyncClient
 
 CALLERS: Final = 64
 REFUSALS_PER_CALLER: Final = 3
@@ -36,14 +37,14 @@ class DrainResult(NamedTuple):
 
 
 async def drain(
-    sender: RetryingSender, cast: WorkloadAccounts, mix: MixGenerator, moved: ExpectedBalances, *, money: int
+    client: AsyncClient, cast: WorkloadAccounts, mix: MixGenerator, moved: ExpectedBalances, *, money: int
 ) -> DrainResult:
     """Fund one account with `money` minor units, and let many concurrent callers spend it down to zero.
 
     Raise RuntimeError on any outcome but POSTED or INSUFFICIENT_FUNDS.
     """
     funding_row = mix.build_posts(np.array([[BANK, DRAINED_ACCOUNT]]), np.array([money]))
-    moved.add([funding_row], [await sender.post(funding_row.tobytes())])
+    await post_transfer(client, funding_row, moved)
     refused_s: list[float] = []
     posted_s: list[float] = []
     shops = np.resize(np.array(cast.ordinary), CALLERS)
@@ -53,22 +54,19 @@ async def drain(
         while refusals < REFUSALS_PER_CALLER:
             row = mix.build_posts(np.array([[DRAINED_ACCOUNT, shop]]), np.array([1]))
             sent_s = time.perf_counter()
-            outcomes = await sender.post(row.tobytes())
-            moved.add([row], [outcomes])
-            if outcomes[0] == Outcome.POSTED:
+            outcome = await post_transfer(client, row, moved)
+            if outcome == Outcome.POSTED:
                 posted_s.append(sent_s)
-            elif outcomes[0] == Outcome.INSUFFICIENT_FUNDS:
+            elif outcome == Outcome.INSUFFICIENT_FUNDS:
                 refusals += 1
                 refused_s.append(time.perf_counter())
             else:
-                raise RuntimeError(f"a transfer of the drain ended as outcome {outcomes[0]}")
+                raise RuntimeError(f"a transfer of the drain ended as outcome {outcome}")
 
-    started_s = time.perf_counter()
-    await asyncio.gather(*(caller(int(shop)) for shop in shops))
+    seconds = (await send_steps([caller] * CALLERS, zip(shops.tolist()))).seconds
     last_sent_s = max(posted_s, default=0.0)
     false_refusals = sum(answered_s < last_sent_s for answered_s in refused_s)
     posted_count = len(posted_s)
-    seconds = time.perf_counter() - started_s
     return DrainResult(
         posted_count,
         len(refused_s),
@@ -77,3 +75,10 @@ async def drain(
         max(0, money - posted_count),
         seconds,
     )
+
+
+async def post_transfer(client: AsyncClient, row: Words, moved: ExpectedBalances) -> int:
+    """Post a packed transfer of shape (1, 16), add it to `moved` if it took effect, and return its outcome."""
+    if (outcome := int((await post_packed(client, row.tobytes()))[0])) == Outcome.POSTED:
+        moved.add_transfers(row)
+    return outcome

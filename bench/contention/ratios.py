@@ -12,13 +12,15 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.balances import ExpectedBalances
+from apps.bench.sending import BatchRun, post_batches
 from bench.contention.accounts import BANK, PAYER
-from bench.contention.checks import ClusterAuditor, ExpectedBalances
+from bench.contention.checks import ClusterAuditor
 from bench.contention.journals import JournalRowCounter, JournalRows
 from bench.contention.mixes import MixGenerator
-from bench.contention.sending import RetryingSender, SliceResult, post_all
 from engine.core.formats.records import AMOUNT, Words
 from engine.core.outcomes import Outcome
+from postingengine import AsyncClient
 
 UNIFORM: Final = "uniform"
 LIMITED_MIX: Final = "hot-debit-limited"
@@ -60,11 +62,11 @@ class MixRates(NamedTuple):
     """For each traffic mix, the fraction of journaled transfers that crossed groups, including transfers between the
     buckets of a split account.
     """
-    last_stretch: SliceResult | None
+    last_stretch: BatchRun | None
     """Result of the final series of batches that debit the hot payer account, during which the account runs out of
     money about halfway through.
     """
-    last_uniform: SliceResult | None
+    last_uniform: BatchRun | None
     """Result of the series of uniform-traffic batches that is the baseline for `last_stretch`, the series in which the
     hot payer account runs out of money.
     """
@@ -96,14 +98,14 @@ class RatioBenchmark:
 
     def __init__(
         self,
-        sender: RetryingSender,
+        client: AsyncClient,
         books: ClusterAuditor,
         journals: JournalRowCounter,
         mix: MixGenerator,
         moved: ExpectedBalances,
         options: RatioOptions,
     ) -> None:
-        self._sender, self._books, self._journals, self._mix = sender, books, journals, mix
+        self._client, self._books, self._journals, self._mix = client, books, journals, mix
         self._moved, self._options = moved, options
 
     async def run(self) -> MixRates:
@@ -134,7 +136,7 @@ class RatioBenchmark:
         await self._fund(last_batches[::LAST_STRETCH_PART])
         stretch = await self._post(last_batches, may_refuse=True)
         refused_count = sum(int((outcomes != Outcome.POSTED).sum()) for outcomes in stretch.outcomes)
-        return MixRates(per_s, crossing_shares, stretch, baseline, refused_count, int(self._moved.change[PAYER]))
+        return MixRates(per_s, crossing_shares, stretch, baseline, refused_count, int(self._moved.posted[PAYER]))
 
     async def _calibrate_slice(self, name: str) -> int:
         """Warm up a traffic mix, and return how many of its batches can be posted in about `slice_s` seconds."""
@@ -159,19 +161,22 @@ class RatioBenchmark:
 
     async def _empty_limited_account(self) -> None:
         """Move the hot payer account's remaining balance back to the bank account that funded it."""
-        remaining_balance = int(self._moved.change[PAYER])
+        remaining_balance = int(self._moved.posted[PAYER])
         if remaining_balance:
             await self._post([self._mix.build_posts(np.array([[PAYER, BANK]]), np.array([remaining_balance]))])
 
-    async def _post(self, batches: Sequence[Words], *, may_refuse: bool = False) -> SliceResult:
+    async def _post(self, batches: Sequence[Words], *, may_refuse: bool = False) -> BatchRun:
         """Post a series of batches and time it until all its cross-group transactions finish, so that the next traffic
         mix does not bear their cost.
         """
         started_s = time.perf_counter()
-        slice_result = await post_all(self._sender, batches, in_flight=self._options.in_flight, rate=self._options.rate)
+        slice_result = await post_batches(
+            self._client, batches, in_flight=self._options.in_flight, rate=self._options.rate
+        )
         await self._books.wait_until_settled()
         slice_result = slice_result._replace(seconds=time.perf_counter() - started_s)
-        self._moved.add(batches, slice_result.outcomes)
+        for batch, batch_outcomes in zip(batches, slice_result.outcomes, strict=True):
+            self._moved.add_transfers(batch[batch_outcomes == Outcome.POSTED])
         outcomes = np.concatenate(slice_result.outcomes)
         refusals = (Outcome.INSUFFICIENT_FUNDS, Outcome.FOLLOWED_MISSING)  # A refused reservation cannot be committed.
         allowed_outcomes = (Outcome.POSTED, *refusals) if may_refuse else (Outcome.POSTED,)

@@ -29,7 +29,7 @@ from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
 from apps.bench.usage import bytes_on_disk
 from apps.common.cluster_file import replica_folder
-from bench.bulk import LEDGER
+from bench.accounts import LEDGER
 from bench.cluster import (
     HISTORY_S_MAX,
     measure_command,

@@ -13,7 +13,7 @@ from apps.bench.flows.catalog import FEE_PERCENT, READ_FLOWS, RESERVATION_TIMEOU
 from apps.bench.flows.ledger import DESCRIPTION, METADATA_KEY
 from apps.bench.flows.mix import parse_mix
 from apps.bench.flows.wallet import PRICE_COUNT, PRICE_MIN, SHOP_WEIGHTS, SHOPS, Wallet
-from bench.bulk import LEDGER
+from bench.accounts import LEDGER
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words
 from engine.core.formats.texts import ID_BYTES, TextKind, encode_reference_text, encode_texts
@@ -133,7 +133,7 @@ def _attach_texts(records: Records, indexes: npt.NDArray[np.intp]) -> dict[int, 
 
 
 def _list_account_ids(wallet: Wallet) -> Records:
-    return np.frombuffer(b"".join(account.bytes for account in wallet.accounts), "V16")
+    return wallet.pack_account_ids().view("V16").ravel()
 
 
 def _to_words(records: Records) -> Words:

@@ -1,7 +1,6 @@
 """A grpcio server that answers PostTransfers without doing any work, as the yardstick for plain gRPC calls."""
 
 import asyncio
-import multiprocessing
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
@@ -10,11 +9,11 @@ from typing import Final
 import grpc
 import uvloop
 
+from apps.bench.process_pool import start_load_processes
 from apps.bench.usage import ProcessTreeUsage, read_tree_usage
 from apps.common.cluster_file import LOOPBACK
-from bench.cluster import exit_quietly_on_interrupt
 from bench.peers.engine import StandardGrpcPeer
-from bench.peers.peer import DEADLINE_S, Certificates, Peer
+from bench.peers.peer import Certificates, Peer
 from postingengine.v1.outcome_pb2 import OUTCOME_POSTED
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TransferResult
@@ -38,22 +37,12 @@ class EmptyServer:
 
 @contextmanager
 def running_empty_server(own: Certificates | None, callers: Certificates | None) -> Iterator[EmptyServer]:
-    """Run the server in its own process. With certificates, it uses mutual TLS. Raises RuntimeError."""
-    context = multiprocessing.get_context("spawn")
-    pipe, child_pipe = context.Pipe()
-    process = context.Process(target=_run, args=(child_pipe, own), daemon=True)
-    process.start()
-    try:
-        if not pipe.poll(DEADLINE_S) or process.pid is None:
-            raise RuntimeError("the empty gRPC server did not start: see its output for the cause")
-        yield EmptyServer(process.pid, StandardGrpcPeer(f"{LOOPBACK}:{pipe.recv()}", callers))
-    finally:
-        process.terminate()
-        process.join(DEADLINE_S)
+    """Run the server in its own process. With certificates, it uses mutual TLS. Raises `EngineStopped`."""
+    with start_load_processes(_run, [own]) as (process,):
+        yield EmptyServer(process.pid, StandardGrpcPeer(f"{LOOPBACK}:{process.receive()}", callers))
 
 
-def _run(pipe: Connection, certificates: Certificates | None) -> None:
-    exit_quietly_on_interrupt()
+def _run(certificates: Certificates | None, pipe: Connection) -> None:
     uvloop.run(_serve(pipe, certificates))
 
 

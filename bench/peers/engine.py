@@ -11,15 +11,16 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.balances import Ids, read_balances
+from apps.bench.batches import extract_outcomes
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.usage import ProcessTreeUsage, read_tree_usage
 from apps.common.connection import Server
-from bench.bulk import create_accounts, open_stub, read_balances
+from bench.accounts import CODE, create_accounts
 from bench.cluster import running_cluster
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, Ids, NotPosted, Peer, Poster
-from engine.core.batch_io import RESULT_DTYPE
+from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Certificates, NotPosted, Peer, Poster
 from engine.core.formats.records import Words
-from postingengine import AsyncClient, Client
+from postingengine import Account, AsyncClient, Client
 from postingengine.certificates import credentials_of
 from postingengine.results import TOOK_EFFECT_MAX, Result
 from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, transfer_pb2, types_pb2
@@ -67,7 +68,7 @@ class EnginePeer:
                         await client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id)
                     )
                 results = await client.post_batch(call)
-                outcomes = np.frombuffer(results.packed, RESULT_DTYPE)["outcome"]
+                outcomes = extract_outcomes(results)
                 if outcomes.min() == 0 or outcomes.max() > TOOK_EFFECT_MAX:
                     raise NotPosted(f"outcomes {np.unique(outcomes).tolist()}, {len(results.faults)} faults")
                 return None
@@ -87,15 +88,13 @@ class EnginePeer:
 
     async def create_accounts(self, ids: Ids) -> None:
         """Create the accounts. Raise RuntimeError if any account is not created."""
-        channel, stub = open_stub(self._address, self._credentials())
-        async with channel:
-            await create_accounts(stub, ids, ledger=LEDGER)
+        async with AsyncClient(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
+            await create_accounts(client, (Account(row.tobytes(), LEDGER, CODE) for row in ids))
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
         """Read the net balances with linearizable reads."""
-        channel, stub = open_stub(self._address, self._credentials())
-        async with channel:
-            return await read_balances(stub, ids)
+        with Client(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
+            return (await asyncio.to_thread(read_balances, client, ids))[:, 0]
 
 
 class StandardGrpcPeer(EnginePeer):

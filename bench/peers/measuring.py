@@ -4,20 +4,22 @@ up.
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import numpy as np
 
-from apps.bench.batches import account_ids, expected_balances
+from apps.bench.balances import ExpectedBalances, Ids
+from apps.bench.batches import account_ids
 from apps.bench.histograms import Histogram
+from apps.bench.process_pool import LoadProcess
+from apps.bench.sending import LoadResult, Pace
 from apps.bench.usage import ProcessTreeUsage
-from bench.peers.calling import run_blocking_callers
+from bench.peers.callers import run_async_callers, run_blocking_callers, start_blocking_callers
 from bench.peers.mixes import PeerWorkload
-from bench.peers.pace import LoadResult, Pace
-from bench.peers.peer import Ids, Peer, Servers, System
-from bench.peers.sending import run_async_callers
+from bench.peers.peer import Peer, Servers, System
 
 CALLERS: Final = "callers"
 """The name under which the callers' CPU time is reported."""
@@ -83,16 +85,17 @@ class MeasurementResult(NamedTuple):
 def measure(system: System, mix: PeerWorkload, wanted: MeasurementOptions, folder: Path) -> MeasurementResult:
     """Start a ledger system's servers in an empty folder and measure one workload on them.
 
-    Raise RuntimeError if anything fails.
+    Raise RuntimeError or `EngineStopped` if anything fails.
     """
-    with system.running(folder) as servers:
+    with system.running(folder) as servers, start_blocking_callers(servers.peer, mix) as processes:
         books = Books(account_ids(wanted.accounts, wanted.seed), wanted.seed)
         asyncio.run(servers.peer.create_accounts(books.ids))
-        run = books.run_at_full_speed(servers, mix, wanted.seconds, books.warm_up(servers, mix))
-        ramp = _ramp(books, servers.peer, mix, wanted, run.per_s)
+        load = PeerLoad(servers, books, mix, processes)
+        run = load.run_at_full_speed(wanted.seconds, load.warm_up())
+        ramp = _ramp(load, wanted, run.per_s)
         return MeasurementResult(
             run.per_s,
-            run.load.latencies,
+            run.load.build_histogram(),
             run.cpu_us,
             run.memory_mb,
             run.written_bytes,
@@ -114,24 +117,36 @@ class FullSpeedRun(NamedTuple):
 
 
 class Books:
-    """Sends load to the accounts of one ledger system, and tracks their expected balances."""
+    """The accounts of one ledger system, their expected balances and the source of their random transfers."""
 
     def __init__(self, ids: Ids, seed: int) -> None:
-        self.ids, self._rng = ids, np.random.default_rng(seed)
-        self._expected = np.zeros(len(ids), np.int64)
+        self.ids, self.expected, self.rng = ids, ExpectedBalances(ids), np.random.default_rng(seed)
 
-    def warm_up(self, servers: Servers, mix: PeerWorkload) -> LoadResult:
+    def count_wrong_balances(self, peer: Peer) -> int:
+        """Return the number of accounts that fail the balance check."""
+        return int(self.expected.find_wrong(lambda ids: asyncio.run(peer.balances(ids)).reshape(-1, 1)).sum())
+
+
+class PeerLoad(NamedTuple):
+    """A workload together with the system that receives it."""
+
+    servers: Servers
+    books: Books
+    mix: PeerWorkload
+    processes: Sequence[LoadProcess] = ()
+    """The workload's blocking callers."""
+
+    def warm_up(self) -> LoadResult:
         """Run the workload briefly."""
-        return self.send(servers.peer, mix, Pace(WARM_UP_S), mix.warm_up_steps)
+        return self.send(Pace(WARM_UP_S), self.mix.warm_up_steps)
 
-    def run_at_full_speed(
-        self, servers: Servers, mix: PeerWorkload, seconds: float, before: LoadResult
-    ) -> FullSpeedRun:
+    def run_at_full_speed(self, seconds: float, before: LoadResult) -> FullSpeedRun:
         """Run the workload for `seconds`. The speed of the run `before` determines how many transfers are prepared."""
+        servers, mix = self.servers, self.mix
         steps_per_s = _count_transfers(mix, before) / before.seconds / mix.rows_per_step
         steps = int(steps_per_s * seconds * HEADROOM_FACTOR) + mix.warm_up_steps
         usage_before, disk_before = servers.usage(), servers.data_bytes()
-        load = self.send(servers.peer, mix, Pace(seconds), steps)
+        load = self.send(Pace(seconds), steps)
         usage_after, disk_after = servers.usage(), servers.data_bytes()
         if not (transfers := _count_transfers(mix, load)):
             raise RuntimeError(f"nothing was answered within {seconds:g} s: choose more --seconds")
@@ -148,42 +163,39 @@ class Books:
             None if disk_before is None or disk_after is None else (disk_after - disk_before) / transfers,
         )
 
-    def send(self, peer: Peer, mix: PeerWorkload, pace: Pace, steps: int) -> LoadResult:
+    def send(self, pace: Pace, steps: int) -> LoadResult:
         """Send transfers at the given pace, and add them to the expected balances."""
-        rows = mix.transfers(self.ids, steps, time.time_ns(), self._rng)
-        if mix.blocking:
-            load_result = run_blocking_callers(peer, mix, rows, pace)
-        else:
-            load_result = asyncio.run(run_async_callers(peer, mix, rows, pace))
-        shares = [rows[caller_index :: len(load_result.steps)] for caller_index in range(len(load_result.steps))]
-        posted_rows = [share[: steps * mix.rows] for share, steps in zip(shares, load_result.steps, strict=True)]
-        self._expected += expected_balances(posted_rows, self.ids)
-        return load_result
+        mix, expected = self.mix, self.books.expected
+        rows = mix.transfers(expected.ids, steps, time.time_ns(), self.books.rng)
+        if not mix.blocking:
+            result = asyncio.run(run_async_callers(self.servers.peer, mix, rows, pace))
+            expected.add_transfers(rows[: _count_transfers(mix, result) // mix.rows_per_step * mix.rows])
+            return result
+        shares = [rows[caller :: mix.callers] for caller in range(mix.callers)]
+        results = run_blocking_callers(self.processes, shares, mix.warm_up_posts, pace)
+        for share, result in zip(shares, results, strict=True):
+            expected.add_transfers(share[: mix.warm_up_posts + result.calls])
+        timings, durations_s, cpu_times_s = zip(*results, strict=True)
+        return LoadResult(list(chain.from_iterable(timings)), max(durations_s), sum(cpu_times_s))
 
-    def count_wrong_balances(self, peer: Peer) -> int:
-        """Return the number of accounts whose balance differs from the sum of the transfers."""
-        return int((asyncio.run(peer.balances(self.ids)) != self._expected).sum())
 
-
-def _ramp(
-    books: Books, peer: Peer, mix: PeerWorkload, options: MeasurementOptions, fastest_per_s: float
-) -> tuple[RampStep, ...]:
+def _ramp(load: PeerLoad, options: MeasurementOptions, fastest_per_s: float) -> tuple[RampStep, ...]:
     """Raise the rate step by step until the system cannot sustain it."""
-    ramp_steps, seconds = list[RampStep](), options.rung_s
+    ramp_steps, seconds, mix = list[RampStep](), options.rung_s, load.mix
     for due_per_s in (options.rates or [share * fastest_per_s for share in RAMP_FRACTIONS]) if seconds else ():
         steps_per_s = due_per_s / mix.rows_per_step
         warm_up = mix.callers * mix.warm_up_posts if mix.blocking else 0
-        load_result = books.send(peer, mix, Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
+        load_result = load.send(Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
         # A caller that finishes early has run out of work, so count at least the planned duration.
         achieved_per_s = _count_transfers(mix, load_result) / max(load_result.seconds, seconds)
-        ramp_steps.append(RampStep(due_per_s, achieved_per_s, load_result.latencies))
+        ramp_steps.append(RampStep(due_per_s, achieved_per_s, load_result.build_histogram()))
         if not ramp_steps[-1].is_sustained:
             break
     return tuple(ramp_steps)
 
 
 def _count_transfers(mix: PeerWorkload, sent: LoadResult) -> int:
-    return int(sent.latencies.get_total_count()) * mix.rows
+    return sent.calls * mix.rows
 
 
 def _bytes_written_between(before: ProcessTreeUsage, after: ProcessTreeUsage) -> int:

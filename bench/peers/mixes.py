@@ -5,8 +5,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.balances import Ids
 from apps.bench.batches import batch_between, build_commits, build_reserves
-from bench.peers.peer import LEDGER, Ids
+from bench.peers.peer import LEDGER
 from engine.core.formats.records import Words
 
 HOT_ACCOUNT: Final = 0

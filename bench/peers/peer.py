@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.balances import Ids
 from apps.bench.usage import ProcessTreeUsage
 from engine.core.formats.records import Words
 
@@ -19,8 +20,6 @@ Call: TypeAlias = Any
 """A request in the format of a system's client, built before timing starts."""
 Poster: TypeAlias = Callable[[Call], Awaitable[None]]
 BlockingPoster: TypeAlias = Callable[[Call], None]
-Ids: TypeAlias = npt.NDArray[np.uint64]
-"""Account ids as pairs of uint64, shape (n, 2)."""
 
 
 class Certificates(NamedTuple):

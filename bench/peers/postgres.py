@@ -17,10 +17,11 @@ import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
+from apps.bench.balances import Ids
 from apps.bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
-from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, Ids, NotPosted, Poster
+from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Certificates, NotPosted, Poster
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
 from cli.security.certificates import CertificateSpec, issue_certificates
 from engine.core.formats.records import Kind, Words, extract_kinds

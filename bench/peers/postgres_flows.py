@@ -18,6 +18,7 @@ import numpy as np
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from apps.bench.balances import MISSING, Ids, IntArray
 from apps.bench.flows.ledger import DESCRIPTION, METADATA_KEY, PAGE_ITEMS, FlowLedger, Leg, RequestFailed
 from apps.bench.flows.wallet import PreloadBatch, Wallet
 
@@ -123,11 +124,11 @@ class PostgresSystem(NamedTuple):
                 time.sleep(0.1)
         return time.time_ns()
 
-    def read_balances(self, wallet: Wallet) -> Sequence[tuple[int, int] | None]:
-        """Return the posted balance and the reserved debits of each account, or None if the account is missing."""
+    def read_balances(self, ids: Ids) -> IntArray:
+        """Return the posted balance and the reserved debits of each account, or `MISSING`. Shape (n, 2)."""
         with self.connector.open_blocking_connection() as connection:
             balances = {row[0]: row[1:] for row in connection.execute("SELECT id, posted, reserved FROM account")}
-        return [balances.get(account) for account in wallet.accounts]
+        return np.array([balances.get(UUID(bytes=row.tobytes()), (MISSING, MISSING)) for row in ids], np.int64)
 
 
 def _encode_copy_rows(batch: PreloadBatch) -> bytes:

@@ -14,20 +14,22 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from apps.bench.balances import Ids
 from apps.bench.batches import account_ids
 from apps.bench.local_cluster import BenchCluster
+from apps.bench.sending import compute_latency_ms
 from apps.common.cluster_file import load_folder_config
 from apps.common.credentials import OPERATOR
 from bench.cluster import print_progress, running_cluster
+from bench.peers.callers import start_blocking_callers
 from bench.peers.empty_server import running_empty_server
 from bench.peers.engine import EnginePeer, EngineServers, SeparateChannelsPeer, StandardGrpcPeer
-from bench.peers.measuring import CALLERS, Books, FullSpeedRun
+from bench.peers.measuring import CALLERS, Books, FullSpeedRun, PeerLoad
 from bench.peers.mixes import MIXES, PeerWorkload
-from bench.peers.peer import Certificates, Ids, Servers
+from bench.peers.peer import Certificates
 from bench.peers.postgres import FOLDER_MODE, Postgres
-from engine.config import SecurityConfig, initial_settings
-from engine.core.placement import compute_account_slots
-from engine.core.settings import list_slot_owners
+from bench.uniform_load import account_groups
+from engine.config import SecurityConfig
 from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
 
 POSTGRESQL: Final = "PostgreSQL"
@@ -73,14 +75,6 @@ class SinglePostOptions(NamedTuple):
     parts: Collection[str] = tuple(PARTS)
 
 
-class _Load(NamedTuple):
-    """A workload together with the system that receives it."""
-
-    servers: Servers
-    books: Books
-    mix: PeerWorkload
-
-
 def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comparison:
     """Measure the chosen parts with or without TLS. Raises RuntimeError if a server or a post fails."""
     rows, differences = list[Row](), 0
@@ -94,7 +88,7 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
             postgres = stack.enter_context(Postgres(router_files).running(folder / "postgres"))
             engine = EngineServers(cluster, EnginePeer(cluster.router, _certificates(cluster, client_name(OPERATOR))))
             ids = _accounts_in_alternating_groups(cluster, options)
-            systems = [_Load(servers, Books(ids, options.seed), _ALONE) for servers in (engine, postgres)]
+            systems = [PeerLoad(servers, Books(ids, options.seed), _ALONE) for servers in (engine, postgres)]
             for system in systems:
                 asyncio.run(system.servers.peer.create_accounts(ids))
             if groups == 1:
@@ -106,7 +100,7 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
     return Comparison(rows, differences)
 
 
-def _one_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) -> Iterator[Row]:
+def _one_group_rows(engine: PeerLoad, postgres: PeerLoad, options: SinglePostOptions) -> Iterator[Row]:
     if "alone" in options.parts:
         ours, theirs = _take_turns([engine, postgres], options)
         yield _row("one group, one at a time, p50", "ms", _latency_ms(50), ours, theirs)
@@ -116,7 +110,7 @@ def _one_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) 
         yield _row("32 blocking callers", "posts/s", lambda run: run.per_s, ours, theirs)
 
 
-def _two_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) -> Iterator[Row]:
+def _two_group_rows(engine: PeerLoad, postgres: PeerLoad, options: SinglePostOptions) -> Iterator[Row]:
     loads = [engine._replace(mix=_ALONE._replace(index_parity=parity)) for parity in (0, 1)]
     within, between, theirs = _take_turns([*loads, postgres], options)
     yield _row("two groups, within a group, p50", "ms", _latency_ms(50), within, theirs)
@@ -126,24 +120,29 @@ def _two_group_rows(engine: _Load, postgres: _Load, options: SinglePostOptions) 
 def _stub_rows(cluster: BenchCluster, books: Books, options: SinglePostOptions) -> Iterator[Row]:
     caller = _certificates(cluster, client_name(OPERATOR))
     loads = [
-        _Load(EngineServers(cluster, peer_type(cluster.router, caller)), books, _STUB)
+        PeerLoad(EngineServers(cluster, peer_type(cluster.router, caller)), books, _STUB)
         for peer_type in (StandardGrpcPeer, SeparateChannelsPeer)
     ]
     with running_empty_server(_certificates(cluster, router_name(0)), caller) as empty:
-        shared, separate, baseline = _take_turns([*loads, _Load(empty, Books(books.ids, 0), _STUB)], options)
+        shared, separate, baseline = _take_turns([*loads, PeerLoad(empty, Books(books.ids, 0), _STUB)], options)
     for name, runs in (("1 connection", shared), ("64 connections", separate)):
         yield _row(f"plain stub, 64 in flight, {name}", "server CPU µs", _server_cpu_us, runs, baseline, EMPTY_CALL)
 
 
-def _take_turns(loads: Sequence[_Load], options: SinglePostOptions) -> list[list[FullSpeedRun]]:
+def _take_turns(loads: Sequence[PeerLoad], options: SinglePostOptions) -> list[list[FullSpeedRun]]:
     """Run the loads one after another in each round, and return the runs of each load."""
     print_progress(f"{loads[0].mix.title}, {options.rounds} rounds")
-    latest = [load.books.warm_up(load.servers, load.mix) for load in loads]
     runs: list[list[FullSpeedRun]] = [[] for _ in loads]
-    for _ in range(options.rounds):
-        for index, (servers, books, mix) in enumerate(loads):
-            runs[index].append(books.run_at_full_speed(servers, mix, options.seconds, latest[index]))
-            latest[index] = runs[index][-1].load
+    with ExitStack() as stack:
+        loads = [
+            load._replace(processes=stack.enter_context(start_blocking_callers(load.servers.peer, load.mix)))
+            for load in loads
+        ]
+        latest = [load.warm_up() for load in loads]
+        for _ in range(options.rounds):
+            for index, load in enumerate(loads):
+                runs[index].append(load.run_at_full_speed(options.seconds, latest[index]))
+                latest[index] = runs[index][-1].load
     return runs
 
 
@@ -160,7 +159,7 @@ def _row(
 
 
 def _latency_ms(percent: float) -> Figure:
-    return lambda run: float(run.load.latencies.get_value_at_percentile(percent)) / 1e3
+    return lambda run: compute_latency_ms(run.load.timings, percent)
 
 
 def _server_cpu_us(run: FullSpeedRun) -> float:
@@ -177,10 +176,8 @@ def _certificates(cluster: BenchCluster, name: str) -> Certificates | None:
 
 def _accounts_in_alternating_groups(cluster: BenchCluster, options: SinglePostOptions) -> Ids:
     """Return account ids of which, in a cluster of two groups, those at even indexes are in group 0."""
-    settings = initial_settings(load_folder_config(cluster.folder))
     candidates = account_ids(4 * options.accounts + 100, options.seed)
-    slots = compute_account_slots(candidates, 0, settings.hash_seed, settings.placement_hash)
-    groups = np.array(list_slot_owners(settings))[slots]
+    groups = account_groups(cluster, candidates)
     if not groups.any():
         return candidates[: options.accounts]
     halves = [candidates[groups == group][: max(options.accounts // 2, 2)] for group in (0, 1)]

@@ -19,10 +19,11 @@ import numpy as np
 import numpy.typing as npt
 import tigerbeetle as tb
 
+from apps.bench.balances import Ids
 from apps.bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
 from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
-from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Poster
+from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, NotPosted, Poster
 from engine.core.formats.records import RECORD_BYTES, Kind, Words, extract_kinds
 
 CLUSTER: Final = 0

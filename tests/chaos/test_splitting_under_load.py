@@ -10,13 +10,17 @@ import numpy as np
 import pytest
 
 from bench.contention.accounts import BANK
-from bench.contention.sending import RETRYABLE_CODES
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
 from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage
 
 pytestmark = pytest.mark.long
 
+RETRYABLE_CODES: Final = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+)
 GROUPS: Final = 2
 PEOPLE: Final = 8
 """Limited accounts that pay each other: each is split in turn, and merged again and again."""
@@ -44,8 +48,8 @@ def test_splitting_and_merging_under_load_and_kills_loses_nothing(tmp_path: Path
         assert play.outcomes == {Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS}
         assert play.splits == PEOPLE and play.merges
         await stage.check()
-        assert (stage.moved.change[play.people] >= 0).all()
-        assert stage.moved.change[play.people].sum() == PEOPLE * MONEY
+        assert (stage.moved.posted[play.people] >= 0).all()
+        assert stage.moved.posted[play.people].sum() == PEOPLE * MONEY
         stage.cluster.stop(*stage.cluster.running)
         assert stage.cluster.verify(stage.cluster.nodes) == []
 

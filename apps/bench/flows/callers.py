@@ -1,26 +1,55 @@
-"""Runs a mix from the concurrent callers of one process, and counts the flows and their latencies."""
+"""Runs a mix from the concurrent callers of one process, and counts the flows and their latencies.
 
+1. The process reads one balance, and reports that it is ready.
+2. The benchmark sends any number of `Turn`s, and the process responds to each with a `Tally`. `STOP_SIGNAL` ends a turn
+   early. A message could not, because a blocking client never lets the event loop run.
+3. The benchmark sends None. The process retries its unresolved writes, sends a `Completion` and exits.
+"""
+
+import asyncio
 import itertools
+import signal
 import time
 from bisect import bisect
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
 import numpy as np
+import uvloop
 
 from apps.bench.flows.catalog import FLOWS, Flows, WrongResponse
-from apps.bench.flows.ledger import RequestFailed
+from apps.bench.flows.ledger import Connector, RequestFailed
 from apps.bench.flows.mix import Mix
+from apps.bench.flows.wallet import BalanceChanges, Wallet
+from apps.bench.load_process import build_connection_error, report_ready
 from apps.bench.plan import Arrivals
 from apps.bench.schedule import Schedule
 from apps.bench.scheduler import Scheduler, Start
 from postingengine import Fault
 
+STOP_SIGNAL: Final = signal.SIGUSR1
 UNRESOLVED_WRITES_MAX: Final = 10_000
 """A process stops its load after this many failed writes, because it must keep each for a retry."""
+
+
+class Job(NamedTuple):
+    """The connection of one load process, and the arguments of its `Flows`."""
+
+    connector: Connector
+    wallet: Wallet
+    process: int
+    preloaded_at_ns: int
+
+
+class Completion(NamedTuple):
+    """The balance changes that a process has caused, and the number of its writes that still have no outcome."""
+
+    changes: BalanceChanges
+    unresolved_count: int
 
 
 class Turn(NamedTuple):
@@ -103,3 +132,24 @@ class Callers:
         if (ended_s := time.monotonic()) >= turn.begin_s:
             tally.latencies_us[name][int((ended_s - began_s) * 1e6)] += 1
             tally.completed[name] += has_succeeded and ended_s <= turn.end_s
+
+
+def run_job(job: Job, benchmark: Connection) -> None:
+    """Run the benchmark's turns in a load process."""
+    uvloop.run(_run_turns(job, benchmark))
+
+
+async def _run_turns(job: Job, benchmark: Connection) -> None:
+    async with job.connector.connect() as ledger:
+        try:
+            await ledger.read_balance(job.wallet.bank)  # This also fails on a gateway of another cluster.
+        except (Fault, RequestFailed) as error:
+            raise build_connection_error(error) from error
+        flows = Flows(ledger, job.wallet, job.process, job.preloaded_at_ns)
+        callers = Callers(flows)
+        signal.signal(STOP_SIGNAL, lambda *_: callers.stop())
+        report_ready(benchmark)
+        while (turn := await asyncio.to_thread(benchmark.recv)) is not None:
+            benchmark.send(await callers.run(turn))
+        await flows.resolve_writes()
+        benchmark.send(Completion(flows.changes, len(flows.unresolved_writes)))

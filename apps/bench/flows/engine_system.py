@@ -1,12 +1,13 @@
 """Preloads the wallet into a cluster, and reads its balances."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 from uuid import UUID
 
 import numpy as np
 
-from apps.bench.accounts import ACCOUNTS_PER_CALL, OWNER
+from apps.bench.accounts import OWNER
+from apps.bench.balances import ACCOUNTS_PER_CALL, Ids, IntArray, read_balances
 from apps.bench.flows.client_ledger import ClientConnector
 from apps.bench.flows.wallet import PreloadBatch, Wallet
 from apps.common.output import report_progress
@@ -45,11 +46,10 @@ class EngineSystem(NamedTuple):
                     advance(len(results))
         return booked_at_ns
 
-    def read_balances(self, wallet: Wallet) -> Sequence[tuple[int, int] | None]:
-        """Return the posted balance and the reserved debits of each account, or None if the account is missing."""
+    def read_balances(self, ids: Ids) -> IntArray:
+        """Return the posted balance and the reserved debits of each account, or `MISSING`. Shape (n, 2)."""
         with self.connector.create_blocking_client() as client:
-            balances = (balance for ids in _split_accounts(wallet) for balance in client.balances(ids))
-            return [None if balance is None else (balance.posted, balance.debits_reserved) for balance in balances]
+            return read_balances(client, ids)[:, :2]
 
     def _build_account(self, wallet: Wallet, account_id: UUID) -> Account:
         is_limited = account_id not in wallet.unlimited_accounts

@@ -6,18 +6,21 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Protocol
 
-from apps.bench.flows import load_process
-from apps.bench.flows.callers import Tally, Turn
+from apps.bench.balances import ExpectedBalances, Ids, IntArray
+from apps.bench.flows.callers import STOP_SIGNAL, Job, Tally, Turn, run_job
 from apps.bench.flows.catalog import Flows, WrongResponse
 from apps.bench.flows.ledger import Connector, RequestFailed
 from apps.bench.flows.measurement import Measurement, summarize_tally
 from apps.bench.flows.mix import Mix, parse_mix
 from apps.bench.flows.wallet import BalanceChanges, Wallet
 from apps.bench.plan import Arrivals
-from apps.bench.process_pool import SILENCE_S_MAX, LoadProcess, receive_message, spawn_load_process
+from apps.bench.process_pool import (
+    LoadProcess,
+    start_load_processes,
+)
 from apps.bench.schedule import Schedule
 from apps.bench.summary import MoneyCheck
 from apps.bench.usage import read_cpu_s
@@ -38,8 +41,8 @@ class FlowSystem(Protocol):
     def preload(self, wallet: Wallet) -> int:
         """Create the accounts and the preloaded transfers, and return the last booking time in nanoseconds."""
 
-    def read_balances(self, wallet: Wallet) -> Sequence[tuple[int, int] | None]:
-        """Return the posted balance and the reserved debits of each account, or None if the account is missing."""
+    def read_balances(self, ids: Ids) -> IntArray:
+        """Return the posted balance and the reserved debits of each account, or `MISSING`. Shape (n, 2)."""
 
 
 class Load(NamedTuple):
@@ -85,16 +88,13 @@ class Session:
     @contextmanager
     def start_processes(self, connector: Connector, count: int) -> Iterator[list[LoadProcess]]:
         """Yield `count` connected load processes. On exit, collect their balance changes and end them."""
-        with ExitStack() as stack:
-            processes = [stack.enter_context(spawn_load_process(load_process.__name__)) for _ in range(count)]
-            for process in processes:
-                number = next(self._process_numbers)
-                _send(process, load_process.Job(connector, self._wallet, number, self._preloaded_at_ns))
+        jobs = [Job(connector, self._wallet, next(self._process_numbers), self._preloaded_at_ns) for _ in range(count)]
+        with start_load_processes(run_job, jobs) as processes:
             for process in processes:
                 self._receive(process)
             yield processes
             for process in processes:
-                _send(process, None)
+                process.send(None)
             for completion in map(self._receive, processes):
                 self._changes.add(completion.changes)
                 self._unresolved_count += completion.unresolved_count
@@ -107,7 +107,7 @@ class Session:
             count = len(load.processes)
             for index, process in enumerate(load.processes):
                 schedule = Schedule(load.rate / count, begin_s - warm_up_s, end_s, index / count) if load.rate else None
-                _send(process, Turn(load.mix, load.callers, begin_s, end_s, schedule, load.arrivals))
+                process.send(Turn(load.mix, load.callers, begin_s, end_s, schedule, load.arrivals))
         self._sleep_until(begin_s)
         cpu_before_s = self._read_cpu_s(loads)
         self._sleep_until(end_s)
@@ -115,7 +115,7 @@ class Session:
         server_s, *callers_s = (now - before for now, before in zip(self._read_cpu_s(loads), cpu_before_s, strict=True))
         if self.is_stopped:
             for process in itertools.chain.from_iterable(load.processes for load in loads):
-                os.kill(process.pid, load_process.STOP_SIGNAL)
+                os.kill(process.pid, STOP_SIGNAL)
         has_server_cpu = self._read_server_cpu_s is not None and len(loads) == 1
         return [
             summarize_tally(
@@ -132,22 +132,17 @@ class Session:
         if self._unresolved_count:
             problem = f"the outcome of {self._unresolved_count:,} writes is still unknown"
             return MoneyCheck("unknown", f"The balances were not checked, because {problem}.")
-        deadline_s, total = time.monotonic() + self._timeout_s, len(self._wallet.accounts)
-        try:  # A cross-group transaction can keep an amount reserved for a moment after its response.
-            while (wrong_count := self._count_wrong_balances()) and time.monotonic() < deadline_s:
-                time.sleep(POLL_S)
+        accounts, expected = self._wallet.accounts, ExpectedBalances(self._wallet.pack_account_ids())
+        expected.posted[:] = [self._changes.posted[account.int] for account in accounts]
+        expected.posted += self._opening_balances
+        expected.debits_reserved[:] = [self._changes.reserved[account.int] for account in accounts]
+        try:
+            wrong_count, total = expected.find_wrong(self._system.read_balances, self._timeout_s).sum(), len(accounts)
         except Fault as fault:
             return MoneyCheck("unknown", f"The balances could not be read: {fault}")
         if wrong_count:
             return MoneyCheck("failed", f"{wrong_count:,} of {total:,} balances differ from the acknowledged writes.")
         return MoneyCheck("passed", f"All {total:,} balances match the acknowledged writes.")
-
-    def _count_wrong_balances(self) -> int:
-        posted, reserved = self._changes
-        rows = zip(self._wallet.accounts, self._opening_balances, self._system.read_balances(self._wallet), strict=True)
-        return sum(
-            actual != (opening + posted[account.int], reserved[account.int]) for account, opening, actual in rows
-        )
 
     async def _add_samples(self) -> BalanceChanges:
         async with self._system.connector.connect() as ledger:
@@ -172,16 +167,4 @@ class Session:
             time.sleep(min(wait_s, POLL_S))
 
     def _receive(self, process: LoadProcess) -> Any:
-        timeout_s = SILENCE_S_MAX + 2 * self._timeout_s  # A flow has at most two requests.
-        if not process.connection.poll(timeout_s):
-            raise EngineStopped(
-                ExitCode.FAILED,
-                f"a load process has not responded for {timeout_s:g} s"
-                ": lower the load, or use a machine with more processors",
-            )
-        return receive_message(process.connection)
-
-
-def _send(process: LoadProcess, message: object) -> None:
-    with suppress(ConnectionError):  # The next read reports a process that has exited.
-        process.connection.send(message)
+        return process.receive(2 * self._timeout_s)  # A flow has at most two requests.

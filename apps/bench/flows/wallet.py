@@ -13,6 +13,7 @@ from uuid import UUID
 import numpy as np
 import numpy.typing as npt
 
+from apps.bench.balances import ExpectedBalances, Ids
 from apps.bench.flows.ledger import Leg
 from postingengine import id_of_name
 from postingengine.transfers import BATCH_TRANSFERS_MAX
@@ -85,6 +86,10 @@ class Wallet:
         """Return the id of the name bench:RUN:NAME, with an optional placement key."""
         return id_of_name(f"bench:{self.run}:{name}", key=key)
 
+    def pack_account_ids(self) -> Ids:
+        """Return the ids of `accounts`, shape (n, 2)."""
+        return np.frombuffer(b"".join(account.bytes for account in self.accounts), np.uint64).reshape(-1, 2)
+
     def derive_preloaded_id(self, number: int) -> UUID:
         """Return the id of a preloaded transfer."""
         return UUID(bytes=(number * _SCATTER % 2**64).to_bytes(8, "big") + self._id_suffix)
@@ -102,7 +107,7 @@ class Wallet:
 
     def generate_preload(self) -> Iterator[PreloadBatch]:
         """Yield the deposits and then the history. The batches must be posted in order."""
-        account_ids = np.frombuffer(b"".join(account.bytes for account in self.accounts), "V16")
+        account_ids = self.pack_account_ids().view("V16").ravel()
         for numbers, debits, credits, amounts in self._draw_preload():
             ids = np.empty((len(numbers), 2), ">u8")
             ids[:, 0], ids[:, 1] = numbers.astype(np.uint64) * np.uint64(_SCATTER), int.from_bytes(self._id_suffix)
@@ -111,11 +116,10 @@ class Wallet:
     @cached_property
     def preloaded_balances(self) -> list[int]:
         """The balance of each of `accounts` after the deposits and the history."""
-        balances = np.zeros(len(self.accounts), np.int64)
+        expected = ExpectedBalances(self.pack_account_ids())
         for _, debits, credits, amounts in self._draw_preload():
-            np.subtract.at(balances, debits, amounts)
-            np.add.at(balances, credits, amounts)
-        return list(map(int, balances))
+            expected.move(np.stack((debits, credits), axis=1), amounts)
+        return list(map(int, expected.posted))
 
     def _draw_preload(self) -> Iterator[tuple[npt.NDArray[np.int64], ...]]:
         """Yield batches of transfer numbers, debit and credit indexes into `accounts`, and amounts."""

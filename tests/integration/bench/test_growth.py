@@ -18,7 +18,7 @@ async def test_growth_benchmark_resumes_and_detects_a_cent_lost_between_runs(
     # Other tests share the engine, and list what is in it.
     for name, few in (("BATCHES_PER_MILLION", 1), ("ACCOUNTS", 40)):
         monkeypatch.setattr(growth, name, few)
-    monkeypatch.setattr("bench.bulk.BATCH_TRANSFERS", 100)
+    monkeypatch.setattr(growth, "BATCH_TRANSFERS", 100)
     cluster, books = (
         BenchCluster(tmp_path, posting_engine.address, (os.getpid(),), ()),
         tmp_path / growth.EXPECTED_BALANCES_FILE,

@@ -16,13 +16,13 @@ from tigerbeetle import bindings
 
 from apps.bench.batches import account_ids
 from apps.bench.histograms import build_histogram
+from apps.bench.sending import LoadResult, Pace
+from bench.peers.callers import run_async_callers
 from bench.peers.figures import build_metrics
 from bench.peers.measuring import MeasurementResult, RampStep
 from bench.peers.mixes import HOT_ACCOUNT, MIXES, PeerWorkload
-from bench.peers.pace import LoadResult, Pace
 from bench.peers.page import render_page
 from bench.peers.peer import NotPosted, Poster
-from bench.peers.sending import run_async_callers
 from bench.peers.tigerbeetle import RESULT, TigerBeetlePeer, raw_bytes_type, require_created, to_tigerbeetle_records
 from engine.core.formats.records import Kind, Words, as_records
 from engine.core.validation import faults_of
@@ -93,22 +93,21 @@ async def sent_at(pace: Pace) -> LoadResult:
 
 
 async def test_paced_latency_is_measured_from_the_scheduled_send_time() -> None:
-    late = (await sent_at(Pace(60, steps_per_s=1000))).latencies
+    late = (await sent_at(Pace(60, steps_per_s=1000))).build_histogram()
     assert late.get_value_at_percentile(100 * (1 - 40 / 300)) >= STALL_S / 2 * 1e6  # 50 were due in its first half
 
 
 @pytest.mark.long
 async def test_closed_loop_load_records_one_latency_per_call_despite_a_stall() -> None:
     sent = await sent_at(Pace(60))
-    assert sent.steps == (300,)
-    assert sent.latencies.get_value_at_percentile(100) >= STALL_S * 1e6 * 0.99
-    assert sent.latencies.get_total_count() == 300
+    assert sent.build_histogram().get_value_at_percentile(100) >= STALL_S * 1e6 * 0.99
+    assert sent.calls == 300
 
 
 def test_pacer_schedules_no_call_after_the_end_of_the_run() -> None:
     # Two callers of five steps a second each: the second one sends every other of ten.
     began_s = 1e9
-    due_times_s = Pace(1.0, steps_per_s=10).list_due_times(began_s, first=1, every=2)
+    due_times_s = Pace(1.0, steps_per_s=10).divide(1, 2).list_due_times(began_s)
     assert [round(due_s - began_s, 3) for due_s in due_times_s] == [0.1, 0.3, 0.5, 0.7, 0.9]
 
 

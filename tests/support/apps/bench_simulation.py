@@ -50,7 +50,7 @@ def build_timeout(*, outcome_unknown: bool) -> Fault:
 
 class SimulatedBalance:
     def __init__(self, balance: int, reserved: int) -> None:
-        self.credits_posted, self.debits_posted, self.debits_reserved, self.credits_reserved = balance, 0, reserved, 0
+        self.posted, self.debits_reserved, self.credits_reserved = balance, reserved, 0
 
 
 class SimulatedLedger:

@@ -8,8 +8,9 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
+from apps.bench.balances import ExpectedBalances
 from apps.bench.local_cluster import BenchCluster
-from bench.bulk import open_stub
+from bench.accounts import connect
 from bench.contention.accounts import (
     DRAINED_ACCOUNT,
     WorkloadAccounts,
@@ -17,12 +18,12 @@ from bench.contention.accounts import (
     generate_accounts,
     split_accounts,
 )
-from bench.contention.checks import ClusterAuditor, ExpectedBalances, check_conservation
-from bench.contention.drain import DrainResult, drain
+from bench.contention.checks import ClusterAuditor, check_conservation
+from bench.contention.drain import DrainResult, drain, post_transfer
 from bench.contention.mixes import MixGenerator, MixShares
-from bench.contention.sending import RetryingSender
 from engine.core.outcomes import Outcome
-from postingengine.v1 import admin_service_pb2_grpc
+from engine.rpc.sockets import open_channel
+from postingengine.v1 import admin_service_pb2_grpc, posting_service_pb2_grpc
 from postingengine.v1.account_pb2 import AccountAnswer, AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
 from tests.support.processes.cluster import START_S_MAX, Cluster
@@ -40,14 +41,16 @@ class Stage:
 
     def __init__(self, cluster: Cluster, cast: WorkloadAccounts, groups: int) -> None:
         self.cluster, self.cast, self.groups = cluster, cast, groups
+        self.target = BenchCluster(cluster.folder, cluster.router, (), ())
         self.purse = cast.ids[DRAINED_ACCOUNT].tobytes()
-        self.sender, self.moved = RetryingSender(cluster.router), ExpectedBalances(cast.ids)
+        self.client, self.moved = connect(self.target), ExpectedBalances(cast.ids)
         self.mix = MixGenerator(cast, MixShares(0.0, -1.0, 0.0, 1.1), np.random.default_rng(1))
-        self.channel, self.stub = open_stub(cluster.router)
+        self.channel = open_channel(cluster.router)
+        self.stub = posting_service_pb2_grpc.PostingServiceStub(self.channel)
         self.admin = admin_service_pb2_grpc.AdminServiceStub(self.channel)
 
     async def drained(self, money: int) -> DrainResult:
-        work = drain(self.sender, self.cast, self.mix, self.moved, money=money)
+        work = drain(self.client, self.cast, self.mix, self.moved, money=money)
         return await asyncio.wait_for(work, DRAIN_S_MAX)
 
     async def read(self) -> AccountAnswer:
@@ -64,9 +67,7 @@ class Stage:
 
     async def pay(self, debit: int, credit: int, amount: int) -> int:
         row = self.mix.build_posts(np.array([[debit, credit]]), np.array([amount]))
-        outcomes = await self.sender.post(row.tobytes())
-        self.moved.add([row], [outcomes])
-        return int(outcomes[0])
+        return await post_transfer(self.client, row, self.moved)
 
     async def leader(self, group: int) -> str:
         """Wait until a group has a leader, and return the name of the leader's process."""
@@ -79,12 +80,12 @@ class Stage:
 
     async def check(self) -> None:
         books = ClusterAuditor(self.cluster.router, self.groups)
-        verdict = await check_conservation(self.cluster.router, books, self.moved)
+        verdict = await check_conservation(self.target, books, self.moved)
         await books.close()
         assert verdict.differences == 0 and verdict.balanced
 
     async def close(self) -> None:
-        await self.sender.close()
+        await self.client.close()
         await self.channel.close()
 
 
@@ -102,7 +103,7 @@ def on_stage(
             BenchCluster(folder, cluster.router, (), ()), ordinary=ORDINARY, employees=people, seed=1
         )
         stage = Stage(cluster, cast, groups)
-        await create_workload_accounts(stage.stub, cast)
+        await create_workload_accounts(stage.client, cast)
         await split_accounts(cluster.router, [stage.purse], groups)
         try:
             return await act(stage)

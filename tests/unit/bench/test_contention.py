@@ -8,6 +8,8 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
+from apps.bench.balances import ExpectedBalances
+from apps.bench.sending import BatchRun
 from apps.bench.summary import PhaseSummary
 from bench.contention.__main__ import MIXES, _parse_options, _workloads
 from bench.contention.accounts import (
@@ -18,18 +20,17 @@ from bench.contention.accounts import (
     SPECIAL_ACCOUNT_COUNT,
     WorkloadAccounts,
 )
-from bench.contention.checks import ExpectedBalances
 from bench.contention.drain import drain
 from bench.contention.figures import payroll_metrics, ratio_metrics
 from bench.contention.journals import JournalRows, parse_journal_rows
 from bench.contention.mixes import MixGenerator, MixShares
 from bench.contention.page import render_page
 from bench.contention.ratios import MixRates
-from bench.contention.sending import Outcomes, SliceResult
 from chaos.report.plots import Axes, PlotSeries, ShadedBand, plot
 from engine.core.formats.records import Kind, Words, as_records
 from engine.core.outcomes import Outcome
 from engine.core.validation import faults_of
+from postingengine.results import PACKED_RESULT, BatchResults
 
 PEOPLE = 400
 SHARES = MixShares(crossing=0.25, hot_crossing=-1, holds=0, zipf_exponent=1.1)
@@ -49,8 +50,7 @@ def mix(shares: MixShares = SHARES, groups: int = 2, seed: int = 1) -> MixGenera
 
 def crossing_share(people: WorkloadAccounts, batches: list[Words]) -> float:
     """The part of the rows whose accounts lie in different groups."""
-    sides = [np.concatenate([batch[:, first : first + 2] for batch in batches]) for first in (2, 4)]
-    debit, credit = (people.find_indexes(side) for side in sides)
+    debit, credit = ExpectedBalances(people.ids).find_pairs(np.concatenate(batches)).T
     return float((people.groups[debit] != people.groups[credit]).mean())
 
 
@@ -112,25 +112,24 @@ def test_workload_puts_each_commit_right_after_its_reservation_in_the_batch() ->
     assert not faults_of(words).any()
 
 
-def test_expected_balances_ignore_refused_transfers_and_reservations() -> None:
+def test_expected_balances_count_a_committed_reservation_once() -> None:
     made, people = mix(SHARES._replace(holds=1, crossing=0)), cast()
     hold = made.batch("uniform", 2)
-    plain = made.build_posts(np.array([[BANK, FEES], [BANK, FEES]]), np.array([7, 9]))
+    plain = made.build_posts(np.array([[BANK, FEES]]), np.array([7]))
     moved = ExpectedBalances(people.ids)
-    moved.add([hold, plain], [posted(2), np.array([Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS], np.uint16)])
-    payer, payee = people.find_indexes(hold[:1, 2:4])[0], people.find_indexes(hold[:1, 4:6])[0]
+    moved.add_transfers(np.concatenate([hold, plain]))
+    payer, payee = moved.find_pairs(hold)[0]
     amount = int(hold[0, 6])
-    assert {int(n): int(moved.change[n]) for n in np.flatnonzero(moved.change)} == {
+    assert {int(n): int(moved.posted[n]) for n in np.flatnonzero(moved.posted)} == {
         BANK: -7,
         FEES: 7,
         int(payer): -amount,
         int(payee): amount,
     }
-    assert moved.refused == 1
 
 
-def posted(count: int) -> Outcomes:
-    return np.full(count, Outcome.POSTED, np.uint16)
+def respond(outcome: Outcome) -> BatchResults:
+    return BatchResults([bytes(16)], PACKED_RESULT.pack(0, 0, outcome, 0, 0), {})
 
 
 class Purse:
@@ -138,23 +137,26 @@ class Purse:
 
     def __init__(self, *, refuses_at: int | None = None, gives_more: int = 0) -> None:
         self.money, self.refuses_at, self.gives_more, self.asked = 0, refuses_at, gives_more, 0
+        self.id = cast().ids[DRAINED_ACCOUNT].tobytes()
 
-    async def post(self, packed: bytes) -> Outcomes:
+    async def post_batch(self, packed: bytes) -> BatchResults:
         row = as_records(np.frombuffer(packed, "<u8").reshape(-1, 16))[0]
         await asyncio.sleep(0)
-        if bytes(row["credit"]) == cast().ids[DRAINED_ACCOUNT].tobytes():
+        if bytes(row["credit"]) == self.id:
             self.money = int(row["amount_low"]) + self.gives_more
-            return posted(1)
+            return respond(Outcome.POSTED)
         self.asked += 1
         if self.money and self.asked != self.refuses_at:
             self.money -= 1
-            return posted(1)
-        return np.array([Outcome.INSUFFICIENT_FUNDS], np.uint16)
+            return respond(Outcome.POSTED)
+        return respond(Outcome.INSUFFICIENT_FUNDS)
 
 
 async def drained_of(purse: Purse) -> tuple[int, int, int]:
-    seen = await drain(purse, cast(), mix(), ExpectedBalances(cast().ids), money=500)  # type: ignore[arg-type]
+    moved = ExpectedBalances(cast().ids)
+    seen = await drain(purse, cast(), mix(), moved, money=500)  # type: ignore[arg-type]
     assert seen.posted == 500 + purse.gives_more
+    assert moved.posted[DRAINED_ACCOUNT] == -purse.gives_more  # Refused transfers do not count.
     return seen.false_refusals, seen.overdrafts, seen.left
 
 
@@ -168,8 +170,8 @@ async def test_drain_workload_detects_false_refusals_and_overdrafts() -> None:
 RATIOS = MixRates(
     {"uniform": [100.0, 200.0, 100.0], "hot-credit": [50.0, 160.0, 90.0]},
     {"uniform": 0.0, "hot-credit": 0.5},
-    SliceResult(100, 2.0, []),
-    SliceResult(100, 1.0, []),
+    BatchRun(100, 2.0, []),
+    BatchRun(100, 1.0, []),
     3,
     7,
 )

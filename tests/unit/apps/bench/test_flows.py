@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from itertools import pairwise
 from uuid import UUID
 
+import numpy as np
 import pytest
 
 from apps.bench.flows.callers import Callers, Tally, Turn
@@ -46,8 +47,9 @@ class MemoryLedger:
             self.amounts[id] = amount
             self.posted.update({debit.int: -amount, credit.int: amount})
 
-    def read_balances(self, wallet):
-        return [(self.posted[account.int], self.reserved[account.int]) for account in wallet.accounts]
+    def read_balances(self, ids):
+        accounts = [int.from_bytes(row.tobytes()) for row in ids]
+        return np.array([(self.posted[account], self.reserved[account]) for account in accounts])
 
     async def post(self, leg, order=""):
         self.book(*leg)
