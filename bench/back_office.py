@@ -1,11 +1,12 @@
 """`python -m bench.back_office`: measures totals and account filters on a large ledger, and prints one JSON line.
 
-A cluster gets named accounts and random transfers between them, and is then restarted. Each report is repeated back to
-back while single payments arrive at a steady rate, timed from their scheduled start. The payments are also timed alone
-in each round. The past time follows the first batch of transfers, so that almost all transfers must be undone.
-Each figure is the median of the rounds, and `_worst` is their maximum. A wrong total invalidates the run.
+A cluster starts with a generated history of single payments, gets named accounts, and is then restarted. Each report is
+repeated back to back while single payments arrive at a steady rate, timed from their scheduled start. The payments are
+also timed alone in each round. The past time precedes the history's payments, so that all of them must be undone. Each
+figure is the median of the rounds, and `_worst` is their maximum. A wrong total invalidates the run.
 
-This benchmark is about many accounts. `bench.history` measures past totals over a history of single payments.
+Further groups are added after the generated history, which therefore has no cross-group transactions. With
+`--payments 0 --transfers N`, the history consists of large batches between the named accounts.
 """
 
 import argparse
@@ -27,7 +28,15 @@ from apps.bench.local_cluster import BenchCluster, wait_until_idle
 from apps.bench.machine import MachineConditions
 from apps.bench.sending import latency_metrics, live_posts, post_batches, take_completed
 from bench.accounts import LEDGER, connect, create_accounts
-from bench.cluster import print_progress, run_benchmark, running_cluster
+from bench.cluster import print_progress, run_benchmark, running_cluster, wait_for_replicas
+from bench.history.clusters import (
+    LONG_HISTORY_PAYMENTS,
+    OPENING_DEBITS,
+    add_payments_option,
+    create_history,
+    divide_into_groups,
+)
+from bench.history.journal import build_wallet
 from bench.options import at_least, create_parser, parse_positive_seconds
 from bench.uniform_load import BATCH_TRANSFERS, BATCHES_PER_ROUND, CALLS_IN_FLIGHT, require_posted
 from engine.config import REPLICAS_MAX
@@ -55,6 +64,9 @@ class Books(NamedTuple):
     transfers: int
     past_ns: int
     past_debits: int
+    payments: int = 0
+    wallet_accounts: int = 0
+    """The unnamed accounts of the generated history, which are older than the named accounts."""
 
 
 def main() -> None:
@@ -63,26 +75,26 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="bench-back-office-") as name:
         folder = options.folder or Path(name)
         folder.mkdir(parents=True, exist_ok=True)
-        start = partial(running_cluster, folder, replicas=options.replicas, groups=options.groups)
         books_file = folder / "books.json"
         if not books_file.exists():
-            with start() as cluster:
-                books_file.write_text(json.dumps(asyncio.run(_prepare(cluster, options.accounts, options.transfers))))
+            books_file.write_text(json.dumps(_prepare(folder, options)))
         if options.prepare_only:
             return
         books, started_s = Books(*json.loads(books_file.read_text())), time.monotonic()
-        with start() as cluster:
+        with running_cluster(folder, replicas=options.replicas, groups=options.groups) as cluster:
             report = {"start_s": round(time.monotonic() - started_s, 1)} | asyncio.run(
                 _measure(cluster, books, options)
             )
     shape = {"groups": options.groups, "replicas": options.replicas, "live_posts_per_s": options.live}
-    print(json.dumps(machine.figures() | shape | {"accounts": books.accounts, "transfers": books.transfers} | report))
+    size = {"accounts": books.accounts, "payments": books.payments, "transfers": books.transfers}
+    print(json.dumps(machine.figures() | shape | size | report))
 
 
 def _parse_options() -> argparse.Namespace:
     parser = create_parser("bench.back_office", __doc__)
     parser.add_argument("--accounts", type=at_least(2), default=1_000_000, help="accounts, each with a name")
-    parser.add_argument("--transfers", type=at_least(1), default=10_000_000, help="transfers after the past time")
+    add_payments_option(parser, default=LONG_HISTORY_PAYMENTS)
+    parser.add_argument("--transfers", type=at_least(0), default=0, help="further transfers in batches")
     parser.add_argument("--groups", type=at_least(1, 16), default=1, help="number of groups")
     parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=1, help="replicas per group")
     parser.add_argument("--live", type=at_least(1), default=300, help="concurrent live posts per second")
@@ -95,7 +107,22 @@ def _parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-async def _prepare(cluster: BenchCluster, account_count: int, transfer_count: int) -> Books:
+def _prepare(folder: Path, options: argparse.Namespace) -> Books:
+    if (folder / "cluster").exists():
+        raise RuntimeError(f"the preparation of {folder} was interrupted: delete that folder, and run this again")
+    if history := create_history(folder, options.payments, options.replicas):
+        with running_cluster(folder, replicas=options.replicas) as cluster:
+            wait_for_replicas(cluster)
+            divide_into_groups(cluster, options.groups)
+    with running_cluster(folder, replicas=options.replicas, groups=options.groups) as cluster:
+        books = asyncio.run(_add_accounts_and_batches(cluster, options.accounts, options.transfers))
+    if history is None:
+        return books
+    transfers, wallet_accounts = books.transfers + history.transfers, len(build_wallet().accounts)
+    return Books(books.accounts, transfers, history.opened_ns, OPENING_DEBITS, history.payments, wallet_accounts)
+
+
+async def _add_accounts_and_batches(cluster: BenchCluster, account_count: int, transfer_count: int) -> Books:
     ids, rng = account_ids(account_count, SEED), np.random.default_rng(SEED)
     names = (f"Customers:{number * NAME_STRIDE % account_count} Wallet" for number in range(account_count))
     accounts = (Account(ids[number].tobytes(), LEDGER, number % CODES, name=name) for number, name in enumerate(names))
@@ -117,6 +144,7 @@ async def _prepare(cluster: BenchCluster, account_count: int, transfer_count: in
                 for first, size in sizes.items()
             )
             require_posted(await post_batches(client, list(batches), CALLS_IN_FLIGHT))
+    await asyncio.to_thread(wait_for_replicas, cluster)
     await wait_until_idle(cluster)
     return Books(account_count, transfer_count, past_ns, int(first_batch[:, AMOUNT].sum()))
 
@@ -178,7 +206,10 @@ async def _repeat(
 async def _read_totals(stub: Stub, books: Books, request: GetTotalsRequest) -> None:
     (total,) = (await stub.GetTotals(request, timeout=REPORT_S_MAX)).ledgers
     debits = str(books.past_debits) if request.time else total.credits
-    if (total.accounts, total.balance, total.debits) != (books.accounts, "0", debits):
+    accounts = books.accounts + (0 if request.name else books.wallet_accounts)
+    if request.time and books.payments:
+        accounts = books.wallet_accounts
+    if (total.accounts, total.balance, total.debits) != (accounts, "0", debits):
         raise RuntimeError(f"the totals are wrong: {total}")
 
 

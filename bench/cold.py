@@ -1,8 +1,8 @@
 """`python -m bench.cold`: measures disk, memory and latencies of one replica whose history moves to a folder.
 
-The load is that of `bench.growth`, with only time-ordered ids. After each million transfers, the benchmark waits until
-the replica has dropped all but about a million rows. The next run with the same `--folder` continues where this one
-stopped.
+The generated history and the load are those of `bench.growth`, with only time-ordered ids. Before the load and after
+each million transfers, the benchmark waits until the replica has dropped all but about a million rows. The next run
+with the same `--folder` continues where this one stopped.
 """
 
 import asyncio
@@ -16,9 +16,9 @@ from urllib.request import urlopen
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.usage import resident_mb
 from bench.accounts import CALL_S_MAX, connect, count_wrong_balances
-from bench.cluster import describe_groups, run_benchmark, running_cluster
+from bench.cluster import HISTORY_S_MAX, describe_groups, run_benchmark, running_cluster
 from bench.growth import EXPECTED_BALANCES_FILE, GrowthLoad, retry_first_transfer
-from bench.history.clusters import add_payments_option, create_history
+from bench.history.clusters import LONG_HISTORY_PAYMENTS, add_payments_option, create_history
 from bench.options import at_least, create_parser
 from bench.uniform_load import BATCH_TRANSFERS, BATCHES_PER_MILLION
 from cli.cluster.kernels import compile_with_progress
@@ -34,9 +34,9 @@ MEMORY_SAMPLE_INTERVAL_S: Final = 0.2
 def main() -> None:
     """Run the benchmark and print its JSON line."""
     parser = create_parser("bench.cold", __doc__)
-    add_payments_option(parser)
+    add_payments_option(parser, default=LONG_HISTORY_PAYMENTS)
     parser.add_argument("--folder", type=Path, required=True, help="folder that keeps the ledger between runs")
-    parser.add_argument("--millions", type=at_least(1), default=10, help="millions of transfers to post")
+    parser.add_argument("--millions", type=at_least(1), default=1, help="millions of further transfers in batches")
     options = parser.parse_args()
     config_path = options.folder / "cluster" / "cluster.yml"
     if not config_path.exists():
@@ -54,18 +54,18 @@ def main() -> None:
 
 async def grow(cluster: BenchCluster, replica: ReplicaConfig, expected_file: Path, millions: int) -> dict[str, object]:
     """Post and move `millions` of transfers, and return the figures. Raises RuntimeError if a balance is wrong."""
-    load, rates, began_s = GrowthLoad(0), list[float](), time.monotonic()
+    load, rates = GrowthLoad(0), list[float]()
     memory_samples_mb = set[int]()
     sampler = asyncio.create_task(_sample_memory(cluster, memory_samples_mb))
+    await asyncio.to_thread(_wait_until_dropped, cluster, replica, HISTORY_S_MAX)
+    began_s = time.monotonic()
     async with connect(cluster) as client:
         if not load.restore_progress(expected_file):
             await load.create_accounts(client)
         for _ in range(millions):
             rates.append(await load.post(client, BATCHES_PER_MILLION))
             load.save_progress(expected_file)
-            journal_rows = max(member.next_position for member in describe_groups(cluster)[0].replicas)
-            wanted_rows = journal_rows - HOT_ROWS - UNMOVED_ROWS_MAX
-            metrics = await asyncio.to_thread(_wait_until_dropped, replica, wanted_rows)
+            metrics = await asyncio.to_thread(_wait_until_dropped, cluster, replica, CALL_S_MAX)
         elapsed_s = time.monotonic() - began_s
         sampler.cancel()
         if await count_wrong_balances(cluster, load.expected):
@@ -96,17 +96,18 @@ async def _sample_memory(cluster: BenchCluster, samples_mb: set[int]) -> None:
         await asyncio.sleep(MEMORY_SAMPLE_INTERVAL_S)
 
 
-def _wait_until_dropped(replica: ReplicaConfig, rows: int) -> dict[str, float]:
-    """Wait until a replica has dropped `rows` rows, and return its metrics of cold history."""
-    deadline_s = time.monotonic() + CALL_S_MAX
+def _wait_until_dropped(cluster: BenchCluster, replica: ReplicaConfig, wait_s: float) -> dict[str, float]:
+    """Wait until a replica has dropped its old rows, and return its metrics of cold history."""
+    journal_rows = max(member.next_position for member in describe_groups(cluster)[0].replicas)
+    rows, deadline_s = journal_rows - HOT_ROWS - UNMOVED_ROWS_MAX, time.monotonic() + wait_s
     while time.monotonic() < deadline_s:
         with urlopen(f"http://{replica.metrics}/metrics", timeout=CALL_S_MAX) as response:
             lines = [line.removeprefix("posting_engine_") for line in response.read().decode().splitlines()]
         metrics = {line.split()[0]: float(line.split()[1]) for line in lines if line.startswith("cold_")}
         if metrics["cold_dropped_rows"] >= rows:
-            return metrics
+            return metrics | {"journal_rows": journal_rows}
         time.sleep(0.1)
-    raise RuntimeError(f"the replica has not dropped {rows} rows after {CALL_S_MAX} s: see its log")
+    raise RuntimeError(f"the replica has not dropped {rows} rows after {wait_s} s: see its log")
 
 
 if __name__ == "__main__":

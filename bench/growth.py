@@ -28,7 +28,7 @@ from apps.bench.sending import post_batches
 from apps.bench.usage import resident_mb
 from bench.accounts import CODE, LEDGER, connect, count_wrong_balances, create_accounts
 from bench.cluster import run_benchmark, running_cluster, wait_for_replicas
-from bench.history.clusters import add_payments_option, create_history
+from bench.history.clusters import LONG_HISTORY_PAYMENTS, add_payments_option, create_history
 from bench.options import at_least, create_parser, parse_fraction, parse_seconds
 from bench.uniform_load import ACCOUNTS, BATCH_TRANSFERS, BATCHES_PER_MILLION, CALLS_IN_FLIGHT, require_posted
 from cli.cluster.kernels import compile_with_progress
@@ -182,12 +182,12 @@ def _take_sample(cluster: BenchCluster, per_s: int, cpu_s: float, batches: int) 
 
 def _parse_options() -> argparse.Namespace:
     parser = create_parser("bench.growth", __doc__)
-    add_payments_option(parser)
+    add_payments_option(parser, default=LONG_HISTORY_PAYMENTS)
     parser.add_argument(
         "--folder", type=Path, help="folder that keeps the ledger between runs; default: a temporary one"
     )
     parser.add_argument(
-        "--millions", type=at_least(1), default=10, help="millions of transfers to post, time permitting"
+        "--millions", type=at_least(1), default=1, help="millions of further transfers in batches, time permitting"
     )
     parser.add_argument(
         "--seconds", type=parse_seconds, default=200.0, help="start no further million after this many seconds"

@@ -22,9 +22,8 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-from apps.bench.flows.wallet import CASH_DEPOSIT, PROMO_DEPOSIT
 from apps.bench.local_cluster import BenchCluster
 from apps.bench.machine import MachineConditions
 from apps.bench.usage import bytes_on_disk
@@ -38,7 +37,7 @@ from bench.cluster import (
     running_cluster,
     wait_for_replicas,
 )
-from bench.history.clusters import add_payments_option, generate_archive, restore_cluster
+from bench.history.clusters import OPENING_DEBITS, History, add_payments_option, generate_archive, restore_cluster
 from bench.history.journal import CUSTOMERS, build_wallet
 from bench.options import at_least, create_parser, subset_type
 from engine.storage.folder import VIEWS_FOLDER
@@ -49,14 +48,6 @@ VERIFY_FLAGS: Final = {"hashes": "--no-outcomes", "verify": "--outcomes"}
 PARTS: Final = ("restore", *SERVER_PARTS, "replace", *VERIFY_FLAGS)
 
 Record = Callable[[dict[str, float]], None]
-
-
-class History(NamedTuple):
-    """The size of a generated history, and a time before its first payment."""
-
-    payments: int
-    transfers: int
-    opened_ns: int
 
 
 def main() -> None:
@@ -94,9 +85,7 @@ def _prepare(folder: Path, options: argparse.Namespace, record: Record) -> Histo
     """Generate and restore the history, unless an earlier run has done so."""
     archive, history_file, began_s = folder / "archive", folder / "history.json", time.monotonic()
     if not history_file.exists():
-        generator = generate_archive(archive, options.payments)
-        transfers = generator.ledger_state.next_position - generator.ledger_state.account_count - 1
-        history_file.write_text(json.dumps(History(options.payments, transfers, generator.opened_ns)))
+        history_file.write_text(json.dumps(generate_archive(archive, options.payments)))
         record({"generate_s": time.monotonic() - began_s})
     history = History(*json.loads(history_file.read_text()))
     record({"payments": history.payments, "transfers": history.transfers})
@@ -149,7 +138,7 @@ def _crash(cluster: BenchCluster) -> None:
 def _time_past_totals(client: Client, history: History) -> float:
     began_s = time.monotonic()
     (total,) = client.totals(by="code", at=history.opened_ns).ledgers.values()
-    if total.debits != CUSTOMERS * (CASH_DEPOSIT + PROMO_DEPOSIT):
+    if total.debits != OPENING_DEBITS:
         raise RuntimeError(f"the past totals are not those of the opening deposits: {total}")
     return time.monotonic() - began_s
 

@@ -3,27 +3,43 @@
 import argparse
 import tempfile
 from pathlib import Path
+from typing import Final, NamedTuple
 
+from apps.bench.flows.wallet import CASH_DEPOSIT, PROMO_DEPOSIT
+from apps.bench.local_cluster import BenchCluster
 from apps.common.output import report_progress
 from bench.cluster import CommandCost, measure_command
-from bench.history.journal import JournalGenerator, build_wallet
+from bench.history.journal import CUSTOMERS, JournalGenerator, build_wallet
 from bench.options import at_least
 from cli.cluster.kernels import compile_with_progress
 
+LONG_HISTORY_PAYMENTS: Final = 10_000_000
+OPENING_DEBITS: Final = CUSTOMERS * (CASH_DEPOSIT + PROMO_DEPOSIT)
+"""The total debits of a generated history before its first payment."""
 
-def add_payments_option(parser: argparse.ArgumentParser, minimum: int = 0) -> None:
+
+class History(NamedTuple):
+    """The size of a generated history, and a time before its first payment."""
+
+    payments: int
+    transfers: int
+    opened_ns: int
+
+
+def add_payments_option(parser: argparse.ArgumentParser, minimum: int = 0, default: int = 1_000_000) -> None:
     """Add `--payments`, the length of the generated history."""
     parser.add_argument(
-        "--payments", type=at_least(minimum), default=1_000_000, help="earlier wallet payments, one per log record"
+        "--payments", type=at_least(minimum), default=default, help="earlier wallet payments, one per log record"
     )
 
 
-def generate_archive(archive: Path, payments: int) -> JournalGenerator:
-    """Write a history into a new archive, and return its finished generator."""
+def generate_archive(archive: Path, payments: int) -> History:
+    """Write a history into a new archive."""
     compile_with_progress()
     generator = JournalGenerator(build_wallet(), payments)
     generator.write_archive(archive, report_progress)
-    return generator
+    transfers = generator.ledger_state.next_position - generator.ledger_state.account_count - 1
+    return History(payments, transfers, generator.opened_ns)
 
 
 def restore_cluster(archive: Path, folder: Path, replicas: int) -> CommandCost:
@@ -32,9 +48,17 @@ def restore_cluster(archive: Path, folder: Path, replicas: int) -> CommandCost:
     return measure_command("restore", str(archive), "--to", str(folder / "cluster"), "--replicas", str(replicas))
 
 
-def create_history(folder: Path, payments: int, replicas: int) -> None:
+def create_history(folder: Path, payments: int, replicas: int) -> History | None:
     """Give `running_cluster(folder)` one group with this history, unless it is empty or the cluster already exists."""
-    if payments and not (folder / "cluster").exists():
-        with tempfile.TemporaryDirectory(dir=folder) as archive:
-            generate_archive(Path(archive), payments)
-            restore_cluster(Path(archive), folder, replicas)
+    if not payments or (folder / "cluster").exists():
+        return None
+    with tempfile.TemporaryDirectory(dir=folder) as archive:
+        history = generate_archive(Path(archive), payments)
+        restore_cluster(Path(archive), folder, replicas)
+    return history
+
+
+def divide_into_groups(cluster: BenchCluster, groups: int) -> None:
+    """Turn a running cluster of one group into `groups` groups with equal shares of the accounts."""
+    for parts in range(groups, 1, -1):
+        measure_command("groups", "add", f"--folder={cluster.folder}", "--split=0", f"--share=1/{parts}", "--wait")
