@@ -32,6 +32,7 @@ from bench.uniform_load import account_groups
 from engine.config import SecurityConfig
 from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
 
+REPLICAS: Final = 3
 POSTGRESQL: Final = "PostgreSQL"
 EMPTY_CALL: Final = "empty call"
 _ALONE: Final = MIXES["alone"]._replace(warm_up_posts=100)
@@ -83,7 +84,7 @@ def compare_single_posts(options: SinglePostOptions, *, is_secure: bool) -> Comp
             folder = Path(name)
             folder.chmod(FOLDER_MODE)
             (folder / "postgres").mkdir()
-            cluster = stack.enter_context(running_cluster(folder, replicas=3, groups=groups, secure=is_secure))
+            cluster = stack.enter_context(running_cluster(folder, replicas=REPLICAS, groups=groups, secure=is_secure))
             router_files = _certificates(cluster, router_name(0))
             postgres = stack.enter_context(Postgres(router_files).running(folder / "postgres"))
             engine = EngineServers(cluster, EnginePeer(cluster.router, _certificates(cluster, client_name(OPERATOR))))

@@ -2,8 +2,6 @@
 
 import asyncio
 import json
-import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,10 +12,12 @@ import psycopg
 import pytest
 
 from apps.bench.batches import account_ids, build_commits, build_reserves, uniform_batch
+from bench.peers.mixes import MIXES
 from bench.peers.peer import NotPosted
 from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
 from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 from engine.core.formats.records import Words
+from tests.support.apps.bench_run import RunBenchmark
 
 ACCOUNTS = account_ids(20, 1)
 STRANGER = np.array([7, 7], np.uint64)
@@ -33,6 +33,11 @@ def servers() -> Iterator[PostgresServers]:
         with Postgres().running(folder) as running:
             asyncio.run(running.peer.create_accounts(ACCOUNTS))
             yield running
+
+
+@pytest.fixture(autouse=True)
+def short_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("bench.peers.measuring.WARM_UP_S", 0.3)
 
 
 def batch(count: int, first: int) -> Words:
@@ -97,10 +102,11 @@ def test_postgres_baseline_moves_reserved_money_exactly_once_on_commit(servers: 
     assert money(servers) == moved
 
 
-def test_short_benchmark_measures_both_systems_and_verifies_all_balances(tmp_path: Path) -> None:
+def test_short_benchmark_measures_both_systems_and_verifies_all_balances(
+    tmp_path: Path, bench_run: RunBenchmark
+) -> None:
     short = ["--mixes", "small", "--rounds", "1", "--seconds", "0.3", "--rung-s", "0", "--accounts", "30"]
-    command = [sys.executable, "-m", "bench.peers", *short, "--report", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    done = bench_run("bench.peers", *short, "--report", str(tmp_path))
     assert done.returncode == 0, done.stderr
     figures: Any = json.loads(done.stdout)
     assert figures["differences"] == 0
@@ -114,10 +120,13 @@ def test_short_benchmark_measures_both_systems_and_verifies_all_balances(tmp_pat
     assert "Every balance matches the posted transfers." in (tmp_path / "peers.html").read_text()
 
 
-def test_single_post_benchmark_measures_every_baseline_comparison_with_tls(tmp_path: Path) -> None:
+def test_single_post_benchmark_measures_every_baseline_comparison_with_tls(
+    tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bench.peers.single_posts.REPLICAS", 1)
+    monkeypatch.setitem(MIXES, "callers", MIXES["callers"]._replace(callers=3, warm_up_steps=90))
     short = ["--single-posts=tls", "--rounds", "1", "--seconds", "0.3", "--accounts", "30"]
-    command = [sys.executable, "-m", "bench.peers", *short, "--report", str(tmp_path)]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    done = bench_run("bench.peers", *short, "--report", str(tmp_path))
     assert done.returncode == 0, done.stderr
     figures: Any = json.loads(done.stdout)
     rows = figures["single_posts"]["tls"]
@@ -126,10 +135,12 @@ def test_single_post_benchmark_measures_every_baseline_comparison_with_tls(tmp_p
     assert all(row["ratio"] > 0 for row in rows)
 
 
-def test_payment_flow_benchmark_compares_with_postgres_through_every_client(tmp_path: Path) -> None:
+def test_payment_flow_benchmark_compares_with_postgres_through_every_client(
+    tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bench.peers.flows.REPLICAS", 1)
     short = "--flows all --groups 1 --rounds 1 --seconds 0.4 --accounts 30 --history 100 --processes 1 --callers 8"
-    command = [sys.executable, "-m", "bench.peers", *short.split(), "--clients", "asyncio,blocking,http"]
-    done = subprocess.run([*command, "--report", tmp_path], capture_output=True, text=True, timeout=300, check=False)
+    done = bench_run("bench.peers", *short.split(), "--clients", "asyncio,blocking,http", "--report", str(tmp_path))
     assert done.returncode == 0, done.stderr
     assert [(row["client"], row["system"], row["warnings"]) for row in json.loads(done.stdout)["flows"]] == [
         (client, system, []) for client in ("asyncio", "blocking", "http") for system in ("PostgreSQL", "1 group")

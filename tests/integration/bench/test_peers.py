@@ -152,8 +152,10 @@ def test_benchmark_report_has_medians_ratios_between_systems_and_the_last_sustai
 
 @pytest.mark.long
 def test_benchmark_runs_repeated_rounds_against_an_existing_cluster(
-    posting_engine: Engine, tmp_path: Path, bench_run: RunBenchmark
+    posting_engine: Engine, tmp_path: Path, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setitem(MIXES, "holds", MIXES["holds"]._replace(rows=20))
+    monkeypatch.setitem(MIXES, "alone", MIXES["alone"]._replace(warm_up_steps=30))
     ramp = ["--rung-s", "0.1", "--rates", "50,40"]
     short = ["--mixes", "holds,alone", "--rounds", "2", "--seconds", "0.1", "--accounts", "30", *ramp]
     done = bench_run("bench.peers", "--server", posting_engine.address, *short, "--report", str(tmp_path))

@@ -50,14 +50,15 @@ def test_invalid_benchmark_options_exit_with_a_usage_error(
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        pytest.param(["--server", free_address()], "gave no answer within 10 s", marks=pytest.mark.long, id="silent"),
+        pytest.param(["--server", free_address()], "gave no answer within 1 s", marks=pytest.mark.long, id="silent"),
         (["--tigerbeetle", "/nowhere/tigerbeetle"], "/nowhere/tigerbeetle does not exist or is not executable"),
         (["--report", "/proc/report"], "/proc/report"),
     ],
 )
 def test_unusable_benchmark_setup_fails_early_with_a_one_line_error(
-    options: list[str], words: str, bench_run: RunBenchmark
+    options: list[str], words: str, bench_run: RunBenchmark, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("bench.peers.engine.RESPONSE_S_MAX", 1.0)
     refused = bench_run("bench.peers", "--systems", "posting-engine", *options)
     (sentence,) = refused.stderr.splitlines()
     assert refused.returncode

@@ -6,8 +6,9 @@ import os
 import pty
 import signal
 import subprocess
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -22,14 +23,22 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.long
 
 WAIT_S_MAX = 240
-START_LEAD_S = 40
+START_LEADS_S = (15, 60)
+"""The time for two generators to get ready. The longer time is used only if one reports that it was too late."""
+PROMPT_PROGRESS = """
+import apps.bench.progress, posting_engine
+apps.bench.progress.PROGRESS_LINE_INTERVAL_S = 0
+posting_engine.main()
+"""
 SHORT = ("--rate", "100", "--duration", "1", "--warm-up", "0.5", "--accounts", "50")
 
 
 @contextlib.contextmanager
-def start_bench(*arguments: object, stdin: int = subprocess.DEVNULL) -> Iterator["subprocess.Popen[str]"]:
+def start_bench(
+    *arguments: object, stdin: int = subprocess.DEVNULL, program: Sequence[str] = ()
+) -> Iterator["subprocess.Popen[str]"]:
     # A test run that was started in the background ignores these signals, and the command would inherit that.
-    command = ["env", "--default-signal=INT,HUP", executable(), "bench", *map(str, arguments)]
+    command = ["env", "--default-signal=INT,HUP", *(program or [executable()]), "bench", *map(str, arguments)]
     pipes = {"stdin": stdin, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, **pipes, text=True, process_group=0) as process:
         try:
@@ -111,18 +120,19 @@ def test_benchmark_creates_nothing_in_an_existing_cluster_without_confirmation(e
 def test_two_load_generators_share_a_split_hot_account_and_their_results_can_be_merged(
     engine: Engine, tmp_path: Path
 ) -> None:
-    start_at = (datetime.now(UTC) + timedelta(seconds=START_LEAD_S)).isoformat()
-    shared = ("hot-account", *connect(engine), *SHORT, "--yes", "--run", "pair", "--start-at", start_at, "--buckets", 2)
     paths = [tmp_path / "1.json", tmp_path / "2.json"]
-    with (
-        start_bench(*shared, "--opening-balance", 60, "--generator", "1/2", "--output", paths[0]) as first,
-        start_bench(
-            *shared, "--opening-balance", 60, "--generator", "2/2", "--output", paths[1], "--processes", 2
-        ) as second,
-    ):
-        for process in (first, second):
-            _, errors = process.communicate(timeout=WAIT_S_MAX)
-            assert process.returncode == 0, errors
+    load = ("hot-account", *connect(engine), *SHORT, "--yes", "--buckets", 2, "--opening-balance", 60)
+    for lead_s in START_LEADS_S:
+        start_at = (datetime.now(UTC) + timedelta(seconds=lead_s)).isoformat()
+        shared = (*load, "--run", f"pair-{lead_s}", "--start-at", start_at)
+        with (
+            start_bench(*shared, "--generator", "1/2", "--output", paths[0]) as first,
+            start_bench(*shared, "--generator", "2/2", "--output", paths[1], "--processes", 2) as second,
+        ):
+            errors = "".join(process.communicate(timeout=WAIT_S_MAX)[1] for process in (first, second))
+        if "--start-at" not in errors:
+            break
+    assert (first.returncode, second.returncode) == (0, 0), errors
     merged = run_bench("merge", *paths, "--json")
     summary = json.loads(merged.stdout)["summary"]
     (stream,) = summary["streams"]
@@ -173,7 +183,7 @@ def test_an_interrupted_benchmark_leaves_no_process_and_no_folder(
     wait_for: str, signal_number: int, exit_code: int, tmp_path: Path
 ) -> None:
     load = ("--rate", 20, "--warm-up", 3600, "--accounts", 10, "--replicas", 1)
-    with start_bench(*load, *temporary_cluster(tmp_path)) as process:
+    with start_bench(*load, *temporary_cluster(tmp_path), program=[sys.executable, "-c", PROMPT_PROGRESS]) as process:
         assert any(line.startswith(wait_for) for line in process.stderr)
         wait_until(lambda: len(list_descendants(process.pid)) >= 2)
         descendants = list_descendants(process.pid)
