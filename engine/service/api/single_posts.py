@@ -41,6 +41,7 @@ from engine.service.api.callers import (
     parse_request_metadata,
     peer_address,
 )
+from engine.service.api.early_reversals import may_have_early_reversal
 from engine.service.api.post_requests import (
     CountResults,
     PostRequest,
@@ -116,7 +117,7 @@ class SinglePostHandler:
         if request.attempt > 1 or request.group != identity.group or request.cluster_id != identity.config.cluster_id:
             return None
         step = None if request.parts else self._read_step(request.rows, request.steps)
-        if step is None:
+        if step is None or may_have_early_reversal(replica, step):
             return None
         scan = step.scan() if isinstance(step, SingleStep) else scan_steps(step)
         is_declined = scan.kinds & _QUERY or scan.features & versions.BLOCKED_ABORT or not short_path.is_taken()

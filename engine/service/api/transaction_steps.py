@@ -43,6 +43,7 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.upgrade_gate.levels import LEVEL_8, LEVEL_9
 from engine.service.api.blocked_steps import handle_blocked_steps
 from engine.service.api.chain_routes import mask_outdated_chains
+from engine.service.api.early_reversals import hold_early_reversals, may_have_early_reversal
 from engine.service.api.lookups import is_probably_stored, run_lookup
 from engine.service.api.step_validation import require_supported_steps
 from engine.service.api.underfunded_steps import (
@@ -188,13 +189,17 @@ def _split_into_jobs(queried_steps: StepRecord) -> list[StepRecord]:
 async def _pass_gate(
     replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
-    """Log the steps, except for the prepares that must let waiting requests go first (`PrepareGate`)."""
-    if not replica.prepare_gate.has_waiters:
+    """Log the steps, unless they must let waiting requests (`PrepareGate`) or a reversal's original go first."""
+    may_be_early = may_have_early_reversal(replica, steps)
+    if not may_be_early and not replica.prepare_gate.has_waiters:
         return await _log_unless_in_doubt(replica, steps, caller, deadline_s)
     record = steps.record() if isinstance(steps, SingleStep) else steps
-    is_logged = ~replica.prepare_gate.mask_held_steps(record)
-    outcomes = StepBatchResult(build_provisional_responses(len(is_logged), IN_DOUBT), 0)
-    if is_logged.any():
+    outcomes = StepBatchResult(blank_step_responses(len(record.steps)), 0)
+    if may_be_early:
+        outcomes = StepBatchResult(await hold_early_reversals(replica, record, caller, deadline_s), 0)
+    flags = outcomes.answers.entries["flags"]
+    flags[replica.prepare_gate.mask_held_steps(record)] = IN_DOUBT
+    if (is_logged := flags == 0).any():
         logged = await _log_unless_in_doubt(replica, *select_callers_steps(record, caller, is_logged), deadline_s)
         outcomes = _replace_outcomes(outcomes, is_logged, logged)
         replica.prepare_gate.remove_steps(record.steps[outcomes.answers.entries["flags"] & (IN_DOUBT | SHORT) == 0])

@@ -20,7 +20,7 @@ def _describe(event: Event) -> tuple[object, ...]:
 
 
 def check_entries(entry_batches: list[EventBatch], event_batches: list[EventBatch]) -> None:
-    """Require one entry per side of each effective event, in sequence and after the entry of its reservation."""
+    """Require one entry per side of each effective event, in sequence and after the entry of its original."""
     entries = [event for batch in entry_batches for event in batch]
     expected = {
         _identify(event, account): _describe(event)
@@ -35,8 +35,7 @@ def check_entries(entry_batches: list[EventBatch], event_batches: list[EventBatc
     sequences, last_sequences = dict[tuple[bytes, bytes], int](), dict[int, int]()
     for key, event in zip(keys, entries, strict=True):
         account, sequence = event.entry.account, event.entry.sequence
-        needs_hold = event.followed != NO_ID and event.kind is not EventKind.REVERSE
-        follows_hold = not needs_hold or sequences.get((event.followed, account), sequence) < sequence
-        is_in_order = follows_hold and last_sequences.get(event.group, -1) < sequence
+        follows_original = event.followed == NO_ID or sequences.get((event.followed, account), sequence) < sequence
+        is_in_order = follows_original and last_sequences.get(event.group, -1) < sequence
         require_equal("order of entries", {key: is_in_order}, {key: True})
         sequences[event.id, account] = last_sequences[event.group] = sequence
