@@ -50,8 +50,13 @@ class RouteChains:
     """Turns on chain routing. The cluster of a scenario with this command starts without it."""
 
 
-Command: TypeAlias = Act | Until | Audit | RouteChains
-_WORDS: Final = {"audit": Audit(), "route-chains": RouteChains()}
+@dataclass(frozen=True)
+class Import:
+    """Starts a lifecycle run from an import of the preceding accounts and transfers, whose requests become retries."""
+
+
+Command: TypeAlias = Act | Until | Audit | RouteChains | Import
+_WORDS: Final = {"audit": Audit(), "route-chains": RouteChains(), "import": Import()}
 
 
 class Start(StrEnum):

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -198,14 +198,18 @@ class Deployment(Cluster):
         groups = [replace(group, replicas=self._list_replicas(group.group)) for group in restored.groups]
         groups += self.config.groups[len(groups) :]
         self._build_servers(replace(self.config, cluster_id=restored.cluster_id, groups=tuple(groups)))
+        self.copy_data([Path(group.replicas[0].folder) for group in restored.groups])
+        await self.start()
+
+    def copy_data(self, folders: Sequence[Path]) -> None:
+        """Give each replica a copy of its group's data folder, before it starts."""
         for node in self.begun:
-            shutil.copytree(restored.groups[node.group].replicas[0].folder, node.folder)
-            identity = FolderIdentity(restored.cluster_id, node.group, node.name)
+            shutil.copytree(folders[node.group], node.folder)
+            identity = FolderIdentity(self.config.cluster_id, node.group, node.name)
             reassign_folder(node.folder, identity)
             with open_folder(node.folder, identity) as folder, Store(folder.store, map_bytes_max=1 << 30) as store:
                 head, log = store.head(), self.logs[node.group]
             log.term, log.committed = head.term, _RestoredRecords(head.log_index, head.term)
-        await self.start()
 
 
 async def _run_inline(work):

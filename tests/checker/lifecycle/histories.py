@@ -8,6 +8,7 @@ from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Crash, Depose, Grow, MoveHistory, Opening, legs_of
 from chaos.generator.transfers import TransferGenerator, draw_accounts
 from tests.checker.lifecycle.deployment import Shape
+from tests.checker.lifecycle.imports import ImportingGenerator
 from tests.checker.limits import draw_limits
 from tests.checker.model import LedgerModel
 from tests.checker.scenario import Operation, Scenario
@@ -16,6 +17,8 @@ from tests.equality.cluster import Layout
 FEATURES = frozenset(Feature) - {Feature.MISTAKES, Feature.SLOW_GROUPS, Feature.CHANGES_BETWEEN_PAGES}
 """The supported features. `tests.checker.placements.comparing` has the others."""
 FLOWS = 6
+FIRST_IMPORT_SEED = 20_000
+"""From this seed on, two of three histories start from an import. Tests rely on the histories of lower seeds."""
 
 
 def choose_shape(scenario: Scenario) -> Shape:
@@ -51,12 +54,14 @@ def generate_scenario(seed: int) -> Scenario:
     """Return the scenario of a seed."""
     rng, features, model = random.Random(seed), draw_seed_features(seed), LedgerModel()
     groups = rng.choice((1, 2, 2) if Feature.GROWTH in features.enabled else (2, 2, 3))
-    generator = FlowGenerator(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
+    generator_type = ImportingGenerator if seed >= FIRST_IMPORT_SEED and seed % 3 else FlowGenerator
+    generator = generator_type(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
     operations = []
     for operation in generator.generate_history(2 if Feature.LARGE_REQUESTS in features.enabled else FLOWS):
         model.predict(operation)
         operations.append(operation)
     operations = add_operations(operations, features.enabled, random.Random(f"additions {seed}"))
     # A subscription has no deadline of its own, so it cannot start if the default is shorter than a round trip.
-    limits = tuple(limit for limit in draw_limits(seed) if limit != ("read_deadline_ms_default", 1))
+    too_short = {("read_deadline_ms_default", deadline_ms) for deadline_ms in ((1, 50) if groups == 1 else (1,))}
+    limits = tuple(limit for limit in draw_limits(seed) if limit not in too_short)
     return Scenario(groups, tuple(map(Operation, operations)), Feature.UNIQUE_IDS in features.enabled, limits)

@@ -2,8 +2,9 @@
 
 import asyncio
 import math
-from collections.abc import Sequence
-from itertools import groupby
+from collections.abc import Mapping, Sequence
+from datetime import date, timedelta
+from itertools import groupby, pairwise
 
 from chaos.generator import operations
 from chaos.generator.operations import Act, Reading, Write
@@ -11,18 +12,21 @@ from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped
 from postingengine.events import EventKind
 from postingengine.v1 import admin_service_pb2 as admin
+from postingengine.v1.day_report_pb2 import ReportDayRequest
 from tests.checker.caller import Rejected, call, send
 from tests.checker.direct.client import DirectClient
 from tests.checker.lifecycle import backups
 from tests.checker.lifecycle.deployment import Deployment, deploy
 from tests.checker.lifecycle.events import check_events, check_mirror, read_events
 from tests.checker.lifecycle.histories import choose_shape
+from tests.checker.lifecycle.imports import IMPORTED_DAYS, import_history, select_imported
 from tests.checker.lifecycle.reads import CHECKS, ReadChecker
 from tests.checker.lifecycle.reports import ReportChecker
 from tests.checker.lifecycle.subscriptions import Consumer
 from tests.checker.lifecycle.writes import WriteChecker
-from tests.checker.scenario import RouteChains, Scenario
-from tests.checker.violations import Violation
+from tests.checker.model import Item
+from tests.checker.scenario import Import, RouteChains, Scenario
+from tests.checker.violations import Violation, require_equal
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import DATE, ENDS, id_of, name_of, skip_periods
 from tests.support.clusters.entry_checks import check_entries
@@ -43,7 +47,10 @@ def find_violation(scenario: Scenario, seed: int) -> Violation | None:
         if scenario.is_direct:
             DirectClient(cluster, may_post=not scenario.unique_ids)
         try:
-            cluster.loop.run_until_complete(_Run(cluster).play(list(scenario.commands())))
+            history = list(scenario.commands())
+            if imported := select_imported(history):
+                import_history(cluster, imported, scenario.initial_routing)
+            cluster.loop.run_until_complete(_Run(cluster, imported).play(history))
             cluster.judge_again()
         except Violation as violation:
             return violation
@@ -55,8 +62,9 @@ def find_violation(scenario: Scenario, seed: int) -> Violation | None:
 class _Run:
     """The caller and the operator of one cluster."""
 
-    def __init__(self, cluster: Deployment) -> None:
-        self._cluster, self._writes = cluster, WriteChecker(cluster)
+    def __init__(self, cluster: Deployment, imported: Mapping[Item, int]) -> None:
+        self._cluster, self._writes, self._imported = cluster, WriteChecker(cluster), imported
+        self._writes.note_imported(imported)
         self._backup_ns = 0
         """The time of the last backup, or 0 if the cluster or its settings have changed since."""
         self._has_new_split = False
@@ -120,6 +128,8 @@ class _Run:
                 await cluster.wait_until(cluster.loop.time() + seconds)
             case operations.Expire(periods):
                 await skip_periods(cluster, periods)
+            case Import():
+                pass
             case RouteChains():
                 await call(cluster, ROUTER, admin.RouteChainsRequest())
             case operations.Away(group):
@@ -150,7 +160,8 @@ class _Run:
             case operations.Close():
                 calendar = admin.BusinessCalendar(time_zone="UTC", ends=ENDS)
                 await call(cluster, ROUTER, admin.ChangeCalendarRequest(calendar=calendar))
-                await call(cluster, ROUTER, admin.CloseDayRequest(date=DATE))
+                request = admin.CloseDayRequest(date=DATE, through=bool(self._imported))
+                await self._check_imported_days((await call(cluster, ROUTER, request)).days)
                 self._writes.note_closed_day()
                 self._backup_ns = 0
             case operations.MoveHistory(chunk_bytes):
@@ -164,6 +175,17 @@ class _Run:
                 await self._replace_cluster(operation)
             case _:
                 raise ValueError(f"this checker does not support the operation {operation}")
+
+    async def _check_imported_days(self, days: admin.BusinessDays) -> None:
+        """Require that each day since the start of the import is closed, and that its report counts its transfers."""
+        ages = range(IMPORTED_DAYS if self._imported else 0, -1, -1)
+        dates = [str(date.fromisoformat(DATE) - timedelta(age)) for age in ages]
+        require_equal("closed days", [day.date for day in days.closed], dates)
+        times_ns = [time_ns for item, time_ns in self._imported.items() if isinstance(item, tuple)]
+        for previous, day in pairwise(days.closed[:-1]):
+            groups = (await call(self._cluster, ROUTER, ReportDayRequest(date=day.date))).groups
+            observed = sum(line.count for group in groups for line in group.counts)
+            require_equal("day report", observed, sum(previous.cut < time_ns <= day.cut for time_ns in times_ns))
 
     async def _replace_cluster(self, operation: operations.Restore | operations.Promote) -> None:
         cluster = self._cluster

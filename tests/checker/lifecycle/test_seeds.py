@@ -12,6 +12,7 @@ from engine.core.runs.results import RunResults
 from tests.checker.__main__ import main
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.lifecycle.histories import draw_seed_features, generate_scenario
+from tests.checker.lifecycle.imports import select_imported
 from tests.checker.lifecycle.planted_faults import PLANTED_FAULTS
 from tests.checker.lifecycle.runner import find_violation
 from tests.checker.modes import plant
@@ -53,6 +54,15 @@ def test_every_response_and_event_matches_the_model_with_account_controls(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "seed", [20_003, 20_021, *(pytest.param(seed, marks=pytest.mark.extra_seed) for seed in (20_005, 20_008, 20_026))]
+)
+def test_every_response_and_event_matches_the_model_after_an_import(seed):
+    assert any(isinstance(item, tuple) for item in select_imported(list(generate_scenario(seed).commands())))
+    assert main(["lifecycle", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_randomized_model_checker_detects_each_injected_bug_with_known_seeds(name):
     report, seeds = FINDING_SEEDS[name]
@@ -82,7 +92,7 @@ def test_model_checker_seeds_cover_settled_and_skipped_transfers_of_cross_group_
 
 
 def test_model_checker_history_round_trips_through_its_text_format():
-    for history in map(generate_scenario, range(1, 6)):
+    for history in map(generate_scenario, (*range(1, 6), 20_003)):
         assert parse_script(str(history)) == history
 
 

@@ -90,6 +90,12 @@ class WriteChecker:
         mismatches = (Mismatch(to_command(item), reason, "") for reason in reasons)
         return self._cluster.group_count > 1 and any(map(find_known_difference, mismatches))
 
+    def note_imported(self, times_ns: Mapping[Item, int]) -> None:
+        """Apply imported items with their booking times, so that sending one of them is a retry."""
+        for item, time_ns in times_ns.items():
+            self.model.advance(self.model.time_ns + 1)
+            self.acknowledged[item] = Acknowledgement(self.model.apply(item, [time_ns]), (time_ns,), self.model.time_ns)
+
     def note_closed_day(self) -> None:
         """Close the business day in the model."""
         self.model.advance(self._cluster.now_ns())
