@@ -116,11 +116,11 @@ class Router:
         factory = None if self._tracing is None else partial(TracedGroupClient, self._tracing)
         client = create_group_client(config, section, security, factory)
         client.configure_for_router(has_other_routers=len(config.routers) > 1)
-        client.reads.on_wait = self._hurry_final_steps
+        client.reads.on_wait = partial(self._hurry_final_steps, client.group)
         return client
 
-    def _hurry_final_steps(self) -> None:
-        self._posting.background.hurry()
+    def _hurry_final_steps(self, group: int) -> None:
+        self._posting.background.hurry(group)
 
     def _create_listeners(self, section: RouterConfig, file: Path | None) -> None:
         config, security, worker = self._config, self._security, self._worker

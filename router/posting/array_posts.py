@@ -81,6 +81,8 @@ class ArrayPoster:
             self._send_local(group, rows)
         while self._pending:
             await self._wait_for_round(slow_groups)
+            if self._context.next_round is not None:
+                await self._context.next_round.wait()
             ended = [self._pending.pop(future) for future in list(self._pending) if future.done()]
             slow_groups = {request.group for _, request in self._pending.values()}
             self._advance(np.concatenate([self._receive(*entry) for entry in ended]))

@@ -100,6 +100,10 @@ class BackgroundWork:
         """The number of background transfers that count toward `BACKGROUND_ROWS_MAX`."""
         return max(len(self._rows_by_id), self._running_rows)
 
+    def is_slow(self, group: int) -> bool:
+        """Return whether a group is distant or unresponsive."""
+        return self._is_unresponsive(group) or self._is_distant(group)
+
     async def wait_for_parts(
         self,
         transfers: Words,
@@ -217,7 +221,7 @@ class BackgroundWork:
                 break
             if took_s >= SHARED_BATCH_WAIT_S and any(map(self._is_unresponsive, groups)):
                 return unfinished_tasks
-        slow_groups = {group for group in groups if self._is_unresponsive(group) or self._is_distant(group)}
+        slow_groups = set(filter(self.is_slow, groups))
         awaited_tasks = {task for task in unfinished_tasks if slow_groups.isdisjoint(tasks[task])}
         wait_s = min(max(SHARED_BATCH_GRACE_S, WHOLE_RESPONSE_FACTOR * took_s), SHARED_BATCH_WAIT_S)
         if transfer_count <= FEW_TRANSFERS_MAX or not awaited_tasks:

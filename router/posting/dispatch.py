@@ -24,6 +24,7 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
 from engine.core.settings import ChainRouting
+from engine.rpc.batch import SHARED_BATCH_WAIT_S
 from engine.rpc.driver.runs import Numbers
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.steps import StepRequestOptions
@@ -34,6 +35,7 @@ from router.posting.array_steps import mask_array_steps, post_arrays
 from router.posting.background_work import (
     BackgroundRow,
     PostingWork,
+    RunningPart,
     start_parts,
 )
 from router.posting.batch_order import DeferredPoster, mask_cross_group_posts, plan_tentative_pass
@@ -124,6 +126,8 @@ class BatchDispatcher:
             expects_replays=sent_as.attempt > 1,
         )
         self._results = BatchResults(len(transfers))
+        self._has_only_runs = False
+        """Whether runs carry all cross-group transfers of the planned work."""
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
 
@@ -218,6 +222,7 @@ class BatchDispatcher:
         indexes.
         """
         self._context = self._context._replace(is_shared=True)
+        self._network.lanes.background.rounds.begin_batch()
         running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
         results = await self._run_parts(running_rows, on_partial, None)
         between_groups = results.results[self.sides[:, 0] != self.sides[:, 1]]
@@ -243,9 +248,37 @@ class BatchDispatcher:
             posting = self._post_contested(classified_batch, contested_rows, groups_to_check)
             running_parts += start_parts([PostingWork(contested_rows, groups, posting)])
         report_partial = None if on_partial is None else partial(on_partial, self._results)
+        if report_partial and self._has_only_runs and not (earlier_rows or len(contested_rows)):
+            await self._share_next_round(running_parts, report_partial)
         return await self._state.unfinished.wait_for_parts(
             self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
         )
+
+    async def _share_next_round(self, parts: list[RunningPart], report_partial: Callable[[RowIndexes], None]) -> None:
+        """If another batch is likely to follow, report the local transfers early and let the runs wait for it.
+
+        The last of the parts posts the runs, and none has started yet.
+        """
+        (*local_parts, runs), lanes = parts, self._network.lanes
+        groups, post_count = set[int]().union(*(part.groups for part in parts)), len(runs.rows)
+        if any(map(self._state.unfinished.is_slow, groups)):
+            return
+        next_round = lanes.background.rounds.hold(
+            self.origin, local_count=len(self._transfers) - post_count, post_count=post_count, group_count=len(groups)
+        )
+        if next_round is None:
+            return
+        self._context = self._context._replace(next_round=next_round)
+        try:
+            _, slow_tasks = await asyncio.wait([part.task for part in local_parts], timeout=SHARED_BATCH_WAIT_S)
+            report_partial(np.flatnonzero(self._results.mask_ended(np.arange(len(self._transfers)))))
+            if not slow_tasks:
+                await next_round.wait()
+                await asyncio.wait([runs.task], timeout=SHARED_BATCH_WAIT_S)
+        except asyncio.CancelledError:
+            for part in parts:
+                part.task.cancel()
+            raise
 
     async def _post(self, classified_batch: ClassifiedBatch) -> None:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
@@ -383,6 +416,7 @@ class BatchDispatcher:
             ):
                 work.append(PostingWork(rows, set(_find_groups(self.sides[rows])), self._post_array(rows)))
                 unlinked_rows = unlinked_rows[~is_plain]
+                self._has_only_runs = not (chains or len(unlinked_rows))
         context = self._context
         if len(unlinked_rows) >= STEP_ARRAY_ROWS_MIN and not (context.expects_replays or context.needs_metadata_check):
             for rows in split_by_group_pair(
@@ -399,13 +433,14 @@ class BatchDispatcher:
     def _prefers_runs(self, count: int, *, has_other_steps: bool) -> bool:
         """Return whether this many cross-group plain posts should travel as runs, which never refuse a transfer.
 
-        If the batch sends ordinary steps anyway, a few posts join their log records instead.
+        If the batch sends ordinary steps anyway, a few posts join their log records instead. Otherwise even one post
+        is worth a run if the batch has many local transfers, because they share their records with runs.
         """
         context = self._context
         if context.is_tentative or context.expects_replays:
             return context.is_tentative and count > 0
         is_cheaper = not has_other_steps and self._state.clean_batches >= CLEAN_BATCHES_MIN
-        return count >= RUN_ROWS_MIN or (count > FEW_ROWS_MAX and is_cheaper)
+        return count >= RUN_ROWS_MIN or (is_cheaper and count > 0 and len(self._transfers) > FEW_ROWS_MAX)
 
     async def _post_local(self, group: int, rows: RowIndexes) -> None:
         if len(self._variable_rows):

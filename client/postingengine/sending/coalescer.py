@@ -26,7 +26,7 @@ from postingengine.results import PACKED_RESULT, read_moved, require_answers, re
 from postingengine.sending.balancer import Endpoints
 from postingengine.sending.batch import NO_DEADLINE_S, Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
-from postingengine.sending.gathering import Gathering
+from postingengine.sending.gathering import GATHERED_TRANSFERS_MAX, Gathering
 from postingengine.sending.leader_links import LeaderLinks
 from postingengine.sending.retry import ATTEMPT_MAX, ATTEMPT_S_MAX, ATTEMPT_S_MIN, pause_s
 from postingengine.sending.routes import REMEMBERED_BATCH_ROWS_MAX, RecentPosts, needs_router
@@ -371,7 +371,7 @@ class Coalescer:
             request = packed_request(batch.packed, attempt, is_shared=is_shared, texts=batch.texts.values())
             if self._recent_posts is not None and not endpoint.reaches_leader:
                 request = self._recent_posts.announce(batch.packed) + request
-            on_partial_results = partial(self._take_results, batch) if len(batch) > 1 else None
+            on_partial_results = partial(self._take_partial_results, batch) if len(batch) > 1 else None
             try:
                 response = await endpoint.post(request, timeout_s, batch.above, on_partial_results)
             finally:
@@ -395,6 +395,13 @@ class Coalescer:
                 batch, {fault.index: decode_status(fault.status) for fault in response.faults}
             )
         self._release_rows(rows)
+
+    def _take_partial_results(self, batch: Batch, response: PostTransfersResponse) -> None:
+        """Process a partial response. The rest of a large batch may wait for the next batch, which must not wait."""
+        if len(batch) >= GATHERED_TRANSFERS_MAX:
+            self._gathering.end_call(batch, self._filling)
+            self._send_if_queued()
+        self._take_results(batch, response)
 
     def _take_results(self, batch: Batch, response: PostTransfersResponse) -> None:
         """Resolve the futures of the batch's transfers that have an outcome in this response.

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 
 from engine.core.cross_group.states import Step
 from engine.rpc.driver.items import Item, StepItem
+from engine.rpc.driver.shared_rounds import SharedRounds
 
 ROWS_MAX: Final = 1 << 19
 """The most transfers with pending final steps. Recovery workers finish any others."""
@@ -54,6 +55,7 @@ class BackgroundCommits:
         """The number of transfers whose final steps are pending."""
         self.left_to_recovery = 0
         """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
+        self.rounds = SharedRounds()
         self._send, self._emptied = send, asyncio.Event()
         self._delayed: dict[_Key, _DelayedItems] = {}
         self._delayed_since_s: dict[_Key, float] = {}
@@ -93,9 +95,10 @@ class BackgroundCommits:
                 items += self._pop(key)
         return items
 
-    def hurry(self) -> None:
-        """End all delays, because a read or a transfer is waiting for one of the steps."""
-        for key in list(self._delayed):
+    def hurry(self, group: int | None = None) -> None:
+        """End the delays of one group or of all groups, because a read or a transfer is waiting for a step."""
+        self.rounds.hurry()
+        for key in [key for key in self._delayed if group in (None, key[0])]:
             self._send(key[0], self._pop(key))
 
     def record_end(self, item: Item, *, has_failed: bool) -> None:
