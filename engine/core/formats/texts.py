@@ -176,6 +176,9 @@ def list_text_keys(rows: Words) -> list[bytes]:
 
     `rows` has shape (n, 16).
     """
+    if len(rows) == 1:
+        reference = rows.tobytes()[8 * REFERENCE :][:ID_BYTES]
+        return [reference] if may_have_text(reference) else []
     references = rows[:, REFERENCE : REFERENCE + 2]
     is_text_key = may_have_texts(references)
     if not is_text_key.any():
