@@ -222,6 +222,7 @@ class BatchDispatcher:
         indexes.
         """
         self._context = self._context._replace(is_shared=True)
+        self.origin.is_bulk = len(self._transfers) > SMALL_CALL_ROWS_MAX * max(1, len(self._network.lanes))
         self._network.lanes.background.rounds.begin_batch()
         running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
         results = await self._run_parts(running_rows, on_partial, None)

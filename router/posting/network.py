@@ -22,7 +22,10 @@ from engine.rpc.texts import NO_TEXTS, Texts
 from router.split_map import SplitMap
 
 SMALL_CALL_ROWS_MAX: Final = 1000
-"""A call with more transfers than this is a bulk call, and shares no requests with small calls."""
+"""A call with more transfers than this is a bulk call, and shares no requests with small calls.
+
+For a shared batch, the limit applies per group.
+"""
 ABORT_DELAY_S_MIN: Final = 30.0
 """The minimum time before recovery workers may abort a transaction, even if the request's deadline is shorter.
 
