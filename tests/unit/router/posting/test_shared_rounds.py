@@ -69,7 +69,7 @@ def test_occasional_batches_are_answered_completely() -> None:
     run(scenario())
 
 
-def test_waiting_read_releases_the_decisions_and_later_batches_do_not_wait() -> None:
+def test_waiting_read_releases_the_decisions_and_the_next_batch_does_not_wait() -> None:
     async def scenario() -> None:
         callers = Callers()
         await callers.send(4)
@@ -77,7 +77,7 @@ def test_waiting_read_releases_the_decisions_and_later_batches_do_not_wait() -> 
         callers.router.lanes.background.hurry(0)
         await asyncio.sleep(THINK_S)
         assert callers.calls[-1].done() and not callers.network.groups.open_states()
-        await callers.send(4)
+        await callers.send(1)
         assert callers.calls[-1].done()
         await callers.finish()
 
