@@ -206,7 +206,7 @@ class BackgroundWork:
         If there is no outcome while a group is unresponsive, all tasks are returned. If the groups are only busy, the
         wait continues, because retries would add load. `report_ended` is called if some tasks are slower than others.
         """
-        if not tasks:
+        if all(task.done() for task in tasks):
             return set()
         loop, groups = asyncio.get_running_loop(), frozenset[int]().union(*tasks.values())
         started_s, took_s, unfinished_tasks = loop.time(), 0.0, set(tasks)

@@ -270,8 +270,11 @@ class BatchDispatcher:
         if next_round is None:
             return
         self._context = self._context._replace(next_round=next_round)
+        # The previous batch responds first, so that its last callers return together with this batch's first callers.
+        awaited = [*(part.task for part in local_parts), *filter(None, [self._state.waiting_batch])]
+        self._state.waiting_batch = ended = asyncio.get_running_loop().create_future()
         try:
-            _, slow_tasks = await asyncio.wait([part.task for part in local_parts], timeout=SHARED_BATCH_WAIT_S)
+            _, slow_tasks = await asyncio.wait(awaited, timeout=SHARED_BATCH_WAIT_S)
             report_partial(np.flatnonzero(self._results.mask_ended(np.arange(len(self._transfers)))))
             if not slow_tasks:
                 await next_round.wait()
@@ -280,6 +283,8 @@ class BatchDispatcher:
             for part in parts:
                 part.task.cancel()
             raise
+        finally:
+            ended.set_result(None)
 
     async def _post(self, classified_batch: ClassifiedBatch) -> None:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])

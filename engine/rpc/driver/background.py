@@ -6,7 +6,8 @@ together after `DELAY_S`, or as soon as a read or another transfer waits for the
 because its payer is likely to try another payment.
 
 Callers that send one batch after another may need longer than `DELAY_S` for each. The delay is therefore repeated, up
-to `DELAYS_MAX` delays in all, if the previous steps for that group would have found a request in that time.
+to `DELAYS_MAX` delays in all, if the previous steps for that group would have found a request in that time. It is also
+repeated while decisions wait for the next batch (`shared_rounds`).
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from typing import Final, TypeAlias
 
 from engine.core.cross_group.states import Step
 from engine.rpc.driver.items import Item, StepItem
-from engine.rpc.driver.shared_rounds import SharedRounds
+from engine.rpc.driver.shared_rounds import WAIT_S_MAX, SharedRounds
 
 ROWS_MAX: Final = 1 << 19
 """The most transfers with pending final steps. Recovery workers finish any others."""
@@ -134,7 +135,8 @@ class BackgroundCommits:
         delayed = self._delayed[key]
         count = len(delayed.items)
         is_stream = len({item.origin for item in delayed.items[earlier_count:]}) >= STREAM_CALLS_MIN
-        if delays < DELAYS_MAX and (delayed.expects_request or (is_stream and delayed.rows < STREAM_ROWS_MAX)):
+        expects_more = delayed.expects_request or (is_stream and delayed.rows < STREAM_ROWS_MAX)
+        if (expects_more and delays < DELAYS_MAX) or (self.rounds.expects_batch and delays * DELAY_S < WAIT_S_MAX):
             delayed.timer = asyncio.get_running_loop().call_later(DELAY_S, self._end_delay, key, delays + 1, count)
         else:
             self._send(key[0], self._pop(key))

@@ -26,10 +26,10 @@ LOCAL_ROWS_PER_GROUP_MIN: Final = 128
 """Smaller batches do not wait, because their cluster has time for a second round."""
 LOCAL_ROWS_PER_POST_MIN: Final = 4
 """The fewest local transfers per waiting post, so that far more callers gain than lose."""
-WAIT_S_MAX: Final = 0.25
+WAIT_S_MAX: Final = 0.5
 INTERVAL_FACTOR: Final = 3
 """Decisions wait for at most this multiple of the latest interval between two batches."""
-TIME_LEFT_S_MIN: Final = 1.0
+TIME_LEFT_S_MIN: Final = 1.5
 STREAK_MIN: Final = 2
 """The number of batches that must have followed their predecessors closely."""
 PAUSE_BATCHES_MAX: Final = 64
@@ -43,6 +43,11 @@ class SharedRounds:
         self._streak, self._started_s, self._interval_s = 0, -math.inf, math.inf
         self._pause_batches = 0
         self._held: tuple[asyncio.Event, Origin, asyncio.TimerHandle] | None = None
+
+    @property
+    def expects_batch(self) -> bool:
+        """Whether decisions are waiting for the next batch."""
+        return self._held is not None
 
     def begin_batch(self) -> None:
         """Release the previous batch's decisions, so that they reach the lanes together with this batch."""

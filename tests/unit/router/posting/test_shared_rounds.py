@@ -38,6 +38,7 @@ class Callers(FourGroups):
         self.calls.append(asyncio.create_task(self.dispatcher(rows).run_shared(lambda *_: responded.set())))
         self.calls[-1].add_done_callback(lambda _: responded.set())
         await responded.wait()
+        assert all(call.done() for call in self.calls[:-1])
 
     async def finish(self) -> None:
         for posted in await asyncio.gather(*self.calls):
@@ -46,12 +47,13 @@ class Callers(FourGroups):
         assert self.balances()[:2] == [FUNDS - len(self.calls), FUNDS + len(self.calls)]
 
 
-def test_steady_batches_cost_each_group_one_request() -> None:
+@pytest.mark.parametrize("think_s", [THINK_S, 0.3])
+def test_steady_batches_cost_each_group_one_request(think_s: float) -> None:
     async def scenario() -> None:
         callers = Callers()
-        await callers.send(4)
+        await callers.send(4, think_s)
         callers.network.sent.clear()
-        await callers.send(5)
+        await callers.send(5, think_s)
         assert sorted(group for group, _ in callers.network.sent) == [0] * 5 + [1] * 5
         await callers.finish()
 
