@@ -84,6 +84,7 @@ def count_run_transfers(cluster: Cluster, archive: Path) -> Counter[str]:
     """Count the transfers that runs "reserved", "decided", "skipped" and "settled" in all groups of an idle cluster.
 
     A skipped transfer is in a log record but not in its journal block. The journals are backed up to `archive`.
+    "combined" counts the transfers that shared their record with local transfers.
     """
     counts = Counter[str]()
     for group in back_up(cluster, archive).groups:
@@ -94,6 +95,7 @@ def count_run_transfers(cluster: Cluster, archive: Path) -> Counter[str]:
             steps = decode_block_steps(block)
             stored = Counter([] if steps is None else steps.steps["step"].tolist())
             counts.update(reserved=stored[Step.RESERVE], decided=stored[Step.DECIDE], settled=stored[Step.COMMIT])
+            counts["combined"] += stored.total() if read_parts(block.preamble)[0] else 0
             if block.header.log_index in records:  # The log may have been trimmed.
                 record = decode_log_record(records[block.header.log_index])
                 counts["skipped"] += len(record.rows) - count_local_rows(record)

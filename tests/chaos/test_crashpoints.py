@@ -90,7 +90,7 @@ async def test_cross_group_batches_stay_consistent_after_a_crash_at_each_failpoi
     assert await caller.check_answers(caller.books.told) == []
     counts = count_run_transfers(cluster, tmp_path / "archive")
     print(f"transfers in runs: {dict(counts)}")
-    assert min(counts["decided"], counts["settled"], counts["skipped"]) > 0
+    assert min(counts["decided"], counts["settled"], counts["skipped"], counts["combined"]) > 0
     assert counts["reserved"] > counts["settled"], "no crash left a transfer of a run to be finished by ordinary steps"
     assert cluster.stop(*cluster.routers, *cluster.nodes) == [0] * (2 + GROUPS * REPLICAS), cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
