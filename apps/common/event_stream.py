@@ -134,11 +134,6 @@ def forget_subscription(server: Server, name: str) -> str:
     return ""
 
 
-def build_event_client(server: Server) -> Client:
-    """Return a `Client` for the same server, which picks up renewed certificates while it streams events."""
-    return Client(server.address, credentials=server.identity, timeout_s=server.deadline_s)
-
-
 def read_batches_until(
     batches: Iterable[EventBatch], end: Mapping[int, int], timeout_s: float, error_prefix: str
 ) -> Iterator[EventBatch]:
