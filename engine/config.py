@@ -550,8 +550,9 @@ class ClusterConfig(_Section, frozen=True):
     begun: bool = False
     """Whether the cluster has been bootstrapped, so that a group's only replica must not start on an empty folder.
 
-    Such a replica records this itself, in a `.begun` file next to cluster.yml. Set the key only if the replica cannot
-    write there, and only after all groups have served. The key does not cover groups that `groups add` created.
+    Such a replica records this itself, in a `.begun` file next to cluster.yml. If that folder is read-only or
+    can be lost with the data volume, set the key after all groups have served. It does not cover groups that
+    `groups add` created.
     """
     standby: str | None = None
     """The archive folder of a primary cluster.

@@ -2,8 +2,8 @@
 
 An unmounted disk must not become an empty ledger, because that would post acknowledged transfers again. Every replica
 keeps a marker next to its data folder, but that marker may be lost with the volume. Peers would still notice the loss.
-A group's only replica has no peers, so it keeps a second marker next to cluster.yml. If it cannot write there, only
-`begun` in cluster.yml can distinguish a new volume from a new cluster.
+A group's only replica has no peers, so it keeps a second marker next to cluster.yml. If that marker cannot be
+written or is lost too, only `begun` in cluster.yml can distinguish a new volume from a new cluster.
 """
 
 import contextlib
@@ -38,19 +38,20 @@ def marker_path(folder: Path) -> Path:
 
 def write_data_markers(place: "ReplicaIdentity") -> None:
     """Durably record that this replica has data. A failure does not stop the replica, but may log a warning."""
-    for path in _list_marker_paths(place):
+    paths = _list_marker_paths(place)
+    for path in paths if _is_only_replica(place) else paths[:1]:
         if not _is_own_marker(path, place):
             with contextlib.suppress(OSError, EngineStopped):
                 write_durably(path, msgspec.json.encode(folder_identity(place)))
-    if _is_only_replica(place) and place.config_path is not None and not place.config.begun:
+    if _is_only_replica(place) and place.config_path is not None and not _is_declared_bootstrapped(place):
         with contextlib.suppress(OSError):  # The devices differ if cluster.yml is mounted as a single file.
-            if _list_marker_paths(place)[-1].stat().st_dev == place.config_path.stat().st_dev:
+            if paths[-1].stat().st_dev == place.config_path.stat().st_dev:
                 return
         LOG.warning(
             "this group's only replica cannot keep a marker with %s, so it could start on a new volume as an empty "
-            "ledger and post old ids again: let the replica write to that file's folder, or add `begun: true` to the "
-            "file after all groups have served",
+            "ledger and post old ids again: let the replica write to that file's folder, or %s",
             place.config_path,
+            "give the group three replicas" if _is_added_group(place) else "add `begun: true` after all groups serve",
         )
 
 
@@ -60,7 +61,7 @@ def require_data_present(place: "ReplicaIdentity") -> None:
     if place.config.standby is not None or has_data(folder):
         return
     markers = [str(path) for path in _list_marker_paths(place) if _is_own_marker(path, place)]
-    if place.config.begun and _is_only_replica(place) and group_config(place.config, place.group).splits is None:
+    if _is_declared_bootstrapped(place):
         markers.append("the key `begun` from cluster.yml")
     if not markers:
         return
@@ -88,10 +89,19 @@ def _is_only_replica(place: "ReplicaIdentity") -> bool:
     return len(group_config(place.config, place.group).replicas) == 1
 
 
+def _is_added_group(place: "ReplicaIdentity") -> bool:
+    return group_config(place.config, place.group).splits is not None
+
+
+def _is_declared_bootstrapped(place: "ReplicaIdentity") -> bool:
+    """Return whether `begun` covers this replica. A group that is added later must be able to start without data."""
+    return place.config.begun and _is_only_replica(place) and not _is_added_group(place)
+
+
 def _list_marker_paths(place: "ReplicaIdentity") -> list[Path]:
-    """Return the marker next to the data folder, followed for a single replica by the marker next to cluster.yml."""
+    """Return the marker next to the data folder, followed by the marker next to cluster.yml."""
     paths = [marker_path(Path(place.replica.folder))]
-    if place.config_path is not None and _is_only_replica(place):
+    if place.config_path is not None:
         paths.append(Path(f"{place.config_path}.group-{place.group}{MARKER_SUFFIX}"))
     return paths
 

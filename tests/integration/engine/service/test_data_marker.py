@@ -47,3 +47,20 @@ def test_replica_that_cannot_write_its_marker_requests_the_begun_key_and_obeys_i
         assert caplog.text.count("add `begun: true`") == 1
     with pytest.raises(EngineStopped, match="remove the key `begun`"):
         require_data_present(with_key)
+
+
+def test_marker_still_stops_its_replica_after_cluster_yml_lists_peers(place):
+    write_data_markers(place)
+    peers = [replace(place.replica, id=name, folder=place.replica.folder + name) for name in "bc"]
+    group = replace(place.config.groups[0], replicas=(place.replica, *peers))
+    place = place._replace(config=replace(place.config, groups=(group,)))
+    require_data_present(place._replace(replica=peers[0]))
+    with pytest.raises(EngineStopped, match="replica a of group 0 is missing"):
+        require_data_present(place)
+
+
+def test_added_group_that_cannot_write_its_marker_warns_despite_the_begun_key(place, tmp_path, caplog):
+    (source,) = place.config.groups
+    config = replace(place.config, begun=True, groups=(source, replace(source, group=1, splits=0)))
+    write_data_markers(place._replace(config=config, group=1, config_path=tmp_path / "unwritable" / "cluster.yml"))
+    assert "give the group three replicas" in caplog.text
