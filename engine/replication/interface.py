@@ -63,17 +63,6 @@ class ReplicaHealth(NamedTuple):
 IMMEDIATE_RECORD_BYTES_MAX: Final = segmented_log.IMMEDIATE_RECORD_BYTES_MAX
 """Largest record that the log may send and sync inside `ReplicatedLog.propose`."""
 NEVER_HEARD_S: Final = 1e9
-LEVEL_7: Final = 7
-"""The format level of 59b1e38d, which added log records 7 to 17, metadata and id claims. Earlier releases report 0."""
-LEVEL_8: Final = 8
-"""The format level of de45fffd, which added log record 18 and chains of more than `LEGACY_CHAIN_LEGS_MAX` legs."""
-LEVEL_9: Final = 9
-"""The format level that added log record 19."""
-FORMAT_LEVEL: Final = LEVEL_9
-"""The format level that this release reports, so that leaders know what it can apply (`engine.service.upgrade_gate`).
-
-Raise it at most once per release, if that release logs anything that the previous release cannot handle.
-"""
 
 
 class ReplicaStatus(NamedTuple):
