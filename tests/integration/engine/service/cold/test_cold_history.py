@@ -20,8 +20,8 @@ from engine.config import ClusterConfig, ColdHistoryConfig
 from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
+from engine.rpc.upgrade_gate.levels import LEVEL_4
 from engine.service import node as node_module
 from engine.service.cold import mover, thawing
 from engine.service.reading.statements import StatementReader
@@ -258,9 +258,8 @@ async def test_no_history_moves_to_cold_storage_while_a_replica_runs_an_older_re
 ) -> None:
     async with running_node(with_cold(cluster(tmp_path))) as node:
         log, storage = site.replicas[0].log, site.replicas[0].machine.store.cold_storage
-        read_status, old_peer = log.status, ReplicaStatus("b", Role.FOLLOWER, 0, 0)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(log, "status", lambda: read_status()._replace(peers=(old_peer,)))
+            patch.setattr(log, "read_peer_levels", lambda: {"b": LEVEL_4})
             await post_old_transfer(node)
             await until(lambda: "replica b" in str(storage and storage.problems), "the move is delayed")
             assert not site.objects.list_history()
