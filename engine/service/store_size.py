@@ -34,7 +34,7 @@ WARNING_SHARE: Final = 0.8
 
 The alert `PostingEngineStoreFilling` uses the same fraction.
 """
-POLL_INTERVAL_S: Final = 1.0
+POLL_INTERVAL_S: Final = 5.0
 
 
 def choose_map_bytes(configured_bytes: int, data_folder: Path) -> int:
