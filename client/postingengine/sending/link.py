@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 from postingengine import read_frames, real_time
-from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE, ROUTER_RETRY_PAUSE_S, UpgradeSchedule  # noqa: F401
+from postingengine.sending.connection_policy import UpgradeSchedule
 from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCall, left_s
 from postingengine.sending.read_batcher import ReadResult, decode_failure
 from postingengine.wire import ACCEPTS_KEY

@@ -5,7 +5,7 @@ from decimal import Decimal
 
 import pytest
 
-from postingengine import AsyncClient, Client, Fault, ledger_codes, reading, sync
+from postingengine import AsyncClient, Client, Fault, ledger_codes, reading
 from postingengine.v1.posting_service_pb2 import ListLedgersResponse
 from tests.support.apps.gateway_fakes import build_fault
 
@@ -30,8 +30,7 @@ def cluster(monkeypatch):
     """Return the cluster behind all clients, whose cached codes expire at once."""
     cluster = Cluster()
     monkeypatch.setattr(reading.ClientReader, "read", cluster.read)
-    for module in (ledger_codes, sync):
-        monkeypatch.setattr(module, "CODES_AGE_S_MAX", -1, raising=False)
+    monkeypatch.setattr(ledger_codes, "CODES_AGE_S_MAX", -1)
     return cluster
 
 
