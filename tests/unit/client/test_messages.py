@@ -7,35 +7,18 @@ import pytest
 
 from postingengine import Flag, Kind, Outcome, Transfer
 from postingengine.finding import transfers_request
-from postingengine.messages import stored_transfer, transfer_of
+from postingengine.messages import stored_transfer, transfer_message, transfer_of
 from postingengine.statements import ChainState, ReservationState, StoredTransfer
 from postingengine.v1 import finding_pb2, transfer_pb2
 
 A, B, C, D, E = (bytes([number]) * 16 for number in range(1, 6))
 BARE = Transfer(A, B, 5, 1, id=C)
 FULL = Transfer(A, B, 7 << 64, 2, Kind.COMMIT, C, Flag.LINKED | Flag.LATE, D, E, 3, 4, 10**18, "rent", {"k": "v"})
-BARE_MESSAGE = transfer_pb2.Transfer(id=C, debit_account=A, credit_account=B, amount={"low": 5}, ledger=1, kind=1)
-FULL_MESSAGE = transfer_pb2.Transfer(
-    id=C,
-    debit_account=A,
-    credit_account=B,
-    amount={"high": 7},
-    ledger=2,
-    kind=3,
-    flags=[1, 32],
-    followed=D,
-    reference=E,
-    code=3,
-    timeout_s=4,
-    effective_at=10**18,
-    description="rent",
-    metadata={"k": "v"},
-)
 
 
-@pytest.mark.parametrize(("message", "transfer"), [(BARE_MESSAGE, BARE), (FULL_MESSAGE, FULL)])
-def test_transfer_decoded_from_protobuf_is_immutable_and_equals_a_constructed_one(message, transfer):
-    decoded = transfer_of(message)
+@pytest.mark.parametrize("transfer", [BARE, FULL])
+def test_transfer_decoded_from_protobuf_is_immutable_and_equals_a_constructed_one(transfer):
+    decoded = transfer_of(transfer_message(transfer))
     assert (type(decoded), type(decoded.kind), type(decoded.flags)) == (Transfer, Kind, Flag)
     assert (decoded, hash(decoded)) == (transfer, hash(transfer))
     assert pickle.loads(pickle.dumps(decoded)) == transfer
@@ -57,7 +40,7 @@ def test_transfer_decoded_from_protobuf_is_immutable_and_equals_a_constructed_on
 )
 def test_a_decoded_stored_transfer_has_the_attributes_of_a_constructed_one(fields, attributes):
     message = transfer_pb2.StoredTransfer(
-        transfer=BARE_MESSAGE, moved={"low": 5}, outcome=1, timestamp=9, group=2, position=8, **fields
+        transfer=transfer_message(BARE), moved={"low": 5}, outcome=1, timestamp=9, group=2, position=8, **fields
     )
     state = ReservationState(message.reservation_state)
     expected = StoredTransfer(BARE, 5, Outcome.POSTED, 9, 2, 8, 0, ChainState.NONE, state, None, **attributes)
