@@ -21,6 +21,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED
 from postingengine import Fault, Id, Kind, Outcome, Result, Transfer, as_id
+from postingengine.faults import PERMANENT_CODES
 
 CODE_MAX: Final = (1 << 16) - 1
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
@@ -104,8 +105,10 @@ def post_legs(server: Server, legs: Sequence[Transfer], retry_id: bytes, *, with
 
 
 def _build_post_error(server: Server, fault: Fault, retry_id: bytes) -> EngineStopped:
-    if not fault.outcome_unknown:
-        code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
+    # A proxy that denies the only attempt does not state, as the engine does, that nothing was logged.
+    is_denied = fault.code in PERMANENT_CODES and not fault.reason and fault.attempts == 1
+    if is_denied or not fault.outcome_unknown:
+        code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
         return EngineStopped(code, f"nothing was posted: {format_status(fault.told)}")
     cause = format_status(fault.told).replace(f"; {MONEY_MAY_HAVE_MOVED}", "")  # Give that advice only once.
     advice = f"the money may have moved: post it again with --id {id_text(retry_id)}, and it moves once"

@@ -1,4 +1,4 @@
-"""`post` does not retry a message that is too large for gRPC, and says whether the money may have moved."""
+"""`post` does not retry an oversized or denied request, and says whether the money may have moved."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,6 +11,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Transfer
 
 OUTAGE = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
+DENIED = (grpc.StatusCode.PERMISSION_DENIED, "a proxy denied the call")
 LARGE_REQUEST = (grpc.StatusCode.RESOURCE_EXHAUSTED, "SERVER: Received message larger than max (90 vs. 16)")
 LARGE_RESPONSE = (grpc.StatusCode.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (90 vs. 16)")
 
@@ -21,9 +22,11 @@ LARGE_RESPONSE = (grpc.StatusCode.RESOURCE_EXHAUSTED, "CLIENT: Received message 
         ([LARGE_REQUEST], ExitCode.REFUSED, "nothing was posted"),
         ([LARGE_RESPONSE], ExitCode.UNREACHABLE, "the money may have moved"),
         ([OUTAGE, LARGE_REQUEST], ExitCode.UNREACHABLE, "the money may have moved"),
+        ([DENIED], ExitCode.REFUSED, "nothing was posted"),
+        ([OUTAGE, DENIED], ExitCode.UNREACHABLE, "the money may have moved"),
     ],
 )
-def test_post_command_stops_retrying_an_oversized_message_and_reports_whether_money_may_have_moved(
+def test_post_command_stops_retrying_a_permanent_failure_and_reports_whether_money_may_have_moved(
     failures: list[tuple[grpc.StatusCode, str]], exit_code: ExitCode, advice: str
 ) -> None:
     requests: list[bytes] = []
@@ -42,5 +45,5 @@ def test_post_command_stops_retrying_an_oversized_message_and_reports_whether_mo
             post_legs(server, [Transfer(b"d" * 16, b"c" * 16, 5, 1, id=b"t" * 16)], b"t" * 16, with_balances=False)
     finally:
         engine.stop(None)
-    assert "too large for gRPC" in str(stopped.value)
+    assert (DENIED[1] if DENIED in failures else "too large for gRPC") in str(stopped.value)
     assert (stopped.value.code, len(requests)) == (exit_code, len(failures))
