@@ -79,6 +79,11 @@ class ReadBatcher:
         is_frame_due = self._pending and self._heartbeat_s_max < inf
         self._silent_since_s = self._loop.time() if is_frame_due else inf
 
+    def note_post_response(self) -> None:
+        """Record that the server has responded to a post, so that a slow read does not end a working connection."""
+        if self._heartbeat_s_max == inf:
+            self._silent_since_s = inf
+
     def close(self) -> None:
         """Fail the unfinished reads with a transient error."""
         if self._timer is not None:

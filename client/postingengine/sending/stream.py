@@ -322,6 +322,8 @@ class PostingStream:
             result = None if self._single is None else decode_single_result(message, self._single[0])
             response = result or StreamTransfersResponse.FromString(message)
             self.has_responded, self._waiting_since_s = True, None
+            if self.reads is not None:
+                self.reads.note_post_response()
             if isinstance(response, tuple):
                 self._end_single(response)
             else:
