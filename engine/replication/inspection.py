@@ -11,7 +11,7 @@ from blake3 import blake3
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.paths import is_dir, is_file, list_matching
-from engine.replication.raft.boot import CONVERSION_FOLDER, LOG_FOLDER, require_log_covers_store
+from engine.replication.raft.boot import CONVERSION_FOLDER, LOG_FOLDER, SEGMENT_FILES, require_log_covers_store
 from engine.replication.raft.identity import (
     FEATURE_TAGS,
     IDENTITY_FILE,
@@ -27,8 +27,6 @@ from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, decode_s
 from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles
-
-SEGMENT_FILES: Final = "segment-*"
 
 
 class LogReport(NamedTuple):
@@ -105,6 +103,8 @@ def is_unused(folder: Path) -> bool:
 
 def records_folder(folder: Path) -> Path:
     """Return the folder that holds a replica's log segment files, even if `convert_to_raft_log` has not finished."""
+    if list_matching(folder, SEGMENT_FILES) and not is_file(folder / IDENTITY_FILE):
+        return folder
     return next(filter(is_dir, (folder / LOG_FOLDER, folder.with_name(CONVERSION_FOLDER))), folder)
 
 

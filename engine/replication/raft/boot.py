@@ -235,28 +235,43 @@ def _has_record(log: SegmentedLog, log_index: int, term: int) -> bool:
 # rollback needs no reverse conversion, because those releases run Raft on any folder that has the Raft layout.
 
 CONVERSION_FOLDER: Final = "log-alone"
-"""Temporary folder for the segment files while a single-replica log is converted to a Raft log.
-
-After a crash, the next start resumes the conversion from this folder.
-"""
+"""The folder in which an earlier release left the segments if it crashed during its own conversion."""
+SEGMENT_FILES: Final = "segment-*"
 
 
 def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -> None:
     """Convert a single-replica log in `folder` to the Raft layout. Do nothing for any other log.
 
-    The replica remains the only voter until a membership change adds others.
+    The segments are copied, the identity file commits the conversion, and then the originals are removed. Every release
+    therefore finds a complete log after a crash. `folder` is never renamed, because it may be a mount point.
     """
-    staging_folder = folder.with_name(CONVERSION_FOLDER)
-    if not exists(staging_folder):
-        if exists(folder / IDENTITY_FILE) or not list_matching(folder, "segment-*"):
-            return
-        disk.rename(folder, staging_folder)
+    files, records = DiskFiles(disk, folder, asyncio.to_thread), folder / LOG_FOLDER
+    copies, originals = DiskFiles(disk, records, asyncio.to_thread), list_matching(folder, SEGMENT_FILES)
+    if exists(staging_folder := folder.with_name(CONVERSION_FOLDER)):
+        disk.make_folder(folder)
+        _write_only_voter_identity(placement, files)
+        disk.rename(staging_folder, records)
+        disk.sync_folder(folder)
         disk.sync_folder(folder.parent)
-    disk.make_folder(folder)
+    if not originals:
+        return
     if not exists(folder / IDENTITY_FILE):
-        identity = make_identity(placement.cluster, placement.group, placement.replica, now_ns=time.time_ns())
-        identity_bytes = encode_identity(msgspec.structs.replace(identity, voter=True))
-        DiskFiles(disk, folder, asyncio.to_thread).replace_file(IDENTITY_FILE, identity_bytes)
-    disk.rename(staging_folder, folder / LOG_FOLDER)
+        disk.make_folder(records)
+        # The copies of an interrupted conversion are outdated if an earlier release has run since then.
+        for path in (*list_matching(records, "*"), *list_matching(folder, "scrap-*")):
+            disk.remove(path)
+        for path in originals:
+            copies.replace_file(path.name, files.read_file(path.name) or b"")
+        disk.sync_folder(folder)
+        _write_only_voter_identity(placement, files)
+    disk.sync_folder(folder)  # An interrupted conversion may not have synced the name of its identity file.
+    for path in originals:
+        if files.read_file(path.name) == copies.read_file(path.name):
+            disk.remove(path)
     disk.sync_folder(folder)
-    disk.sync_folder(folder.parent)
+
+
+def _write_only_voter_identity(placement: ReplicaPlacement, files: DiskFiles) -> None:
+    """Write the identity of a replica that remains the only voter until a membership change adds others."""
+    identity = make_identity(placement.cluster, placement.group, placement.replica, now_ns=time.time_ns())
+    files.replace_file(IDENTITY_FILE, encode_identity(msgspec.structs.replace(identity, voter=True)))

@@ -37,17 +37,25 @@ class DyingDisk(Disk):
         self.changes = changes
 
     def rename(self, old: Path, new: Path) -> None:
+        self._count_change()
+        super().rename(old, new)
+
+    def remove(self, path: Path) -> None:
+        self._count_change()
+        super().remove(path)
+
+    def _count_change(self) -> None:
         self.changes -= 1
         if self.changes < 0:
             raise Dies
-        super().rename(old, new)
 
 
-@pytest.mark.parametrize("deaths", [(), (0,), (1,), (2,), (1, 0, 1, 0)])
+@pytest.mark.parametrize("deaths", [(), (0,), (1,), (2,), (3,), (4,), (1, 0, 1, 0)])
 async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_voter(
     tmp_path: Path, deaths: tuple[int, ...]
 ) -> None:
-    folder = tmp_path / "log"
+    (tmp_path / "log-disk").mkdir()
+    (folder := tmp_path / "log").symlink_to("log-disk")
     log = SegmentedLog.open(folder, OWNER, segment_bytes=SEGMENT_BYTES)
     log.save_vote(4, "a")
     append_records(log, RECORDS, term=4)
@@ -59,6 +67,7 @@ async def test_single_node_log_converted_to_raft_keeps_all_records_and_has_one_v
         assert inspect_log(folder, RECORDS).last_index == RECORDS
     for _ in range(2):
         convert_to_raft_log(PLACEMENT, folder, Disk())
+    assert not any(folder.glob("segment-*"))
     machine = real_environment()._replace(segment_bytes=SEGMENT_BYTES)
     booted = open_log(PLACEMENT, folder, 0, settings=RaftSettings(), machine=machine, stop=pytest.fail)
     try:
@@ -79,12 +88,32 @@ def test_conversion_syncs_each_rename_before_the_next_so_that_a_power_failure_eq
             unsynced_folders.update((old.parent, new.parent))
             super().rename(old, new)
 
+        def remove(self, path: Path) -> None:
+            assert not unsynced_folders
+            super().remove(path)
+
         def sync_folder(self, folder: Path) -> None:
             unsynced_folders.discard(folder)
 
     SegmentedLog.open(tmp_path / "log", OWNER, segment_bytes=SEGMENT_BYTES).close()
     convert_to_raft_log(PLACEMENT, tmp_path / "log", OrderCheckingDisk())
     assert any(tmp_path.glob("log/records/segment-*")) and not unsynced_folders
+
+
+@pytest.mark.parametrize("is_staged", [False, True], ids=["rolled-back", "earlier-conversion"])
+def test_interrupted_conversion_keeps_the_records_of_an_earlier_release(tmp_path: Path, is_staged: bool) -> None:
+    folder = tmp_path / "log"
+    if not is_staged:
+        SegmentedLog.open(folder, OWNER, segment_bytes=SEGMENT_BYTES).close()
+        with pytest.raises(Dies):
+            convert_to_raft_log(PLACEMENT, folder, DyingDisk(1))
+    log = SegmentedLog.open(tmp_path / "log-alone" if is_staged else folder, OWNER, segment_bytes=SEGMENT_BYTES)
+    log.save_vote(4, "a")
+    append_records(log, RECORDS, term=4)
+    log.close()
+    convert_to_raft_log(PLACEMENT, folder, Disk())
+    assert inspect_log(folder / "records", RECORDS).last_index == RECORDS
+    assert (folder / "identity").exists()
 
 
 def test_unopened_raft_log_reports_no_state_and_rejects_read_barriers(tmp_path: Path) -> None:
