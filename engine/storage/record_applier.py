@@ -35,7 +35,7 @@ from engine.core.formats.log_record import (
     read_record_kind,
     renumber_caller_rows,
 )
-from engine.core.formats.records import Words
+from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.id_claims import ClaimResults, decode_claims
 from engine.core.outcomes import ResultFlag
 from engine.core.runs.apply import AppliedRuns, apply_run_record, continue_with_runs
@@ -259,12 +259,16 @@ class RecordApplier:
     ) -> RunResults:
         """Do the rest of `apply` after the kernel has run on runs and settlements."""
         rows, end = applied.batch.rows, self._ledger_state.next_position
-        local_count, is_skipped = len(applied.batch.results), applied.is_skipped
-        if local_count and is_skipped is not None:
-            is_skipped = np.concatenate((np.zeros(local_count, np.bool_), is_skipped))
-        preamble = renumber_caller_rows(preamble, local_count + end - applied.results.first_position, is_skipped)
-        ranges = applied.settled_ranges if len(applied.settled_ranges) else None
         has_keys = lookup is not None and is_entire_batch(rows, lookup)
+        row_count, is_skipped = end - applied.results.first_position, applied.is_skipped
+        if has_keys:
+            row_count = len(rows)
+        elif len(applied.batch.results):
+            is_unstored = _mask_unstored(applied.batch.results, rows[: len(rows) - row_count], end - len(rows))
+            is_skipped = np.append(is_unstored, np.zeros(row_count, np.bool_) if is_skipped is None else is_skipped)
+            row_count = int(np.count_nonzero(~is_skipped))
+        preamble = renumber_caller_rows(preamble, row_count, is_skipped)
+        ranges = applied.settled_ranges if len(applied.settled_ranges) else None
         commits = None if ranges is None or has_keys else list_commit_rows(rows, end)
         self.pending_block = PendingBlock(
             log_index, term, preamble, applied.extra, applied.batch, buffer, commits, lookup, False, ranges
@@ -284,6 +288,16 @@ class RecordApplier:
         )
         if len(positions := entries["position"][is_retry]):
             self._report_retries(positions, log_index)
+
+
+def _mask_unstored(results: npt.NDArray[np.void], rows: Words, first_position: int) -> npt.NDArray[np.bool_]:
+    """Return which local transfers left none of these journal rows, or no transfer if their results do not show it."""
+    positions, first_indexes = np.unique(results["position"], return_index=True)
+    stored_indexes = first_indexes[(positions >= first_position) & (positions < first_position + len(rows))]
+    is_exact = len(stored_indexes) == np.count_nonzero(extract_kinds(rows[:, LAST_WORD]) != Kind.EXPIRE)
+    is_unstored = np.full(len(results), is_exact)
+    is_unstored[stored_indexes] = False
+    return is_unstored
 
 
 def _build_damage_error(log_index: int, error: Exception) -> EngineStopped:

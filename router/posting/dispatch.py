@@ -276,7 +276,9 @@ class BatchDispatcher:
         try:
             _, slow_tasks = await asyncio.wait(awaited, timeout=SHARED_BATCH_WAIT_S)
             report_partial(np.flatnonzero(self._results.mask_ended(np.arange(len(self._transfers)))))
-            if not slow_tasks:
+            if slow_tasks:
+                next_round.set()
+            else:
                 await next_round.wait()
                 await asyncio.wait([runs.task], timeout=SHARED_BATCH_WAIT_S)
         except asyncio.CancelledError:

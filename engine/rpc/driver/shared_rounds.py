@@ -32,7 +32,7 @@ INTERVAL_FACTOR: Final = 3
 TIME_LEFT_S_MIN: Final = 1.5
 STREAK_MIN: Final = 2
 """The number of batches that must have followed their predecessors closely."""
-PAUSE_BATCHES_MAX: Final = 64
+SKIPPED_BATCHES_MAX: Final = 64
 """After a failed wait, some batches do not wait. Each failure doubles their number, and each success halves it."""
 
 
@@ -41,7 +41,7 @@ class SharedRounds:
 
     def __init__(self) -> None:
         self._streak, self._started_s, self._interval_s = 0, -math.inf, math.inf
-        self._pause_batches = 0
+        self._skipped_batches = 0
         self._held: tuple[asyncio.Event, Origin, asyncio.TimerHandle] | None = None
 
     @property
@@ -55,7 +55,7 @@ class SharedRounds:
         self._interval_s, self._started_s = now_s - self._started_s, now_s
         self._streak = self._streak + 1 if self._interval_s < WAIT_S_MAX else min(self._streak, 0)
         if self._held is not None:
-            self._pause_batches //= 2
+            self._skipped_batches //= 2
         self._release()
 
     def hold(self, origin: Origin, *, local_count: int, post_count: int, group_count: int) -> asyncio.Event | None:
@@ -70,8 +70,8 @@ class SharedRounds:
     def hurry(self) -> None:
         """Send the held decisions now, and their settlements straight after them."""
         if self._held is not None:
-            self._streak, self._held[1].hurries_final_steps = -self._pause_batches, True
-            self._pause_batches = min(2 * self._pause_batches + 2, PAUSE_BATCHES_MAX)
+            self._streak, self._held[1].hurries_final_steps = -self._skipped_batches, True
+            self._skipped_batches = min(2 * self._skipped_batches + 2, SKIPPED_BATCHES_MAX)
             self._release()
 
     def _release(self) -> None:

@@ -37,12 +37,12 @@ def build_post(number: int, credit: bytes) -> bytes:
     return pack(Event(name(number), Kind.POST, ACCOUNTS[0], credit, 5, ledger=1))
 
 
-def build_combined_record(*settlements: Settlement) -> bytes:
+def build_combined_record(*settlements: Settlement, second_id: int = 2) -> bytes:
     """Return a record whose local transfer has the same id as the first of two prepares."""
     callers = [Caller(0, 1, "shop", GENESIS_NS)]
     local = encode_log_record(RecordKind.EVENTS, build_post(1, ACCOUNTS[1]), timestamp_ns=1, callers=callers)
     request = build_request(
-        Run(Step.RESERVE, *OUT, [build_post(number, FAR_ACCOUNTS[1]) for number in (1, 2)]), *settlements
+        Run(Step.RESERVE, *OUT, [build_post(number, FAR_ACCOUNTS[1]) for number in (1, second_id)]), *settlements
     )
     return attach_texts(join_runs(local, encode_run_record(request, GENESIS_NS)), encode_texts(TEXTS.items()))
 
@@ -55,6 +55,8 @@ def test_run_skips_the_id_of_a_local_transfer_and_each_row_keeps_its_caller(tmp_
         assert runs[:2] == (transfers["position"].item() + 1, transfers["timestamp"].item() + 1)
         names, numbers = read_row_callers(machine.store.journal.block_at(runs.first_position))
         assert (names, numbers.tolist()) == (["shop", "router"], [1, 2])
+        _, runs = machine.apply(machine.applied_index + 1, 1, build_combined_record(second_id=3))  # The shop retries.
+        assert read_row_callers(machine.store.journal.block_at(runs.first_position))[1].tolist() == [2]
 
 
 @pytest.mark.quick_cases(1, long=3)
