@@ -18,7 +18,7 @@ LEVEL_7: Final = 7
 LEVEL_8: Final = 8
 """The format level of de45fffd, which added log record 18 and chains of more than `LEGACY_CHAIN_LEGS_MAX` legs."""
 LEVEL_9: Final = 9
-"""The format level that added log record 19."""
+"""The format level that added log records 19 and 20, journal packs and `CloseDays`."""
 FORMAT_LEVEL: Final = LEVEL_9
 """The format level that this release reports, so that leaders know what it can apply (`log_gate`).
 
