@@ -22,6 +22,7 @@ from tests.checker.placements import histories as placements
 from tests.checker.placements.comparing import compare_placements
 from tests.checker.routes import schedules as routes
 from tests.checker.scenario import Scenario
+from tests.checker.shared import schedules as shared
 
 
 class Mode(NamedTuple):
@@ -59,6 +60,7 @@ MODES: Final = {
     "placements": Mode(placements.generate_scenario, compare_placements),
     "routes": Mode(routes.generate_scenario, runner.sweep),
     "routes-lifecycle": Mode(routes.generate_sequential_scenario, _run_lifecycle),
+    "shared": Mode(shared.generate_scenario, runner.sweep),
 }
 PLANTED_FAULTS: Final = {
     **contention_faults.PLANTED_FAULTS,

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Final
 
@@ -16,6 +17,7 @@ from tests.checker.patches import cheap_processes, deterministic
 from tests.checker.recorder import Recorder
 from tests.checker.scenario import Action, Audit, Interruption, Operation, Scenario, Until
 from tests.checker.scheduler import Scheduler
+from tests.checker.shared.client import share_batches
 from tests.checker.violations import Violation
 from tests.equality import cluster as simulated
 from tests.equality.cluster import Cluster
@@ -38,6 +40,7 @@ def check(scenario: Scenario, seed: int) -> History:
             start_with_routing(scenario.initial_routing),
             simulated.cluster(seed, scenario.layout()) as cluster,
             deterministic(cluster, seed),
+            share_batches(cluster) if scenario.is_shared else nullcontext(),
         ):
             if scenario.is_direct:
                 DirectClient(cluster, may_post=not scenario.unique_ids)

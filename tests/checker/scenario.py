@@ -3,6 +3,7 @@
 groups 3                            # the number of groups at the start
 unique-ids                          # turns on the cluster setting `unique_ids`
 direct                              # first attempts go to a leader if the Python client would send them there
+shared                              # concurrent plain posts travel in shared batches, which get partial responses
 limit calls_max 2                   # sets a field of `limits` in cluster.yml
 jitter 20                           # some messages and log syncs take up to 20 ms longer
 overload 10                         # leaders reject 10% of new work, as if other callers had filled their queues
@@ -31,6 +32,7 @@ from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
 SPARE_SLOTS: Final = 5
 UNIQUE_IDS: Final = "unique-ids"
 DIRECT: Final = "direct"
+SHARED: Final = "shared"
 
 
 @dataclass(frozen=True)
@@ -145,9 +147,12 @@ class Scenario:
     """The share of new work that a leader's queues reject while several callers run."""
     is_direct: bool = False
     """Whether callers bypass the routers where they can."""
+    is_shared: bool = False
+    """Whether the plain posts of concurrent callers share batches."""
 
     def __str__(self) -> str:
         lines = [f"groups {self.groups}", *[UNIQUE_IDS] * self.unique_ids, *[DIRECT] * self.is_direct]
+        lines += [SHARED] * self.is_shared
         lines += [f"limit {name} {value}" for name, value in self.limits]
         lines += [f"jitter {self.jitter_ms}"] * bool(self.jitter_ms)
         lines += [f"overload {self.overload_percent}"] * bool(self.overload_percent)
@@ -211,7 +216,7 @@ def parse_script(text: str) -> Scenario:
     """Parse a script. Raises ValueError with the offending line."""
     groups, operations, unique_ids, limits = 2, list[Operation](), False, list[tuple[str, int]]()
     jitter_ms = overload_percent = 0
-    is_direct = False
+    is_direct = is_shared = False
     for raw_line in text.splitlines():
         line = raw_line.partition("#")[0].strip()
         if line.startswith("groups "):
@@ -227,6 +232,8 @@ def parse_script(text: str) -> Scenario:
             unique_ids = True
         elif line == DIRECT:
             is_direct = True
+        elif line == SHARED:
+            is_shared = True
         elif line.startswith("& "):
             interruption = operations[-1].interruption if operations else None
             if interruption is None:
@@ -235,7 +242,9 @@ def parse_script(text: str) -> Scenario:
             operations[-1] = replace(operations[-1], interruption=replace(interruption, rivals=rivals))
         elif line:
             operations.append(_parse_operation(line))
-    return Scenario(groups, tuple(operations), unique_ids, tuple(limits), jitter_ms, overload_percent, is_direct)
+    return Scenario(
+        groups, tuple(operations), unique_ids, tuple(limits), jitter_ms, overload_percent, is_direct, is_shared
+    )
 
 
 def _parse_operation(line: str) -> Operation:

@@ -1,0 +1,1 @@
+"""Checks callers whose posts share batches, so that routers hold decisions and leaders join records."""

@@ -1,0 +1,121 @@
+"""Sends the posts of concurrent callers in shared batches, and gives each caller its earliest response."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Final
+from unittest import mock
+
+import grpc
+import numpy as np
+
+from engine.core.batch_io import RESULT_DTYPE
+from engine.rpc.batch import batch_from_request
+from engine.rpc.faults import fault_from_status
+from engine.rpc.responses import BatchResponse, transfer_results
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, Transfer, TransferResult
+from router.post_handlers import PostHandlers
+from router.request_context import request_deadline_s
+from tests.checker.violations import Violation
+from tests.equality.cluster import ROUTER, Cluster
+
+GATHER_S: Final = 0.004
+CALL_WAIT_S_MAX: Final = 0.05
+"""The longest time for which a batch waits for the first response to the previous batch."""
+THRESHOLDS: Final = {
+    "engine.rpc.driver.shared_rounds.LOCAL_ROWS_PER_GROUP_MIN": 1,
+    "engine.rpc.driver.shared_rounds.LOCAL_ROWS_PER_POST_MIN": 1,
+    "engine.rpc.driver.shared_rounds.SKIPPED_BATCHES_MAX": 0,
+    "router.posting.dispatch.CLEAN_BATCHES_MIN": 0,
+    "router.posting.dispatch.FEW_ROWS_MAX": 2,
+}
+"""Lets a dozen callers take the paths that would otherwise need hundreds of callers and no refusals."""
+
+
+@contextmanager
+def share_batches(cluster: Cluster) -> Iterator[None]:
+    """Gather the single plain posts inside the block. The routers must start inside it too."""
+    client = _SharingClient(cluster)
+
+    def serve(handlers: PostHandlers, request: bytes, context: Any) -> Awaitable[bytes]:
+        return handlers.post(request, request_deadline_s(context, 0), context, client.receivers.get(request))
+
+    with ExitStack() as patches:
+        for target, value in THRESHOLDS.items():
+            patches.enter_context(mock.patch(target, value))
+        patches.enter_context(mock.patch.object(PostHandlers, "post_transfers", serve))
+        patches.enter_context(mock.patch.object(cluster, "call", client.call))
+        yield
+    for task in client.tasks:
+        if task.done():
+            task.result()
+
+
+class _SharedBatch:
+    """The transfers of one call, and the futures of their callers."""
+
+    def __init__(self) -> None:
+        self.transfers, self.waiters = list[Transfer](), list[asyncio.Future[TransferResult]]()
+        self.responded = asyncio.Event()
+
+    def receive_part(self, data: bytes) -> None:
+        for waiter, result in self._decode(PostTransfersResponse.FromString(data)):
+            if result.outcome and not waiter.done():
+                waiter.set_result(result)
+        self.responded.set()
+
+    def finish(self, response: PostTransfersResponse) -> None:
+        results = list(self._decode(response))
+        for waiter, result in results:
+            if not waiter.done():
+                waiter.set_result(result)
+        for waiter, result in results:
+            if not waiter.cancelled() and waiter.result().outcome != result.outcome:
+                raise Violation("outcome changed", f"a partial response had {waiter.result()}, and the last {result}")
+
+    def _decode(self, response: PostTransfersResponse) -> Iterator[tuple[asyncio.Future[Any], TransferResult]]:
+        faults = [fault_from_status(fault.status)._replace(item=fault.index) for fault in response.faults]
+        results = BatchResponse(np.frombuffer(response.packed_results, RESULT_DTYPE), faults, ())
+        moved = np.array([(transfer.amount.low, transfer.amount.high) for transfer in self.transfers], np.uint64)
+        return zip(self.waiters, transfer_results(results, moved), strict=True)
+
+
+class _SharingClient:
+    """Forms one batch at a time for each router and attempt number."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._loop, self._call_router = cluster.loop, cluster.call
+        self._queued: dict[tuple[str, int], _SharedBatch] = {}
+        self._sent: dict[tuple[str, int], _SharedBatch] = {}
+        self.receivers: dict[bytes, Callable[[bytes], None]] = {}
+        """The receivers of partial responses by request, because the simulated network has no streams."""
+        self.tasks = list[asyncio.Task[None]]()
+
+    async def call(self, rpc: str, request: Any, response_type: Any, timeout_s: float, router: str = ROUTER) -> Any:
+        transfers = getattr(request, "transfers", ())
+        if len(transfers) != 1 or transfers[0].kind != TRANSFER_KIND_POST or transfers[0].flags:
+            return await self._call_router(rpc, request, response_type, timeout_s, router)
+        if (key := (router, request.attempt)) not in self._queued:
+            self._queued[key] = _SharedBatch()
+            self.tasks.append(self._loop.create_task(self._send(router, request.attempt, timeout_s)))
+        self._queued[key].transfers.append(transfers[0])
+        self._queued[key].waiters.append(waiter := self._loop.create_future())
+        return PostTransfersResponse(results=[await waiter])
+
+    async def _send(self, router: str, attempt: int, timeout_s: float) -> None:
+        if previous := self._sent.get((router, attempt)):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(previous.responded.wait(), CALL_WAIT_S_MAX)
+        await asyncio.sleep(GATHER_S)
+        batch = self._sent[router, attempt] = self._queued.pop((router, attempt))
+        rows = batch_from_request(PostTransfersRequest(transfers=batch.transfers)).words
+        request = PostTransfersRequest(packed=rows.tobytes(), attempt=attempt, shared=True)
+        self.receivers[request.SerializeToString()] = batch.receive_part
+        try:
+            batch.finish(await self._call_router("PostTransfers", request, PostTransfersResponse, timeout_s, router))
+        except grpc.aio.AioRpcError as error:
+            for waiter in batch.waiters:
+                if not waiter.done():
+                    waiter.set_exception(error)
+        batch.responded.set()
