@@ -19,6 +19,7 @@ from engine.core.outcomes import Outcome
 from engine.core.row_copies import gather_transfers, scatter_results
 from engine.core.runs.results import RunResults
 from engine.core.runs.routing import Phase
+from engine.failpoints import Failpoint, reach
 from engine.rpc.driver.items import AwaitedItem, RunsItem, TransferOptions, TransfersItem, TransfersReply
 from engine.rpc.driver.origin import Origin
 from engine.rpc.driver.runs import Numbers, PhaseRequest, PlainPosts
@@ -81,8 +82,9 @@ class ArrayPoster:
             self._send_local(group, rows)
         while self._pending:
             await self._wait_for_round(slow_groups)
-            if self._context.next_round is not None:
-                await self._context.next_round.wait()
+            if (next_round := self._context.next_round) is not None and not next_round.is_set():
+                reach(Failpoint.ROUTER_WHILE_DECISIONS_HELD)
+                await next_round.wait()
             ended = [self._pending.pop(future) for future in list(self._pending) if future.done()]
             slow_groups = {request.group for _, request in self._pending.values()}
             self._advance(np.concatenate([self._receive(*entry) for entry in ended]))
