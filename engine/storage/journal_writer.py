@@ -58,18 +58,9 @@ class JournalWriter:
 
     def append(self, pending: PendingBlock) -> None:
         """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
-        log_index, term, preamble, extra, result, buffer, later_steps, lookup, was_preloaded, settled_ranges = pending
+        log_index, term, preamble, _, result, _, later_steps, lookup, was_preloaded, settled_ranges = pending
         rows, position = result.rows, self.head.next_position
-        data, digest = encode_block(
-            result,
-            preamble=preamble,
-            extra=extra,
-            log_index=log_index,
-            term=term,
-            first_position=position,
-            previous_hash=self.head.hash,
-            buffer=buffer,
-        )
+        data, digest = self._encode(pending)
         if len(rows):
             if was_preloaded and lookup is not None:
                 self._ids.register(lookup)
@@ -91,10 +82,18 @@ class JournalWriter:
         rows: bytes,
         extra: bytes = b"",
         settled_ranges: Words | None = None,
+        applied: BatchResult | None = None,
     ) -> None:
-        """Do the work of `append` for packed transfers that moved their requested amounts, except for indexing them."""
+        """Do the work of `append` for packed transfers, except for indexing them.
+
+        Pass `applied` if the block must list requested amounts or the origins of reversals.
+        """
         _, _, position, previous_hash = self.head
-        data, digest = encode_small_block(preamble, rows, log_index, term, time_ns, position, previous_hash, extra)
+        data: bytes | memoryview
+        if applied is None:
+            data, digest = encode_small_block(preamble, rows, log_index, term, time_ns, position, previous_hash, extra)
+        else:
+            data, digest = self._encode(PendingBlock(log_index, term, preamble, extra, applied))
         block = PackedBlock(position, log_index, data, settled_ranges)
         self._advance(block, preamble, term, len(rows) // RECORD_BYTES, digest)
         self._unreported_rows += rows
@@ -115,6 +114,18 @@ class JournalWriter:
         """Pass the collected rows to the observers."""
         if self._unreported_rows:
             self._report_collected()
+
+    def _encode(self, pending: PendingBlock) -> tuple[bytes | memoryview, bytes]:
+        return encode_block(
+            pending.applied,
+            preamble=pending.preamble,
+            extra=pending.extra,
+            log_index=pending.log_index,
+            term=pending.term,
+            first_position=self.head.next_position,
+            previous_hash=self.head.hash,
+            buffer=pending.buffer,
+        )
 
     def _report_collected(self) -> None:
         rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()

@@ -11,9 +11,9 @@ from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_RESERVE, K
 from engine.core.kernel.reservations import POSITION, RESERVED
 from engine.core.kernel.stored_records import extract_kind, extract_outcome
 from engine.core.kernel.tables import find_hashed
-from engine.core.kernel.u128 import ZERO
+from engine.core.kernel.u128 import I64, ZERO
 from engine.core.placement import hash_id
-from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, copy_row, entry
+from engine.storage.jit import LAST_EFFECTIVE_OUTCOME, copy_row, entry, helper
 from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.row_reader import Mask
 
@@ -39,6 +39,15 @@ def take_local_reservations(
     return count
 
 
+@helper
+def copy_reservation(reservations: Words, table_row: I64, rows: Words, requested: Words, target: I64) -> None:
+    """Write one open reservation as a journal row at the index `target`."""
+    copy_row(rows, target, reservations, table_row)
+    for word in range(2):
+        rows[target, AMOUNT + word] = requested[target, word] = rows[target, RESERVED + word]
+    rows[target, LAST_WORD] = _POSTED_RESERVE
+
+
 @entry("void(u8[:, ::1], u8[:, ::1], i8[::1], u8[:, ::1], u8[:, ::1])")
 def copy_reservations(reservations: Words, entries: Words, targets: Indexes, rows: Words, requested: Words) -> None:
     """Write the reservations that `take_local_reservations` listed as journal rows, at the indexes `targets`.
@@ -46,11 +55,7 @@ def copy_reservations(reservations: Words, entries: Words, targets: Indexes, row
     Only the fields that a dependent transfer reads are meaningful.
     """
     for index in range(len(entries)):
-        target = targets[index]
-        copy_row(rows, target, reservations, entries[index, 0])
-        for word in range(2):
-            rows[target, AMOUNT + word] = requested[target, word] = rows[target, RESERVED + word]
-        rows[target, LAST_WORD] = _POSTED_RESERVE
+        copy_reservation(reservations, np.int64(entries[index, 0]), rows, requested, targets[index])
 
 
 @entry("i8(u8[:, ::1], i8[::1], i8[::1], u8[:, ::1], b1[::1], b1[::1], i8[::1])")

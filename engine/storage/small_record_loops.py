@@ -28,7 +28,6 @@ from engine.core.kernel.arrays import (
     ACCOUNT_NOT_FOUND,
     FIRST_POSITION,
     HAS_AMOUNT_DIFFERENCES,
-    HAS_ORIGINS,
     I64_NUMBER,
     LAST_TIMESTAMP,
     NEXT_POSITION,
@@ -75,8 +74,13 @@ PREPARED_ROWS_MAX: Final = 1 << 11
 _SLOT_MASK: Final = np.uint64(PREPARED_ROWS_MAX - 1)
 _END_POSITION: Final = RECORD_WORDS
 _SIDES: Final = _END_POSITION + 1
-PREPARED_WORDS: Final = _SIDES + 2
-"""A slot holds the journal row, its position plus 1, and its debit and credit group unless a run prepared it."""
+_REQUESTED: Final = _SIDES + 2
+_RETURNED: Final = _REQUESTED + 2
+PREPARED_WORDS: Final = _RETURNED + 2
+"""A slot holds the journal row and its position plus 1.
+
+Unless a run prepared the row, its debit and credit group, requested amount and expected return follow.
+"""
 _RESERVED: Final = np.uint8(State.RESERVED)
 
 
@@ -109,10 +113,11 @@ def _reset(work: WorkArrays, ids: RecordIds, new_count: I64) -> None:
         work.id_slots[slot] = 0
     for word in range(len(work.counts)):
         work.counts[word] = ZERO
+    for stored_index in range(len(work.preloaded_rows) + len(ids.keys)):
+        work.origins[stored_index] = ZERO
     for row in range(len(ids.keys)):
-        work.id_row[row], work.credit_rows[row], work.ended[row] = -1, 0, 0
+        work.id_row[row], work.original_row[row], work.credit_rows[row], work.ended[row] = -1, -1, 0, 0
         work.reversed[row, 0] = work.reversed[row, 1] = ZERO
-        work.origins[row] = work.origins[len(work.preloaded_rows) + row] = ZERO
         _set_id(ids, row, work.batch[row, ID], work.batch[row, ID + 1])
         ids.new_keys[row] = ids.keys[row] if row < new_count else ZERO
 
@@ -154,10 +159,11 @@ def _preload_leg(tables: LedgerTables, work: WorkArrays, row: I64, transaction_r
     work.preloaded_is_last_leg[row], work.preloaded_ended[row] = prepared[slot, LAST_WORD] & LINKED_BIT == ZERO, 0
     work.preloaded_coordinator[row] = read_prepared_coordinator(tables, transaction_row)
     for word in range(2):
-        work.preloaded_requested[row, word] = prepared[slot, AMOUNT + word]
+        work.preloaded_requested[row, word] = prepared[slot, _REQUESTED + word]
         work.preloaded_sides[row, word] = prepared[slot, _SIDES + word]
         work.preloaded_digest[row, word] = tables.transactions[transaction_row, DIGEST + word]
-        work.preloaded_reversed[row, word] = work.preloaded_expected_return[row, word] = ZERO
+        work.preloaded_expected_return[row, word] = prepared[slot, _RETURNED + word]
+        work.preloaded_reversed[row, word] = ZERO
     return True
 
 
@@ -189,7 +195,7 @@ def _stage_final_step(
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE, _IDS_TYPE, WORDS_TYPE))
 def stage_steps(tables: LedgerTables, work: WorkArrays, arrays: StepArrays, ids: RecordIds, prepared: Words) -> bool:
-    """Stage ordinary steps without amount entries. They must cover all rows in order, and no id may occur twice."""
+    """Stage ordinary steps, except for amount entries. They must cover all rows in order, with distinct ids."""
     steps, row_count, end = arrays.steps, len(work.batch), np.int64(0)
     _reset(work, ids, row_count)
     for row in range(row_count):
@@ -213,14 +219,13 @@ def stage_steps(tables: LedgerTables, work: WorkArrays, arrays: StepArrays, ids:
     return bool(end == row_count)
 
 
-@entry((U64_TYPE, WORK_TYPE, I64_NUMBER, WORDS_TYPE))
-def finish_rows(counters: U64Array, work: WorkArrays, stored_count: I64, prepared: Words) -> bool:
-    """Copy the kernel's new RESERVE rows to the ring, and return whether it stored every row as requested.
+@entry((U64_TYPE, WORK_TYPE, I64_NUMBER, WORDS_TYPE, WORDS_TYPE))
+def finish_rows(counters: U64Array, work: WorkArrays, stored_count: I64, returned: Words, prepared: Words) -> bool:
+    """Copy the kernel's new RESERVE rows to the ring, and return whether it stored every row.
 
     Only in that case, this also advances the journal position in `LedgerTables.counters`.
     """
-    if work.counts[HAS_AMOUNT_DIFFERENCES] | work.counts[HAS_ORIGINS]:
-        return False
+    stores_returns = work.counts[HAS_AMOUNT_DIFFERENCES] != ZERO
     for row in range(stored_count):
         if work.batch[row, LAST_WORD] >> STEP_SHIFT == STEP_RESERVE:
             position = work.counts[FIRST_POSITION] + np.uint64(row)
@@ -229,7 +234,10 @@ def finish_rows(counters: U64Array, work: WorkArrays, stored_count: I64, prepare
                 prepared[slot, word] = work.batch[row, word]
             prepared[slot, _END_POSITION] = position + ONE
             if len(work.sides):
-                prepared[slot, _SIDES], prepared[slot, _SIDES + 1] = work.sides[row, 0], work.sides[row, 1]
+                for word in range(2):
+                    prepared[slot, _SIDES + word] = work.sides[row, word]
+                    prepared[slot, _REQUESTED + word] = work.requested[row, word]
+                    prepared[slot, _RETURNED + word] = returned[row, word] if stores_returns else ZERO
     if stored_count < len(work.batch):
         return False
     counters[LAST_TIMESTAMP] = work.batch[stored_count - 1, TIMESTAMP]

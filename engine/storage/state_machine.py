@@ -90,7 +90,7 @@ class StateMachine:
         self._single_head: JournalHead | None = None
         """The end of the journal when `prepare` loaded a single record, which is stale after the journal advances."""
         self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
-        self._small = SmallRecordApplier(state, self._writer, self._records)
+        self._small = SmallRecordApplier(state, self.loader, self._writer, self._records)
         self.responder = self._records.responder
         self.open_queries = OpenTransactionQueries(
             self.ledger_state, self.loader.transaction_states, self._store.journal
@@ -185,10 +185,10 @@ class StateMachine:
     ) -> Results | None:
         """Do the work of `begin_apply` for a record that `SmallRecordApplier` accepts, or else return None."""
         small = self._small
-        if log_index <= self._writer.head.log_index or self._failed or not small.load(record):
+        if log_index <= self._writer.head.log_index or self._failed:
             return None
         self._failed = True
-        results = small.apply(log_index, term, responds)
+        results = small.apply(log_index, term, responds) if small.load(record) else None
         self._failed = small.has_pending_block or self._records.pending_block is not None
         return results
 

@@ -286,11 +286,8 @@ def allocate_work_arrays(
     Pass `sides` if the batch holds two-phase commit steps.
     """
     record_count = len(batch)
-    origins = np.zeros(len(preloaded_rows.rows) + record_count, np.uint64)
     if len(preloaded_rows.rows):
         preloaded_rows = _as_kernel_arrays(preloaded_rows)
-    if preloaded_rows.reserved_ns is not None:
-        origins[: len(preloaded_rows.rows)] = preloaded_rows.reserved_ns
     debit_rows, credit_rows = np.empty(record_count, np.int64), np.zeros(record_count, np.int64)
     step_columns = _NO_STEP_COLUMNS
     if sides is not None:
@@ -324,12 +321,40 @@ def allocate_work_arrays(
         preloaded_rows.coordinator,
         preloaded_rows.expected_return,
         *step_columns,
-        origins,
+        _allocate_origins(preloaded_rows, record_count),
         in_order,
         np.empty((1 << (_WAIT_ROWS_PER_RECORD * max(in_order[:, 1].tolist())).bit_length(), 3), np.uint64)
         if len(in_order)
         else NO_ORDERED_RANGES,
     )
+
+
+def replace_preloaded_rows(work: WorkArrays, preloaded_rows: PreloadedRows) -> WorkArrays:
+    """Return work arrays that have other preloaded rows, and share all remaining arrays with `work`."""
+    preloaded_rows = _as_kernel_arrays(preloaded_rows)
+    return work._replace(
+        id_row=preloaded_rows.id_row,
+        original_row=preloaded_rows.original_row,
+        preloaded_rows=preloaded_rows.rows,
+        preloaded_positions=preloaded_rows.positions,
+        preloaded_requested=preloaded_rows.requested,
+        preloaded_is_last_leg=preloaded_rows.is_last_leg,
+        preloaded_ended=preloaded_rows.ended,
+        preloaded_reversed=preloaded_rows.reversed,
+        preloaded_state=preloaded_rows.transaction_state,
+        preloaded_digest=preloaded_rows.digest,
+        preloaded_sides=preloaded_rows.sides,
+        preloaded_coordinator=preloaded_rows.coordinator,
+        preloaded_expected_return=preloaded_rows.expected_return,
+        origins=_allocate_origins(preloaded_rows, len(work.batch)),
+    )
+
+
+def _allocate_origins(preloaded_rows: PreloadedRows, record_count: int) -> npt.NDArray[np.uint64]:
+    origins = np.zeros(len(preloaded_rows.rows) + record_count, np.uint64)
+    if preloaded_rows.reserved_ns is not None:
+        origins[: len(preloaded_rows.rows)] = preloaded_rows.reserved_ns
+    return origins
 
 
 def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expired_count: int, rules: int) -> None:

@@ -143,7 +143,7 @@ def build_step_result(
     )
     advance_position(ledger_state, rows, time_ns, rules)
     requested_index, requested_amount = collect_requested_amounts(work, stored_count, len(expiry_rows))
-    amounts, reported_amounts = _collect_amounts(steps, work, arrays, stored_count)
+    amounts, reported_amounts = collect_step_amounts(_view_amounts(steps), work, arrays, stored_count)
     can_reuse_payload = payload and not len(amounts) and stored_count == len(steps.rows)
     journal_payload = (
         payload if can_reuse_payload else _encode_journal_payload(steps, work, arrays, stored_count, amounts)
@@ -221,14 +221,14 @@ def _encode_journal_payload(
     )
 
 
-def _collect_amounts(
-    record: StepRecord, work: WorkArrays, arrays: StepArrays, stored_count: int
+def collect_step_amounts(
+    logged_amounts: Words, work: WorkArrays, arrays: StepArrays, stored_count: int
 ) -> tuple[npt.NDArray[np.void], npt.NDArray[np.void]]:
     """Return the `STEP_AMOUNT` entries for the journal and for the responses, and count the latter in each response."""
-    if not len(record.amounts) and not work.counts.item(HAS_AMOUNT_DIFFERENCES):
+    if not len(logged_amounts) and not work.counts.item(HAS_AMOUNT_DIFFERENCES):
         return _NO_AMOUNTS, _NO_AMOUNTS
     stored, reported = np.empty(stored_count, _AMOUNT_WORDS), np.empty(stored_count, _AMOUNT_WORDS)
-    entry_count, reported_count = _list_step_amounts(work, arrays, _view_amounts(record), stored, reported)
+    entry_count, reported_count = _list_step_amounts(work, arrays, logged_amounts, stored, reported)
     return np.frombuffer(stored, STEP_AMOUNT, entry_count), np.frombuffer(reported, STEP_AMOUNT, reported_count)
 
 

@@ -98,7 +98,7 @@ class InlineApplier:
         self._note_slowness(time.perf_counter() - started_s)
 
     def apply_single(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
-        """Apply a small record that needs no stored row, respond and pack it. Return whether it did."""
+        """Apply a small record in reused arrays, respond and pack it. Return whether it did."""
         if self._unpacked is not None:
             self.pack()
         if self._backoff_records or not self._is_idle() or not self._turn_lock.acquire(blocking=False):

@@ -219,7 +219,7 @@ class IdempotencyIndex:
         else:
             self._add_ids(rows, first_position, lookup)
             self._add_later_steps(later_steps)
-        self._add_dependent_entries(rows, first_position)
+        self.add_dependent_entries(rows, first_position)
 
     def _add_settled_ranges(
         self, ranges: Words, first_position: int, keys: npt.NDArray[np.uint64]
@@ -254,7 +254,7 @@ class IdempotencyIndex:
         self._ranges.record_single(rows)
         id_memtable.insert_single_id(keys, position)
         if is_dependent:
-            self._add_dependent_entries(rows, position)
+            self.add_dependent_entries(rows, position)
 
     def are_all_new(self, ids: Words, keys: npt.NDArray[np.uint64], scopes: npt.NDArray[np.uint8]) -> bool:
         """Return whether no nonzero hash in `keys` has an entry. `ids` has shape (n, 2), and `scopes` is scratch space.
@@ -269,7 +269,7 @@ class IdempotencyIndex:
     def add_hashed(
         self, ids: Words, first_position: int, keys: npt.NDArray[np.uint64], settled_ranges: Words | None
     ) -> None:
-        """Do the work of `register` and `add` for posts and reservations, given each row's id and its hash or 0."""
+        """Do the work of `register` and `add` except `add_dependent_entries`, given each row's id and hash or 0."""
         largest_count = max(self._id_memtable.count, self._dependent_memtable.count)
         if largest_count and largest_count + len(keys) > self._entries_max:
             self._flush_memtables(first_position)
@@ -280,7 +280,8 @@ class IdempotencyIndex:
         self._ranges.record(ids)
         self._id_memtable.insert_ids(keys, first_position)
 
-    def _add_dependent_entries(self, rows: Words, first_position: int) -> None:
+    def add_dependent_entries(self, rows: Words, first_position: int) -> None:
+        """Index the dependent transfers and expiries among the latest block's rows under their originals' ids."""
         dependent_entries = self._get_scratch_array(EntryFamily.FOLLOWED, 2 * len(rows))
         count = build_dependent_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
         if count:

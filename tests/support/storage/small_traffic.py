@@ -1,13 +1,14 @@
-"""Generates small log records of posts and reservations, most of which succeed."""
+"""Generates small log records of transfers, most of which succeed."""
 
 from itertools import count
 from random import Random
 
 import numpy as np
 
+from engine.core.accounts.velocity_limits import with_limits
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step, StepCommand
-from engine.core.cross_group.step_record import build_steps, encode_steps
+from engine.core.cross_group.step_record import build_steps, encode_commands, encode_steps
 from engine.core.formats.combined_record import attach_texts, can_combine, join_runs
 from engine.core.formats.log_record import (
     BUCKET_RULES,
@@ -18,8 +19,8 @@ from engine.core.formats.log_record import (
     RecordKind,
     encode_log_record,
 )
-from engine.core.formats.record_objects import Event, pack
-from engine.core.formats.records import RECORD_BYTES, AccountFlag, Flag, Kind
+from engine.core.formats.record_objects import Event, pack, unpack
+from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, RECORD_BYTES, AccountFlag, Flag, Kind
 from engine.core.formats.texts import encode_texts
 from engine.core.runs.results import CombinedResults, RunResults
 from tests.support.core.histories import HERE, SECOND, name, settings
@@ -37,16 +38,38 @@ class SmallTraffic:
     def __init__(self, seed: int) -> None:
         self._random, self._numbers, self._time_ns = Random(seed), count(1_000_000), GENESIS_NS
         self._open, self._settlements, self._reserved_count = list[PlannedTransaction](), list[Settlement](), 0
+        self._local_originals, self._planned_originals = list[bytes](), list[PlannedTransaction]()
 
-    def list_first_records(self) -> list[bytes]:
+    def list_first_records(self, *, has_limits: bool = False) -> list[bytes]:
         flags = [AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, 0, 0, 0, 0]
-        rows = [pack(Event(key, Kind.CREATE_ACCOUNT, ledger=1, flags=flags.pop())) for key in ACCOUNTS]
+        commands = [Event(key, Kind.CREATE_ACCOUNT, ledger=1, flags=flags.pop()) for key in ACCOUNTS]
+        rows = [pack(with_limits(command, [10**6] * 6) if has_limits else command) for command in commands]
         return [settings_record(settings(), self._time_ns), self._encode(RecordKind.EVENTS, b"".join(rows))]
+
+    def list_flow(self, side: LegGroups, kind: Kind) -> list[bytes]:
+        """Return the records of a transfer of 100, and then of its release, or its commit or reversal of 90."""
+        (original,) = unpack(self._transfer(side, Kind.POST if kind == Kind.REVERSE else Kind.RESERVE))
+        original, amount = original._replace(amount=100, flags=Flag.FORCE), 0 if kind == Kind.RELEASE else 90
+        dependent = Event(
+            name(next(self._numbers)), kind, original.debit, original.credit, amount, original.id, ledger=1
+        )
+        if side == LOCAL:
+            return [
+                self._encode(RecordKind.EVENTS, self._transfer(side) + pack(event)) for event in (original, dependent)
+            ]
+        records = []
+        for event, returned in (original, 0), (dependent, 0 if kind == Kind.REVERSE else 100 - amount):
+            chain = build_transaction(pack(event), TransactionPlan((side,), side.credit))
+            final = StepCommand(Step.HOLD if chain.reservation_legs else Step.COMMIT, OURS, chain, (), (returned,))
+            first = StepCommand(Step.DECIDE if side == IN else Step.RESERVE, OURS, chain)
+            for command in [first] if side == IN else [first, final]:
+                records.append(self._encode(RecordKind.STEPS, *encode_commands([command], [self._time_ns])))
+        return records
 
     def next_record(self) -> bytes:
         self._time_ns += self._random.choice((0, 1000, SECOND // 10))
-        builders = self._steps, self._runs, self._local, self._texts, self._combined
-        record = self._random.choices(builders, (8, 3, 2, 1, 1))[0]()
+        builders = self._steps, self._runs, self._local, self._local_dependents, self._texts, self._combined
+        record = self._random.choices(builders, (12, 3, 2, 2, 1, 1))[0]()
         return attach_texts(record, self._draw_text()) if can_combine(record) and self._is_rare() else record
 
     def note_results(self, results: object) -> None:
@@ -77,12 +100,35 @@ class SmallTraffic:
         if len(sides) == 1 and self._is_rare():
             return self._transfer(sides[0], flags=Flag.BALANCING_DEBIT)
         flags = [Flag.LINKED] * (len(sides) - 1) + [Flag.NONE]
-        kinds = self._random.choices((Kind.POST, Kind.RESERVE), (6, 1), k=len(sides))
+        kinds = self._random.choices((Kind.POST, Kind.RESERVE), (3, 2), k=len(sides))
         return b"".join(map(self._transfer, sides, kinds, flags))
+
+    def _dependents(self, originals: bytes) -> bytes:
+        """Return a chain that commits, releases or reverses each leg of `originals`."""
+        rows = []
+        for original in unpack(originals):
+            kind = Kind.REVERSE
+            if (original.kind == Kind.RESERVE) != self._is_rare():
+                kind = self._random.choice((Kind.COMMIT, Kind.COMMIT, Kind.RELEASE))
+            amounts = [1, original.amount % 32 or 1] + [AMOUNT_ALL] * (len(originals) == RECORD_BYTES)
+            amount, flags = self._random.choice(amounts) * (kind != Kind.RELEASE), original.flags & Flag.LINKED
+            flags |= self._random.choice((Flag.NONE, Flag.KEEP_REST)) * (kind == Kind.COMMIT)
+            fields = kind, original.debit, original.credit, amount, original.id
+            rows.append(pack(Event(name(next(self._numbers)), *fields, ledger=1, flags=flags)))
+        return b"".join(rows)
+
+    def _local_dependents(self) -> bytes:
+        candidates = [chain.rows for chain in self._planned_originals] if self._is_rare() else self._local_originals
+        if not candidates:
+            return self._local()
+        originals = [self._random.choice(candidates[-4:])] * self._random.choice((1, 2))
+        return self._encode(RecordKind.EVENTS, b"".join(map(self._dependents, originals)))
 
     def _local(self) -> bytes:
         lengths = self._random.choices((1, 2, 3, 120), (9, 9, 9, 1), k=self._random.randint(1, 4))
-        return self._encode(RecordKind.EVENTS, b"".join(self._chain([LOCAL] * length) for length in lengths))
+        chains = [self._chain([LOCAL] * length) for length in lengths]
+        self._local_originals += chains
+        return self._encode(RecordKind.EVENTS, b"".join(chains))
 
     def _texts(self) -> bytes:
         return self._encode(RecordKind.TEXTS, b"", self._draw_text())
@@ -115,12 +161,31 @@ class SmallTraffic:
         if self._random.randrange(6) < len(self._open):
             chain = self._open[0] if self._is_rare() else self._open.pop(0)
             if self._random.randrange(4):
-                return StepCommand(Step.HOLD if chain.reservation_legs else Step.COMMIT, OURS, chain)
+                amounts = tuple(1 if amount == AMOUNT_ALL else amount for amount in chain.requested_amounts)
+                step = Step.HOLD if chain.reservation_legs else Step.COMMIT
+                return StepCommand(step, OURS, chain, amounts, self._draw_returns(chain))
             return StepCommand(Step.RELEASE, OURS, chain, attempt_ns=self._random.choice((0, self._time_ns + SECOND)))
-        sides = self._random.choices((LOCAL, OUT, IN, REMOTE), k=self._random.choice((0, 0, 1, 3)))
-        sides.append(self._random.choice((OUT, OUT, IN)))
-        chain = build_transaction(self._chain(sides), TransactionPlan(tuple(sides), sides[-1].credit))
+        chain = self._plan_dependents() if self._planned_originals and self._random.randrange(2) else self._plan()
         if chain.coordinator == OURS:
             return StepCommand(Step.DECIDE, OURS, chain)
         self._open.append(chain)
         return StepCommand(Step.RESERVE, OURS, chain)
+
+    def _draw_returns(self, chain: PlannedTransaction) -> tuple[int, ...]:
+        kinds = chain.rows[KIND_BYTE::RECORD_BYTES]
+        return tuple(self._random.randrange(2) * (kind in (Kind.COMMIT, Kind.RELEASE)) for kind in kinds)
+
+    def _plan(self) -> PlannedTransaction:
+        sides = self._random.choices((LOCAL, OUT, IN, REMOTE), k=self._random.choice((0, 0, 1, 3)))
+        sides.append(self._random.choice((OUT, OUT, IN)))
+        chain = build_transaction(self._chain(sides), TransactionPlan(tuple(sides), sides[-1].credit))
+        self._planned_originals.append(chain)
+        return chain
+
+    def _plan_dependents(self) -> PlannedTransaction:
+        original = self._random.choice(self._planned_originals[-6:])
+        sides, coordinator, _ = original.plan
+        if self._is_rare():
+            sides = tuple(LegGroups(side.credit, side.debit) for side in sides)
+        plan = TransactionPlan(sides, 2 if self._is_rare() else coordinator)
+        return build_transaction(self._dependents(original.rows), plan)
