@@ -141,7 +141,7 @@ async def test_read_blocked_on_a_cross_group_commit_expedites_it_and_delays_no_o
     held_commits, hurries = [], []
     monkeypatch.setattr(BackgroundCommits, "schedule", lambda _, group, item, rows: held_commits.append((group, item)))
     monkeypatch.setattr(transaction_waiters, "FIRST_RECOVERY_AGE_NS", 10**12)
-    monkeypatch.setattr(cluster.router._posting.background, "hurry", lambda: hurries.append(1))
+    monkeypatch.setattr(cluster.router._posting.background, "hurry", hurries.append)
     async with streaming_client(cluster) as client:
         before = [balance.posted for balance in await client.balances([cluster.bank, cluster.payee])]
         assert await cluster.post(cluster.pay(cluster.bank, cluster.payee, 5)) == [1]
