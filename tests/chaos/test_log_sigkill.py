@@ -4,12 +4,15 @@ import random
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.support.processes.log_check import check
 from tests.support.processes.log_children import LogProcess
 
 KILLS = 6
 
 
+@pytest.mark.long
 def test_acknowledged_log_records_survive_sigkill(tmp_path: Path) -> None:
     source, folder, told = random.Random(2), tmp_path / "data", []
     folder.mkdir()

@@ -160,6 +160,7 @@ def test_only_declined_payments_are_listed(leaders, monkeypatch):
     run(LAYOUT, ACCOUNTS, test)
 
 
+@pytest.mark.long
 def test_newest_first_statement_is_the_reversed_statement_with_the_same_balances():
     async def read_entries(player: Player, **fields):
         pages = [page async for page in iterate_pages(player, ListEntriesRequest(**fields))]
@@ -183,6 +184,7 @@ def test_newest_first_statement_is_the_reversed_statement_with_the_same_balances
     run(LAYOUT, ACCOUNTS, test)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("basis", "is_split_first"), [(BASIS_BOOKED, False), (BASIS_VALUE, True)])
 def test_newest_first_statement_omits_what_is_booked_between_its_pages(basis, is_split_first):
     async def test(player: Player) -> None:

@@ -112,6 +112,7 @@ def test_router_that_does_not_search_for_originals_cannot_post(monkeypatch):
         run_scenario(HOMES, HISTORY + SALE, scenario)
 
 
+@pytest.mark.long
 def test_chains_keep_their_old_route_until_every_group_is_upgraded_and_routing_is_turned_on(monkeypatch):
     async def scenario(cluster):
         with monkeypatch.context() as patches, pytest.raises(grpc.aio.AioRpcError, match="earlier release"):

@@ -129,6 +129,7 @@ def test_transfers_that_are_booked_during_the_copy_are_left_out(method, basis, m
     run(TWO_GROUPS, ACCOUNTS, test)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("basis", [BASIS_BOOKED, BASIS_VALUE])
 def test_complete_runs_are_subtracted_only_from_the_totals_that_precede_them(basis, monkeypatch):
     monkeypatch.setattr(account_totals, "LOOKUP_COST_ROWS", LOOKUP_COSTS["journal"])

@@ -108,6 +108,7 @@ def test_source_group_logs_the_earliest_cutover_timestamp_despite_clock_skew(beh
     assert logged_ns == sorted(logged_ns)
 
 
+@pytest.mark.long
 async def test_standby_does_not_pass_a_cutover_until_it_has_the_new_group(tmp_path: Path) -> None:
     archive, folder = tmp_path / "archive", tmp_path / "standby"
     await asyncio.to_thread(_archive_and_follow, archive, folder)

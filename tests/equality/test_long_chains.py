@@ -102,6 +102,7 @@ def test_work_to_expire_linked_reservations_grows_linearly_with_chain_length():
     assert_proportional(lambda count: measure_work(repeat(f"{HOLDS} timeout=1", count), scenario))
 
 
+@pytest.mark.long
 def test_work_to_expire_one_reservation_does_not_grow_with_chain_length():
     async def scenario(cluster):
         ledger_state = cluster.simulated.nodes[0].replica.machine.ledger_state

@@ -83,6 +83,7 @@ def test_audit_detects_funds_locked_in_a_closed_account_by_a_faulty_restore(
     assert play_across_restore(tmp_path, backed_up, partly_lost, "wait 1") == ["", "locked in a"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("skew_s", [3, -3, 25])
 def test_no_restore_point_contains_an_account_closure_without_its_last_payment(tmp_path, skew_s):
     async def scenario(running):

@@ -272,6 +272,7 @@ def test_listed_balances_sum_to_zero_while_new_accounts_are_being_funded() -> No
     while_busy(read, "account new#\npost c new# 7 id=t#")
 
 
+@pytest.mark.long
 def test_velocity_limit_usage_and_balances_come_from_the_same_snapshot() -> None:
     async def read(player: Player) -> None:
         for _ in range(4):

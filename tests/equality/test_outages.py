@@ -94,6 +94,7 @@ def count_open(caller):
     return sum(node.replica.machine.ledger_state.open_transaction_count for node in caller.cluster.nodes[1:])
 
 
+@pytest.mark.quick_cases(1)
 @FAILURES
 def test_nothing_is_prepared_for_a_group_that_is_down(failure):
     async def scenario(caller):
@@ -166,6 +167,7 @@ def test_money_that_was_prepared_before_the_outage_stays_reserved_and_its_reads_
     assert lived(LAYOUT, "", scenario) == 5
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payee", ["stays", "h"], ids=["in one group", "across groups"])
 def test_payment_that_depends_on_an_open_transaction_gets_the_outage_fault_unless_it_can_wait(payee):
     async def scenario(caller):
@@ -195,6 +197,7 @@ def test_ledgers_are_read_from_a_group_that_is_up():
     assert lived(LAYOUT, "", scenario) == (2, [1])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_pages_equal_the_coordinators_records_and_the_newest_page_needs_no_coordinator(newest_first):
     async def scenario(caller):
@@ -241,6 +244,7 @@ def test_page_never_shows_a_hold_as_open_that_its_coordinator_may_have_ended():
     lived(LAYOUT, "reserve a b 5 id=captured\nreserve h b 5 id=expired timeout=2", scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("account", ["stays", "b"], ids=["home is up", "home is down"])
 def test_partial_read_reports_the_money_in_the_reachable_buckets(account):
     layout = LAYOUT._replace(homes=(*LAYOUT.homes, ("shop", dict(LAYOUT.homes)[account])))
@@ -275,6 +279,7 @@ def test_partial_read_reports_the_money_in_the_reachable_buckets(account):
     lived(layout, history, scenario)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("slow_group", "readings_max"), [(1, partial_reads.READINGS_MAX), (2, 2)], ids=["late commit", "late read"]
 )

@@ -18,6 +18,7 @@ account shop
 CHAIN = "post here shop 5 id=first + post away shop 5 id=second => POSTED, POSTED"
 
 
+@pytest.mark.long
 def test_retried_chain_posts_after_a_group_outage_longer_than_the_call_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(play, "CALL_S", CALL_S)
     with cluster(1, LAYOUT) as one:

@@ -67,6 +67,7 @@ def test_only_one_of_two_empty_wallets_that_pay_each_other_draws_on_its_credit()
     assert sorted(run_scenario(homes | {"c0": 0, "c1": 1}, history, scenario)) == [0, 50]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("groups", "count"), [(2, 20), (3, 21), pytest.param(2, 1000, marks=pytest.mark.long)])
 def test_payments_in_a_ring_of_full_wallets_are_all_refused(groups: int, count: int) -> None:
     async def scenario(running: SplitCluster) -> str:
@@ -91,6 +92,7 @@ def test_stream_of_payments_between_full_wallets_starves_no_payment() -> None:
     assert Counter(run_scenario(*open_wallets((5000, 5000), "balance_max=5000"), scenario)) == {FULL: 150}
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("payer", ["bank", "w1"])
 def test_credit_overtakes_a_stream_of_sweeps_whose_locks_overlap(payer: str) -> None:
     async def scenario(running: SplitCluster) -> list[int]:
@@ -127,6 +129,7 @@ def test_payment_can_spend_a_release_that_only_its_coordinator_has_applied() -> 
     assert run_scenario(homes, f"{history}\nreserve w0 w1 10 id=hold", scenario) == ["POSTED", "POSTED"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("outdated_group", [0, 1])
 def test_deadlock_ends_with_an_abort_if_a_group_cannot_withdraw_single_transfers(outdated_group: int) -> None:
     async def scenario(running: SplitCluster) -> list[str]:

@@ -133,6 +133,7 @@ def test_ci_fails_if_the_extra_random_seed_tests_hang(tmp_path: Path) -> None:
     assert report[:2] == (1, "100 passed, 1 skipped, 1 error")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("launcher", "deadline_s", "exit_code", "message"),
     [

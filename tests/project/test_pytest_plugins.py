@@ -42,11 +42,13 @@ def run_pytest(tmp_path):
     return run
 
 
+@pytest.mark.long
 def test_pytest_plugin_marks_parametrized_cases_beyond_the_quick_quota_as_long(run_pytest):
     run_pytest("-m", "long", summary="7 passed, 2 deselected")
     run_pytest("-m", "extra_seed", summary="4 passed, 5 deselected")
 
 
+@pytest.mark.long
 def test_pytest_run_fails_if_tests_are_still_unreached_at_the_deadline(run_pytest):
     output = run_pytest("-n1", "--deadline=1", summary="9 unreached", exit_code=1)
     assert "UNREACHED tests in test_sample.py" in output

@@ -142,6 +142,7 @@ async def test_paginated_account_totals_stay_balanced_during_concurrent_cross_gr
         await payers
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("backdated_count", [2, 100])
 async def test_backdated_transfers_between_two_reads_never_unbalance_a_total(
     books: Books, backdated_count: int, monkeypatch: pytest.MonkeyPatch

@@ -155,6 +155,7 @@ def config(tmp_path: Path) -> ClusterConfig:
     return found
 
 
+@pytest.mark.long
 async def test_token_is_accepted_only_on_the_token_port(config: ClusterConfig, tmp_path: Path) -> None:
     shown, file = shop(config), tmp_path / "token"
     file.write_text(token(sub=f"spiffe://{CLUSTER_ID}/router/0"))

@@ -110,6 +110,7 @@ def test_two_chaos_runs_with_the_same_seed_use_separate_accounts(tmp_path: Path)
         assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "lie",
     [lie if lie in QUICK_LIES else pytest.param(lie, marks=pytest.mark.long) for lie in BROKEN],
@@ -126,6 +127,7 @@ def test_validator_detects_each_injected_bug_and_names_the_violated_guarantee(tm
     assert BROKEN[lie] in found.broken
 
 
+@pytest.mark.long
 def test_call_without_a_response_stays_unknown_until_it_is_retried(tmp_path: Path) -> None:
     ledger, path = PlainLedger(), tmp_path / "history"
 

@@ -200,6 +200,7 @@ def draw_history(rng):
     return operations
 
 
+@pytest.mark.long
 def test_search_agrees_with_trying_every_order():
     rng, conclusions = random.Random(1), Counter()
     for _ in range(1000):

@@ -117,6 +117,7 @@ async def test_import_stores_payee_and_narration_without_reposting_older_imports
     assert [line["description"] for line in lines] == ["", "Backery | Rye bread"]
 
 
+@pytest.mark.long
 async def test_reimport_with_a_backdated_purchase_corrects_the_share_balance(importing: Importing) -> None:
     await importing(SHARES)
     assert await importing.balance("Assets:Shares:STK") == 4
@@ -174,6 +175,7 @@ async def test_reimport_accepts_an_edit_to_the_first_transaction(importing: Impo
     assert await importing.balance("Assets:Bank:EUR") == Decimal("250.00")
 
 
+@pytest.mark.long
 async def test_partial_beancount_files_add_up_if_the_import_keeps_absent_transactions(importing: Importing) -> None:
     opens = "".join(line + "\n" for line in HOME.splitlines() if " open " in line)
     await importing(HOME, file="2024.beancount")
@@ -319,6 +321,7 @@ async def test_missing_ledger_error_names_the_commodity_and_the_command_to_add_i
     assert await importing.balance("Assets:Bank:EUR") == 48
 
 
+@pytest.mark.long
 async def test_add_ledgers_flag_creates_missing_ledgers(importing: Importing) -> None:
     await importing(HOME.replace("100.00 EUR", "1.500 KWD") + BREAD, "--add-ledgers")
     assert await importing.balance("Assets:Bank:KWD") == Decimal("1.5")

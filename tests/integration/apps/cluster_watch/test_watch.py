@@ -36,6 +36,7 @@ def target(folder: Path, server: str | None = None) -> ClusterTarget:
     return ClusterTarget(server, folder, 1.0, None, None, None, None)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("patience")
 async def test_poll_keeps_the_last_metrics_of_a_down_group_and_still_reads_the_other(tmp_path: Path) -> None:
     config = two_groups(tmp_path)

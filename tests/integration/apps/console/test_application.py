@@ -130,6 +130,7 @@ async def test_unavailable_statement_is_not_shown_as_empty(tmp_path: Path, monke
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 200
 
 
+@pytest.mark.long
 async def test_search_box_finds_transfer_ids_references_and_accounts(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -148,6 +149,7 @@ async def test_search_box_finds_transfer_ids_references_and_accounts(tmp_path: P
         assert (await browser.get("/account/99")).status == 404
 
 
+@pytest.mark.long
 async def test_metadata_is_shown_as_text_and_is_searchable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
@@ -287,6 +289,7 @@ async def test_live_updates_pause_while_polling_hangs(monkeypatch: pytest.Monkey
     await moments.aclose()
 
 
+@pytest.mark.long
 async def test_health_page_loads_and_reports_an_unreachable_cluster(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     async with console(tmp_path, has_outage=True) as browser:

@@ -29,6 +29,7 @@ async def test_console_rejects_write_methods_and_foreign_host_headers(tmp_path: 
         assert (await browser.get("/", Host="LOCALHOST:1")).status == 200
 
 
+@pytest.mark.long
 async def test_security_headers_forbid_external_resources_and_framing(tmp_path: Path) -> None:
     write_cluster(two_groups(tmp_path), tmp_path)
     async with console(tmp_path, has_outage=True) as browser:

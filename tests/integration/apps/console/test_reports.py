@@ -96,6 +96,7 @@ async def check_account_list_and_history(cluster: Running, browser: Served) -> N
     assert (await browser.get(f"/account/{id_text(identity(99))}/history")).status == 404
 
 
+@pytest.mark.long
 async def test_console_reports_show_only_the_ledgers_and_names_that_the_users_roles_allow(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)

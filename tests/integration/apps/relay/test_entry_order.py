@@ -222,6 +222,7 @@ def test_comparison_with_a_start_time_skips_earlier_transfers(client: Client, da
         assert compare_rows(client, connection, until, since_ns).mismatch_count == later
 
 
+@pytest.mark.long
 def test_migration_reorders_entries_that_were_numbered_by_arrival(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -217,6 +217,7 @@ def test_write_rejected_by_the_database_is_retried_and_counted_once(
         assert database.rows(running) == [(76,), (153,), (231,)]
 
 
+@pytest.mark.long
 def test_relay_exits_on_a_mismatched_cursor_or_an_invalid_url(posting_engine: Engine, database: PostgresServer) -> None:
     relay_once(posting_engine, database.url, "--schema", "other")
     with database.connect() as connection:
@@ -374,6 +375,7 @@ def database_in(database: PostgresServer, encoding: str) -> str:
     return f"{database.url.rpartition('/')[0]}/in_{encoding.lower()}"
 
 
+@pytest.mark.long
 def test_sql_ascii_database_works_and_latin1_reports_unencodable_text(
     posting_engine: Engine, database: PostgresServer
 ) -> None:
@@ -444,6 +446,7 @@ def compared(engine: Engine, url: str, schema: str, deadline_s: str = "20") -> t
     return json.loads(done.stdout) if done.stdout else str(done.exception), getattr(done.exception, "code", ExitCode.OK)
 
 
+@pytest.mark.long
 def test_postgres_copy_is_compared_with_the_engine_as_of_the_last_relayed_event(
     posting_engine: Engine, database: PostgresServer
 ) -> None:

@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from cli.admin.groups import PARTNERS_MAX, AccountCrossingStats, count_crossings
 from tests.support.clusters.running_cluster import running, two_groups
 
@@ -23,6 +25,7 @@ def test_split_is_recommended_for_an_account_with_many_counterparties() -> None:
     assert not count_crossings(pairs[1:], lambda account: int(account == FEES), 1).accounts[0].is_split_better
 
 
+@pytest.mark.long
 async def test_groups_advise_reports_only_accounts_that_are_not_split(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (shop, fees), (customer, buyer) = cluster.accounts(0, 2), cluster.accounts(1, 2)

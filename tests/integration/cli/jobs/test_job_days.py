@@ -72,6 +72,7 @@ async def test_starting_a_payroll_in_a_closed_day_requires_the_late_flag(tmp_pat
         assert "1 paid, 365.00 EUX credited" in await pay(today - timedelta(days=365), "--late")
 
 
+@pytest.mark.long
 async def test_payroll_counts_payments_as_new_even_if_their_response_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -258,6 +259,7 @@ async def test_refused_payroll_payee_is_paid_once_across_reruns_of_unpaid_and_co
         assert await payer.held() == [4, 6, 7]
 
 
+@pytest.mark.long
 async def test_file_of_unpaid_payroll_lines_can_be_rerun_with_the_original_options(tmp_path: Path) -> None:
     async with running(two_groups(tmp_path)) as cluster:
         (employer, ann), (ben,) = cluster.accounts(0, 2), cluster.accounts(1, 1)

@@ -97,6 +97,7 @@ async def test_statements_balance_and_stay_byte_identical_after_later_activity(
     assert {row["value date"] for row in rows[1:-1]} == {str(LAST)}, "from when on it earns interest"
 
 
+@pytest.mark.long
 async def test_statements_show_current_account_names_unless_names_are_disabled(
     cluster: Running, tmp_path: Path
 ) -> None:

@@ -149,6 +149,7 @@ async def test_new_subscription_includes_a_group_the_router_had_not_yet_discover
         assert (await followed_from_now_on(cluster.node)).keys() == {0, 1}
 
 
+@pytest.mark.long
 async def test_subscription_from_now_on_a_just_started_router_skips_past_events(
     tmp_path: Path,
 ) -> None:

@@ -65,6 +65,7 @@ def primary(tmp_path):
         yield machine
 
 
+@pytest.mark.long
 def test_standby_replicas_promoted_separately_end_identical_although_the_archive_grows(primary, tmp_path):
     with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
         writer.commit({0: [TailRecord(index, 1, record) for index, record in enumerate(RECORDS[30:35], 31)]})
@@ -79,6 +80,7 @@ def test_standby_replicas_promoted_separately_end_identical_although_the_archive
     assert (a.peers["b"].incarnation, b.peers["a"].incarnation) == (b.incarnation, a.incarnation)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("step", ["catch_up", "create_logs"])
 def test_interrupted_standby_promotion_starts_no_node_and_resumes_to_the_same_state(
     primary, tmp_path, monkeypatch, step
@@ -121,6 +123,7 @@ def test_standby_promotion_refuses_a_replica_that_is_past_the_planned_promotion_
     assert "after the end of the promotion plan" in str(promote(tmp_path / "ahead"))
 
 
+@pytest.mark.long
 def test_standby_groups_promoted_on_separate_machines_get_the_newest_cluster_settings(tmp_path):
     with world(tmp_path / "primary", seed=5, records=20) as groups:
         machines = dict(enumerate(groups.machines))

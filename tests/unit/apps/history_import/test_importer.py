@@ -50,6 +50,7 @@ def verify_heads(folder: Path) -> list[bytes]:
     return [verify(replica).head.hash for replica in sorted(folder.glob("group-*/?"))]
 
 
+@pytest.mark.long
 def test_journals_of_three_groups_match_the_reference_model(tmp_path: Path) -> None:
     holds = HEADER + "".join(f"hold-{name},1994-01-05,bank,{name},1\n" for name in CUSTOMERS)
     summary = import_books(tmp_path / "data", 3, accounts=ACCOUNTS, transfers=format_payments(PAYMENTS), holds=holds)
@@ -130,6 +131,7 @@ def test_each_file_format_gives_the_row_that_a_client_would_send(tmp_path: Path,
     assert post.timestamp == int(datetime(1994, 1, 13, 14, 30, tzinfo=UTC).timestamp()) * 10**9
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("late_account", ["", "late,1999-01-01,\n"], ids=["appended", "written again"])
 def test_overlapping_runs_book_the_same_order_as_one_run(tmp_path: Path, late_account: str) -> None:
     run = partial(import_books, tmp_path / "data", 1, 2, accounts=ACCOUNTS + late_account)

@@ -73,6 +73,7 @@ def test_unwritable_cache_folder_is_reported_before_compiling(nothing_compiled: 
         kernels.compile_once(lambda _: None)
 
 
+@pytest.mark.long
 def test_interrupting_compilation_leaves_no_worker_process(tmp_path: Path) -> None:
     (tmp_path / "blocks.py").write_text("import os, time\nprint('pid', os.getpid(), flush=True)\ntime.sleep(3600)\n")
     script = "\n".join(

@@ -109,6 +109,7 @@ def run(*callers, **options):
     return virtually(run_all())
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("overload", [1.5, 3, pytest.param(10, marks=pytest.mark.long)])
 @pytest.mark.parametrize(("flow", "items"), [(pay, 1), (pay_with_fee, 2), (AsyncClient.ledgers, 1)])
 def test_most_of_the_capacity_succeeds_under_overload_and_every_call_succeeds_after_it(flow, items, overload):
@@ -152,6 +153,7 @@ def test_calls_wait_during_an_outage_that_is_longer_than_their_timeout(cluster):
     assert calls.keys() == {"succeeded", "failed"}
 
 
+@pytest.mark.long
 def test_timeouts_of_an_unavailable_group_do_not_reject_the_payments_of_other_groups(cluster):
     cluster.latency_s = 0.3
     unavailable, available = run(
@@ -186,6 +188,7 @@ def test_retry_loop_without_a_pause_is_queued_instead_of_blocking_the_event_loop
     assert others["rejected"]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("flow", [pay, AsyncClient.ledgers])
 def test_backlog_limit_rejects_the_excess_before_any_call_times_out(flow):
     (calls,) = run(load(flow, 3 * CAPACITY_PER_S, 0, 5), backlog_s_max=0.1)
@@ -193,6 +196,7 @@ def test_backlog_limit_rejects_the_excess_before_any_call_times_out(flow):
     assert calls["succeeded"] >= 0.9 * 5 * CAPACITY_PER_S
 
 
+@pytest.mark.long
 def test_backlog_limit_ignores_the_payments_that_wait_for_an_unavailable_group():
     unavailable = load(partial(pay, payer=UNAVAILABLE_PAYER), CAPACITY_PER_S, 0, 2)
     _, available = run(unavailable, load(pay, CAPACITY_PER_S / 2, 0, 2), backlog_s_max=0.1)
@@ -205,6 +209,7 @@ def test_backlog_limit_must_be_a_positive_number(limit):
         AsyncClient("127.0.0.1:1", backlog_s_max=limit)
 
 
+@pytest.mark.long
 def test_reads_for_an_unresponsive_group_do_not_block_the_reads_for_other_groups():
     unresponsive, responsive = run(
         load(lambda client: client.balances([UNAVAILABLE_PAYER], timeout_s=6), CAPACITY_PER_S, 0, 5),
@@ -249,6 +254,7 @@ def test_impatient_caller_does_not_get_a_backfill_rejected():
     assert (cancelled.keys(), calls.keys()) == ({"failed"}, {"succeeded"})
 
 
+@pytest.mark.long
 def test_shedding_starts_before_a_long_timeout_if_the_backlog_slows_the_event_loop(cluster):
     cluster.capacity_per_s, rate_per_s, running = 100 * CAPACITY_PER_S, 400, set()
 

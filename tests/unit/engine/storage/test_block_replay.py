@@ -46,6 +46,7 @@ def test_bulk_replay_matches_groups_with_chains_runs_and_split_accounts(seed):
                 check_bulk_replay(machine, bytes_max)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", seeds(2, 20))
 def test_bulk_replay_counts_velocity_limits_on_the_day_of_each_record(seed):
     random = Random(seed)

@@ -112,6 +112,7 @@ async def test_running_client_recovers_after_its_revoked_certificate_is_reissued
             assert all(await asyncio.gather(*(client.ledgers() for _ in range(5))))
 
 
+@pytest.mark.long
 async def test_event_stream_survives_revocation_if_the_client_has_a_new_certificate(config: ClusterConfig) -> None:
     ca, cert, key = shop(config)
     assert cert is not None
@@ -157,6 +158,7 @@ async def test_certificate_expiry_ends_open_streams_and_rejects_further_calls(
         assert await failure(channel) == Reason.CERTIFICATE_EXPIRED
 
 
+@pytest.mark.long
 async def test_revoked_router_loses_its_binary_transport_connections(
     config: ClusterConfig, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -200,6 +200,7 @@ async def post_until_by_link(client: Client, debit: bytes, credit: bytes) -> Non
             await asyncio.to_thread(client.post, debit, credit, 1, ledger=1)
 
 
+@pytest.mark.long
 async def test_binary_transport_accepts_tls_and_plaintext_during_the_switch_to_tls(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     assert isinstance(config.security, SecurityConfig)

@@ -455,6 +455,7 @@ async def test_only_plain_transfers_with_new_ids_skip_the_cold_storage_lookup(si
         assert may_need_thaw(10) and may_need_thaw(21) and may_need_thaw(12, Kind.REVERSE)
 
 
+@pytest.mark.long
 async def test_overdue_reservation_in_unreachable_cold_storage_does_not_delay_other_expiries(
     site: ColdSite, tmp_path: Path
 ) -> None:
@@ -487,6 +488,7 @@ async def test_overdue_reservation_in_unreachable_cold_storage_does_not_delay_ot
         await until(lambda: not count_open(), "the cold reservation expires")
 
 
+@pytest.mark.long
 async def test_transfer_in_unreachable_cold_storage_is_reported_as_unavailable_not_missing(
     site: ColdSite, tmp_path: Path
 ) -> None:

@@ -213,6 +213,7 @@ async def test_interest_sums_for_later_days_build_on_cached_earlier_days(tmp_pat
         await some_days(cluster, accounts[1:], others, compare)
 
 
+@pytest.mark.long
 async def test_non_business_value_date_rolls_forward_except_for_interest_payments(tmp_path: Path) -> None:
     friday, sunday, monday, tuesday = (date(2024, 3, day) for day in (1, 3, 4, 5))
     async with running(two_groups(tmp_path)) as cluster:

@@ -166,6 +166,7 @@ async def told(client: AsyncClient, count: int, begin: Any = 0) -> list[bytes]:
     return found
 
 
+@pytest.mark.long
 async def test_next_subscriber_resumes_at_the_previous_subscribers_cursor(cluster: Running) -> None:
     sent = await paid(cluster, 10)
     async with AsyncClient(cluster.node.address) as client:
@@ -356,6 +357,7 @@ async def test_idle_subscriber_restores_all_cursors_after_its_subscription_is_de
         await asyncio.wait((told,))
 
 
+@pytest.mark.long
 async def test_busy_subscriber_restores_all_cursors_after_its_subscription_is_deleted(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -458,6 +460,7 @@ async def test_invalid_cursor_request_is_rejected_with_its_reason(
     assert fault.reason == reason
 
 
+@pytest.mark.long
 async def test_subscriptions_beyond_the_limit_are_refused_and_leave_no_state(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:

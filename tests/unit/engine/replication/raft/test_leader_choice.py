@@ -77,6 +77,7 @@ def test_leader_with_slow_fsyncs_transfers_leadership_and_waits_longer_before_do
     assert group.run(2.5) in ("b", "c")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("sync_s", [(0.03, 0.003, 0.003), (0.3, 0.2, 0.2), (0.2, 0.003, 0.2)])
 def test_leader_stays_if_handing_over_to_a_faster_disk_would_barely_speed_up_commits(group, sync_s):
     group.start()
@@ -121,6 +122,7 @@ def test_preferred_replicas_wait_to_regain_leadership_doubles_each_time_it_loses
         assert group.run(2) == "a"
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("problem", ["slow disk", "wrong clock", "backlog"])
 def test_preferred_replicas_wait_for_leadership_starts_only_after_it_is_healthy_again(group, problem):
     group.start(c=1)

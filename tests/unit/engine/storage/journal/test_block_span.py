@@ -17,6 +17,7 @@ def list_blocks(spans: Iterable[BlockSpan]) -> list[bytes]:
     return [bytes(block.data) for span in spans for block in span.packed_blocks()]
 
 
+@pytest.mark.long
 def test_spans_cover_cold_saved_cached_and_unsaved_blocks_from_every_start(tmp_path: Path) -> None:
     history = History(1)
     with opened(tmp_path, TINY._replace(cold_storage=MemoryObjects().connect())) as machine:

@@ -229,6 +229,7 @@ def test_block_that_is_damaged_while_it_waits_for_a_pack_stays_detectable(
             store.journal.read(np.array([blocks[1].first_position]))
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("offset", [0, 13, 15, 500])
 def test_archive_yields_the_blocks_before_a_damaged_pack(tmp_path: Path, offset: int) -> None:
     with opened(tmp_path / "data", ROOMY) as machine, open_archive(tmp_path / "archive", CLUSTER) as archive:

@@ -103,6 +103,7 @@ def test_reversal_finds_a_transfer_that_has_left_memory(blocks: list[bytes]) -> 
     assert check(change_last_row(blocks, kind=Kind.REVERSE, followed=DEPOSIT.id), 1) <= 4
 
 
+@pytest.mark.long
 def test_model_holds_only_about_the_open_reservations_of_a_long_history() -> None:
     history = chain.from_iterable(JournalGenerator(build_wallet(customers=10), 3000).generate_blocks())
     assert 0 < check(list(history), 16 << 10) < 50

@@ -60,6 +60,7 @@ def times_to_ask(lines: list[Line]) -> list[int]:
     return [0, 1, *chosen, *(time_ns + 1 for time_ns in chosen), *(time_ns - 1 for time_ns in chosen), TIME_MAX - 1]
 
 
+@pytest.mark.quick_cases(1)
 def test_statement_fixture_has_on_disk_in_memory_and_backdated_index_entries(sample: Sample) -> None:
     assert len(sample.views.indexer._runs) >= 5
     assert len(sample.views.indexer._tail.snapshot_movements().offsets) > 0
