@@ -345,7 +345,7 @@ def test_leader_logs_only_record_formats_that_every_replica_can_read(
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize(("line", "outcome", "records"), [("post b a 1 id=t", 0, 0), ("post a b 1 id=t", 1, 2)])
+@pytest.mark.parametrize(("line", "outcome", "records"), [("post b a 1 id=t", 0, 0), ("post a b 1 id=t", 1, 1)])
 def test_nearly_full_group_does_not_log_descriptions_of_rejected_transfers(
     line: str, outcome: int, records: int
 ) -> None:
