@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from tests.support.processes.cluster import LOADER, Cluster
 from tests.support.processes.fork_server import MAIN_MODULE_VARIABLE
@@ -17,8 +18,8 @@ class MixedCluster(Cluster):
 
     def _begin(self) -> None:
         super()._begin()
-        self.programs: dict[str, Sequence[str]] = {}
-        """The command that replaces `posting-engine` when a process starts, keyed by the name of the process."""
+        self.programs: dict[str, Sequence[str] | Path] = {}
+        """The command or the release's source folder with which a process starts, keyed by the name of the process."""
 
     def plant(self, bug: str, *names: str) -> None:
         """Give the named processes one of the bugs in `tests.chaos.planted`, from their next start on."""
@@ -30,6 +31,8 @@ class MixedCluster(Cluster):
         """Start the process with its entry in `programs`, or with the code under test if it has none."""
         if name not in self.programs:
             return super().start_process(name, arguments, environment)
+        if isinstance(release := self.programs[name], Path):
+            return Forked(arguments, self.folder / f"{name}.txt", environment, release=release)
         *program, bug = self.programs[name]
         if tuple(program) == PLANTED_COMMAND and LOADER not in environment:
             return super().start_process(name, [bug, *arguments], {**environment, MAIN_MODULE_VARIABLE: program[-1]})

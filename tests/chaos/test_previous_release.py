@@ -8,7 +8,6 @@ import asyncio
 import os
 import re
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -34,6 +33,7 @@ from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers, 
 from tests.chaos.waits import at_rest, until_fallen
 from tests.release import fifth
 from tests.support.ports import LOOPBACK, free_address
+from tests.support.processes import forked_servers
 from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.caller import Caller
 from tests.support.processes.calls import CALL_S, HEAL_S_MAX, PATIENT_CALL_S, open_channel, until_answered
@@ -41,10 +41,7 @@ from tests.support.processes.cluster import HASH_SEED, VERIFY_S_MAX, run
 from tests.support.processes.mixed_caller import Ask
 
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
-OLD_COMMAND: Final = (
-    *("env", f"PYTHONPATH={Path(CHECKOUT, 'cli/installed').absolute()}"),
-    *(sys.executable, "-P", "-m", "posting_engine"),
-)
+OLD_RELEASE: Final = Path(CHECKOUT)
 EAGER_PADDING_COMMAND: Final = (
     sys.executable,
     "-c",
@@ -86,7 +83,7 @@ def open_old_cluster() -> Iterator[OpenCluster]:
         path = folder / "cluster.yml"
         path.write_text(re.sub(re.escape(LOOPBACK) + r":\d+", lambda _: free_address(), path.read_text()))
         clusters.append(cluster := MixedCluster.of(folder))
-        cluster.programs = dict.fromkeys((*cluster.nodes, *cluster.routers), OLD_COMMAND)
+        cluster.programs = dict.fromkeys((*cluster.nodes, *cluster.routers), OLD_RELEASE)
         cluster.start(*cluster.programs)
         for name in cluster.programs:
             cluster.until_serving(name)
@@ -99,8 +96,7 @@ def open_old_cluster() -> Iterator[OpenCluster]:
 
 def run_old(*arguments: object) -> None:
     """Run a command of the previous release, which must succeed."""
-    command = [*OLD_COMMAND, *map(str, arguments)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=VERIFY_S_MAX, check=False)
+    result = forked_servers.run(*map(str, arguments), timeout_s=VERIFY_S_MAX, release=OLD_RELEASE)
     assert result.returncode == 0, result.stdout + result.stderr
 
 
@@ -119,7 +115,7 @@ async def restart(cluster: MixedCluster, *names: str, is_old: bool = False) -> N
             assert await asyncio.to_thread(cluster.stop, name) == [0], cluster.outputs()
         cluster.programs.pop(name, None)
         if is_old:
-            cluster.programs[name] = OLD_COMMAND
+            cluster.programs[name] = OLD_RELEASE
         cluster.start(name)
         await asyncio.to_thread(cluster.until_serving, name)
 
@@ -428,7 +424,7 @@ async def test_backup_and_standby_on_the_previous_release_keep_replicating_an_up
     await caller.post_batches(5)
     back_up(cluster, tmp_path / "early archive")  # A new backup can already copy from old nodes.
     follow = ["backup", str(archive), "--follow", "--server", cluster.router]
-    cluster.programs["backup"] = OLD_COMMAND
+    cluster.programs["backup"] = OLD_RELEASE
     cluster.running["backup"] = cluster.start_process("backup", follow, {})
     await wait_for_backup(cluster, archive)
     run_old("standby", archive, "--to", tmp_path / "standby", "--replicas", 1)

@@ -48,8 +48,11 @@ class Environment:
         self._environment.pop("NUMBA_CACHE_DIR", None)  # commands that other tests ran in this process have set it
 
     def install(self, *requirements: str, environment: Mapping[str, str] | None = None) -> str:
-        """Install with one command; return what pip says at length."""
-        command = [*PIP, "--python", str(self.bin / "python"), "install", "-vv", *requirements]
+        """Install with one command, and return pip's verbose output.
+
+        Pip writes no byte code, because the tests import few of the installed modules.
+        """
+        command = [*PIP, "--python", str(self.bin / "python"), "install", "--no-compile", "-vv", *requirements]
         merged = {**os.environ, **(environment or {})}
         done = subprocess.run(command, env=merged, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)
         assert done.returncode == 0, done.stderr[-4000:]
@@ -120,7 +123,7 @@ def repository_in(folder: Path) -> str:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, folder / name)
     who = ("-c", "user.name=test", "-c", "user.email=test@localhost")
-    for words in (["init", "-q"], ["add", "-A"], [*who, "commit", "-q", "-m", "All"]):
+    for words in (["init", "-q"], ["-c", "core.compression=0", "add", "-A"], [*who, "commit", "-q", "-m", "All"]):
         subprocess.run(["git", *words], cwd=folder, check=True, timeout=60)
     return f"git+file://{folder}"
 

@@ -42,6 +42,7 @@ JARS: Final = (
 )
 # The programs are short-lived, so the optimizing compiler would cost more CPU than it saves.
 JVM_OPTIONS: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+JAVAC: Final = ("javac", *(f"-J{option}" for option in JVM_OPTIONS))
 
 
 @cache
@@ -76,7 +77,7 @@ def compile_java(folder: Path) -> None:
     options = ["-Ddebian", f"-Dmaven.repo.local={MAVEN_REPOSITORY}", f"-Dcontract.directory={ROOT / 'proto'}"]
     run_tool(["mvn", "--offline", "--batch-mode", *options, "compile"], folder, {"MAVEN_OPTS": " ".join(JVM_OPTIONS)})
     classes, programs = folder / "target/classes", [*JAVA_PROGRAMS, folder / "examples/Checkout.java"]
-    run_tool(["javac", "-cp", class_path(classes), "-d", str(classes), *map(str, programs)], folder, {})
+    run_tool([*JAVAC, "-cp", class_path(classes), "-d", str(classes), *map(str, programs)], folder, {})
     # Debian's Netty needs this library for TLS, but looks for it under a name that Debian does not install.
     (tls_library,) = Path("/usr/lib").glob("*/jni/libnetty-tcnative.so")
     shutil.copy(tls_library, classes / "libnetty_tcnative.so")

@@ -9,8 +9,11 @@ from typing import Final
 
 import pytest
 
+from tests.support.clients.builds import build_once
 from tests.support.paths import ROOT
 
+PACKAGE: Final = "client/typescript"
+BUILD_OUTPUTS: Final = ("node_modules", "dist")
 NODE_VERSION_MIN: Final = 20
 COMMAND_S_MAX: Final = 240
 INSTALL_OPTIONS: Final = ("--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline")
@@ -32,24 +35,31 @@ def install_locked_packages(folder: Path) -> None:
 
 
 def build_client(folder: Path, tests: Path | None = None) -> Path:
-    """Build a copy of the client under `folder`, and return the package's directory.
+    """Copy the built client into `folder`, and return the package's directory.
 
-    Tests build in a copy, because several of them may run at once. Skips the test if Node.js is missing or too old.
+    Each test gets a copy, because tests add files to the package. Skips the test if Node.js is missing or too old.
     """
     if shutil.which("node") is None or shutil.which("npm") is None:
         pytest.skip("node and npm are not installed")
     version = run(folder, "node", "--version").strip()
     if int(version.lstrip("v").split(".")[0]) < NODE_VERSION_MIN:
         pytest.skip(f"node is {version}; the client needs {NODE_VERSION_MIN}")
-    package = folder / "client/typescript"
-    shutil.copytree(ROOT / "client/typescript", package, ignore=shutil.ignore_patterns("node_modules", "dist"))
-    shutil.copytree(ROOT / "proto", folder / "proto")
+    sources = [path for path in sorted((ROOT / PACKAGE).iterdir()) if path.name not in BUILD_OUTPUTS]
+    build = build_once("typescript", version, [*sources, ROOT / "proto/postingengine"], _compile)
+    package = shutil.copytree(build, folder, symlinks=True, dirs_exist_ok=True) / PACKAGE
     if tests is not None:
-        shutil.rmtree(package / "test")
+        for replaced in ("test", "dist"):
+            shutil.rmtree(package / replaced)
         shutil.copytree(tests, package / "test")
+        run(package, "npm", "run", "build")
+    return package
+
+
+def _compile(folder: Path) -> None:
+    package = shutil.copytree(ROOT / PACKAGE, folder / PACKAGE, ignore=shutil.ignore_patterns(*BUILD_OUTPUTS))
+    shutil.copytree(ROOT / "proto", folder / "proto")
     install_locked_packages(package)
     run(package, "npm", "run", "build")
-    return package
 
 
 def _run_unchecked(

@@ -2,7 +2,7 @@
 
 A page is run from top to bottom against one cluster. The language of a fenced block says what happens to it:
 
-- `console`: each `$ ` line runs in bash. The lines below it are its expected standard output. The command must exit
+- `console`: each `$ ` line is a command. The lines below it are its expected standard output. The command must exit
   with 0, unless it ends in a comment such as `# exit code 76`.
 - `python`: the blocks of a page run in one namespace. A `text` block directly below is the expected output; without
   one, the block must print nothing.
@@ -15,7 +15,6 @@ blanks count as one blank. The comment `<!-- clock: 2026-11-30T09:00Z -->` resta
 
 import io
 import re
-import subprocess
 from collections.abc import Mapping
 from contextlib import redirect_stdout
 from datetime import datetime
@@ -24,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from postingengine import Client
 from tests.support.manual.example_cluster import COMMAND_S_MAX, ExampleCluster
+from tests.support.manual.shell import run_line
 
 PRINTED_ADDRESS: Final = "127.0.0.1:7000"
 PRINTED_HTTP_ADDRESS: Final = "localhost:8080"
@@ -94,16 +94,8 @@ def run_examples(examples: list[Example], cluster: ExampleCluster, environment: 
 
 
 def _run_command(command: str, cluster: ExampleCluster, environment: Mapping[str, str]) -> str:
-    process = subprocess.run(
-        ["bash", "-o", "pipefail", "-c", command.replace(PRINTED_HTTP_ADDRESS, f"localhost:{cluster.http_port}")],
-        cwd=cluster.working_directory,
-        env={**cluster.environment, **environment},
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=COMMAND_S_MAX,
-        check=False,
-    )
+    line = command.replace(PRINTED_HTTP_ADDRESS, f"localhost:{cluster.http_port}")
+    process = run_line(line, cluster.working_directory, {**cluster.environment, **environment}, COMMAND_S_MAX)
     exit_code = _EXIT_CODE.search(command)
     assert process.returncode == (int(exit_code[1]) if exit_code else 0), f"{command}\n{process.stdout}{process.stderr}"
     return process.stdout

@@ -15,7 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from engine.config import load_config
+from engine.host import huge_pages
 from postingengine import Client
+from tests.support.manual.shell import run_line
 from tests.support.paths import ROOT
 from tests.support.ports import LOOPBACK, free_address
 
@@ -42,6 +44,7 @@ class Site:
             **{
                 name: value for name, value in os.environ.items() if not name.startswith(("POSTING_ENGINE_", "RCLONE_"))
             },
+            huge_pages.SWITCH_VARIABLE: "off",
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             # The remote `offsite` is a local folder.
             "RCLONE_CONFIG": str(folder / "rclone.conf"),
@@ -67,17 +70,9 @@ class Site:
 
     def attempt(self, line: str) -> "subprocess.CompletedProcess[str]":
         """Run one shell line, whatever its exit code. `stdout` includes the error output."""
-        return subprocess.run(
-            ["sh", "-c", f"exec {line}"],
-            cwd=self.folder,
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=WAIT_S_MAX,
-            check=False,
-        )
+        process = run_line(line, self.folder, self.environment, WAIT_S_MAX)
+        process.stdout += process.stderr
+        return process
 
     def client(self, cluster: str) -> Client:
         """Connect to a cluster's router with the certificate of the caller `shop`."""

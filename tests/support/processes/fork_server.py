@@ -11,9 +11,11 @@ import runpy
 import sys
 from contextlib import suppress
 
-PRELOADED_COMMANDS = ("accounts", "describe", "init", "post", "verify")
+PRELOADED_COMMANDS = ("accounts", "audit", "backup", "describe", "init", "post", "restore", "verify")
 MAIN_MODULE_VARIABLE = "FORK_MAIN_MODULE"
 """Names a module that a fork runs instead of `posting-engine`."""
+WORKING_FOLDER_VARIABLE = "FORK_WORKING_FOLDER"
+"""Names the working directory of a fork."""
 
 
 def run_fork_server() -> None:
@@ -27,6 +29,7 @@ def run_fork_server() -> None:
     for command in PRELOADED_COMMANDS:
         __import__(COMMANDS[command][0])
     if serve(parent=int(sys.argv[-1])):
+        os.chdir(os.environ.pop(WORKING_FOLDER_VARIABLE, os.curdir))
         try:
             runpy.run_module(os.environ.get(MAIN_MODULE_VARIABLE, "cli"), run_name="__main__")
         except SystemExit as request:

@@ -21,30 +21,43 @@ STARTED_S_MAX: Final = 180.0
 _OUTPUT: Final = tempfile.TemporaryDirectory(prefix="posting-engine-forks-")
 _COMMAND_PREFIX: Final = (sys.executable, "-m", "tests.support.processes.fork_server")
 """This module receives the command line of the product's fork server, and takes its place."""
-_SERVER: Final = ForkServer(Path(_OUTPUT.name) / "fork-server.txt", _COMMAND_PREFIX)
-atexit.register(_SERVER.close)
 _INITIAL_ENVIRONMENT: Final = dict(os.environ)
 
 
 @cache
-def _start_server() -> None:
-    """Start the fork server without the current test's variables, which all later forks would otherwise inherit."""
+def _start_server(release: Path | None) -> ForkServer:
+    """Start a fork server without the current test's variables, which all later forks would otherwise inherit."""
+    output = Path(_OUTPUT.name) / "fork-server.txt"
+    if release is None:
+        server = ForkServer(output, _COMMAND_PREFIX)
+    else:
+        import_path = os.pathsep.join(str(release.absolute() / folder) for folder in ("", "client", "cli/installed"))
+        server = ForkServer(output, environment={"PYTHONPATH": import_path, "PYTHONSAFEPATH": "1"})
+    atexit.register(server.close)
     with mock.patch.dict(os.environ, _INITIAL_ENVIRONMENT, clear=True):
-        _SERVER._ensure_started()
+        server._ensure_started()
+    return server
 
 
 class Forked:
     """A forked process with the subset of the `subprocess.Popen` interface that test clusters need."""
 
     def __init__(
-        self, arguments: Sequence[str], output: Path, environment: Mapping[str, str], errors: Path | None = None
+        self,
+        arguments: Sequence[str],
+        output: Path,
+        environment: Mapping[str, str],
+        errors: Path | None = None,
+        release: Path | None = None,
     ) -> None:
-        """Start `posting-engine` with these arguments and extra environment variables, appending output to files."""
+        """Start `posting-engine` with these arguments and extra environment variables, appending output to files.
+
+        `release` is a folder with the source of an earlier release, which then runs instead of the code under test.
+        """
         paths = [str(one.absolute()) for one in (output, errors or output)]
         # The fork server keeps the environment with which it started, but test modules choose their own paths.
         variables = {SHORT_PATH_VARIABLE: os.environ.get(SHORT_PATH_VARIABLE, ""), **environment}
-        _start_server()
-        self._channel = _SERVER.request_fork(ForkRequest(list(arguments), *paths, variables))
+        self._channel = _start_server(release).request_fork(ForkRequest(list(arguments), *paths, variables))
         self._lines = b""
         self.returncode: int | None = None
         self._hear(1, time.monotonic() + STARTED_S_MAX)
@@ -89,12 +102,12 @@ class Forked:
 
 
 def run(
-    *arguments: str, timeout_s: float, environment: Mapping[str, str] | None = None
+    *arguments: str, timeout_s: float, environment: Mapping[str, str] | None = None, release: Path | None = None
 ) -> "subprocess.CompletedProcess[str]":
     """Run a `posting-engine` command to completion. On timeout, kill it and raise `subprocess.TimeoutExpired`."""
     with tempfile.TemporaryDirectory(dir=_OUTPUT.name) as folder:
         output, errors = Path(folder) / "output", Path(folder) / "errors"
-        process = Forked(arguments, output, environment or {}, errors)
+        process = Forked(arguments, output, environment or {}, errors, release)
         try:
             code = process.wait(timeout_s)
         except subprocess.TimeoutExpired:
