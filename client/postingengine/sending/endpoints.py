@@ -26,6 +26,7 @@ from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
     ABANDONED_S_MAX,
     REQUEST_BYTES_MAX,
+    SHARED_REQUEST_BYTES_MAX,
     AttemptFailed,
     PartialResultsCallback,
     PostingStream,
@@ -355,7 +356,8 @@ class Endpoint:
         self, request: bytes, timeout_s: float, traceparent: str = "", take_part: PartialResultsCallback | None = None
     ) -> PostTransfersResponse:
         stream, started_s = self.stream, self._loop.time()
-        is_large = len(request) > REQUEST_BYTES_MAX
+        expects_parts = take_part is not None and not self.reaches_leader
+        is_large = len(request) > (SHARED_REQUEST_BYTES_MAX if expects_parts else REQUEST_BYTES_MAX)
         if stream is None or is_large:
             serialized_response = await self._call(POST_TRANSFERS, request, timeout_s, traceparent)
             if not is_large:

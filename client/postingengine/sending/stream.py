@@ -48,6 +48,11 @@ from postingengine.wire.reads import SHARED_TAG, rejects_reads, wrap_request
 
 REQUEST_BYTES_MAX: Final = 128 << 10
 """Larger requests use a unary call, because they would delay the messages after them on the stream."""
+SHARED_REQUEST_BYTES_MAX: Final = 1 << 20
+"""The limit for a batch that many callers share across groups, because a unary call returns no partial results.
+
+Above `REQUEST_BYTES_MAX`, such a batch stays on the gRPC stream, because the binary transport would reject it.
+"""
 OPEN_S_MAX: Final = 5.0
 """Timeout for the server's initial metadata. A server that sends none is an older release."""
 ABANDONED_S_MAX: Final = 3.0
@@ -174,7 +179,7 @@ class PostingStream:
 
         `take_part` is called with partial results that arrive before the full response.
         """
-        if (faster_stream := self._choose_faster_stream()) is not None:
+        if len(request) <= REQUEST_BYTES_MAX and (faster_stream := self._choose_faster_stream()) is not None:
             return await faster_stream.post(request, timeout_s, traceparent, take_part)
         batch_number = self._begin_batch(timeout_s)
         future = self._waiting[batch_number] = self._loop.create_future()

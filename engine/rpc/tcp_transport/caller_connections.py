@@ -52,7 +52,7 @@ OPEN_FILES_DIVISOR: Final = 8
 """Client connections may use at most the open file limit divided by this number."""
 GREETING_S_MAX: Final = 2.0
 MESSAGE_BYTES_MAX: Final = 129 << 10
-"""Maximum frame size on a client connection. Clients send larger batches as separate gRPC calls."""
+"""Maximum frame size on a client connection. Clients send larger batches over gRPC."""
 RECEIVE_BYTES: Final = 16 << 10
 """Size of each connection's receive buffer."""
 WRITE_BUFFER_BYTES: Final = 64 << 10

@@ -218,3 +218,17 @@ async def test_direct_post_between_keyed_split_accounts_runs_in_their_group_even
             await current.reach_leaders()
             result, is_direct = await current.post(*accounts, description=description)
             assert (result.posted, result.group, is_direct) == (True, home, knows_keys)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("patient_client")
+async def test_shared_batch_above_the_binary_transports_limit_stays_on_the_grpc_stream(tmp_path: Path) -> None:
+    async with session(tmp_path, AsyncClient) as current:
+        (debit, _, _), (credit, _, _) = current.accounts
+        endpoint = current.client._loop_state.endpoints.current
+        while not (endpoint.stream and (binary_stream := endpoint.stream._choose_faster_stream())):
+            await current.post(debit, credit)
+        batches_before = endpoint.stream._batch_number
+        results = await asyncio.gather(*(current.client.post(debit, credit, 1, ledger=1) for _ in range(1100)))
+        assert all(result.posted for result in results)
+        assert endpoint.stream._batch_number > batches_before and binary_stream.is_ready

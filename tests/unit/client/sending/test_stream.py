@@ -251,13 +251,14 @@ async def test_failed_stream_batch_is_retried_with_the_same_ids() -> None:
     assert fake.attempts == [1, 1, 2, 3] and len(fake.timeouts_ms) == 3
 
 
-async def test_large_coalesced_batch_uses_a_unary_call() -> None:
+async def test_oversized_coalesced_batch_uses_a_unary_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("postingengine.sending.endpoints.SHARED_REQUEST_BYTES_MAX", 200_000)
     fake = FakePosting()
     async with ServingStreams(fake) as server, AsyncClient(server.address, timeout_s=300) as client:
         await open_stream(client)
         await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(2000)))
         assert fake.timeouts_ms == []
-        await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(200)))
+        await asyncio.gather(*(client.post(A, B, 5, ledger=1) for _ in range(1100)))
         assert len(fake.timeouts_ms) == 1
 
 
