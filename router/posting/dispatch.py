@@ -226,6 +226,7 @@ class BatchDispatcher:
         self._network.lanes.background.rounds.begin_batch()
         running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
         results = await self._run_parts(running_rows, on_partial, None)
+        self._network.lanes.background.rounds.end_batch()
         between_groups = results.results[self.sides[:, 0] != self.sides[:, 1]]
         has_skips = ((between_groups["outcome"] != Outcome.POSTED.value) | (between_groups["flags"] != 0)).any()
         self._state.clean_batches = 0 if has_skips else self._state.clean_batches + 1

@@ -42,6 +42,8 @@ class SharedRounds:
     def __init__(self) -> None:
         self._streak, self._started_s, self._interval_s = 0, -math.inf, math.inf
         self._skipped_batches = 0
+        self._active_s = -math.inf
+        """The latest time at which a batch began or ended."""
         self._held: tuple[asyncio.Event, Origin, asyncio.TimerHandle] | None = None
 
     @property
@@ -53,10 +55,18 @@ class SharedRounds:
         """Release the previous batch's decisions, so that they reach the lanes together with this batch."""
         now_s = asyncio.get_running_loop().time()
         self._interval_s, self._started_s = now_s - self._started_s, now_s
-        self._streak = self._streak + 1 if self._interval_s < WAIT_S_MAX else min(self._streak, 0)
+        self._streak = self._streak + 1 if now_s - self._active_s < WAIT_S_MAX else min(self._streak, 0)
+        self._active_s = now_s
         if self._held is not None:
             self._skipped_batches //= 2
         self._release()
+
+    def end_batch(self) -> None:
+        """Start measuring the callers' pause.
+
+        The pause excludes the batch's own rounds, because a busy cluster would otherwise never start to share them.
+        """
+        self._active_s = asyncio.get_running_loop().time()
 
     def hold(self, origin: Origin, *, local_count: int, post_count: int, group_count: int) -> asyncio.Event | None:
         """Return the event for which the current batch's decisions must wait, or None if they should not wait."""

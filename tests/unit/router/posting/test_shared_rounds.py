@@ -60,6 +60,17 @@ def test_steady_batches_cost_each_group_one_request(think_s: float) -> None:
     run(scenario())
 
 
+def test_batches_share_rounds_if_only_their_second_round_keeps_them_apart() -> None:
+    async def scenario() -> None:
+        callers = Callers()
+        callers.network.delays_s = {0: 0.1, 1: 0.1}
+        await callers.send(5, 0.35)
+        assert not callers.calls[-1].done()
+        await callers.finish()
+
+    run(scenario())
+
+
 def test_occasional_batches_are_answered_completely() -> None:
     async def scenario() -> None:
         callers = Callers()
