@@ -369,7 +369,7 @@ class LimitsConfig(_Section, frozen=True, omit_defaults=True):
     and the store grows with the disk. Set a lower value only to cap the store.
     """
     store_resident_bytes_max: int = 256 << 20
-    """Maximum bytes of the store's file that stay resident in the process.
+    """Maximum bytes of the store's file that stay resident in the process after a save.
 
     The rest is left to the operating system's page cache. Lower it to reduce the resident memory of a node.
     """

@@ -1,7 +1,7 @@
 """Exceptions for requests that have no outcome. A refusal is an outcome, and is returned rather than raised.
 
-Check `Fault.outcome_unknown` first. If it is False, nothing was logged and the id is still unused. If it is True, the
-request may have taken effect: retry it with the same id until it returns its outcome.
+Check `Fault.outcome_unknown` first. If it is False, this call moved no money. If it is True, the request may have
+taken effect: retry it with the same id until it returns its outcome.
 
 An invalid request raises the same exception class whether the client or the engine detects it.
 """
@@ -125,11 +125,13 @@ def _made_again(
 
 
 class InvalidRequest(Fault, ValueError):
-    """The request is invalid and cannot succeed unchanged. Nothing was logged."""
+    """The request is invalid and cannot succeed unchanged. It moved no money."""
 
 
 class InvalidItem(InvalidRequest):
-    """One item or its chain is invalid, and `field` names the cause. Nothing was logged, so the id is still unused.
+    """One item or its chain is invalid, and `field` names the cause. It moved no money.
+
+    With `unique_ids`, give a corrected transfer a new id, because this attempt may have claimed the id.
 
     An argument of an unsupported type raises the subclass `WrongType`, which is also a TypeError.
     """

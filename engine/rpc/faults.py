@@ -1,8 +1,8 @@
 """Faults: errors that leave a call or an item without an outcome. On the wire a fault is a `google.rpc.Status` with
 ErrorInfo.
 
-Inside a process a fault is a plain value. Its `logged` field tells the caller how to retry. "no" means that nothing was
-logged and the ids are still unused. "unknown" means that the request may have taken effect, so the caller must retry
+Inside a process a fault is a plain value. Its `logged` field tells the caller how to retry. "no" means that the attempt
+logged no outcome. "unknown" means that the request may have taken effect, so the caller must retry
 with the same ids.
 """
 

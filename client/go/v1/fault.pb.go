@@ -24,8 +24,9 @@ const (
 //
 // Every fault, of an item or of a call, is a google.rpc.Status. Its details hold a google.rpc.ErrorInfo with the domain
 // "postingengine", a `reason` in UPPER_SNAKE_CASE, and these metadata keys where they apply:
-//   - `logged`: "no" if nothing was logged and the id is still unused, or "unknown" if the request may have taken effect.
-//     After "unknown", retry with the same id to learn its outcome.
+//   - `logged`: "no" if this attempt logged no outcome, or "unknown" if the request may have taken effect.
+//     After "unknown", retry with the same id to learn its outcome. With `unique_ids`, a corrected transfer may need a
+//     new id even after "no", because the attempt may have claimed its id.
 //   - `item`: the zero-based index of the item in the batch.
 //   - `field`: the name of the invalid field.
 //   - `leader`: the "host:port" of the node to call instead.

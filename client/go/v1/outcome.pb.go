@@ -87,9 +87,9 @@ const (
 	Outcome_OUTCOME_DEBIT_ACCOUNT_CLOSED Outcome = 64
 	// The credit account is permanently closed.
 	Outcome_OUTCOME_CREDIT_ACCOUNT_CLOSED Outcome = 65
-	// The debit account is frozen, so its reservations can only be lowered, be released or expire.
+	// The debit account is frozen, so its reservations can only be lowered, get a new expiry, be released or expire.
 	Outcome_OUTCOME_DEBIT_ACCOUNT_FROZEN Outcome = 66
-	// The credit account is frozen, so its reservations can only be lowered, be released or expire.
+	// The credit account is frozen, so its reservations can only be lowered, get a new expiry, be released or expire.
 	Outcome_OUTCOME_CREDIT_ACCOUNT_FROZEN Outcome = 67
 	// The debit account's posted and reserved debits would reach 2^127.
 	Outcome_OUTCOME_DEBIT_ACCOUNT_OVERFLOW Outcome = 68

@@ -66,9 +66,9 @@ class Outcome(IntEnum):
     CREDIT_ACCOUNT_CLOSED = 65
     """The credit account is permanently closed."""
     DEBIT_ACCOUNT_FROZEN = 66
-    """The debit account is frozen, so its reservations can only be lowered, be released or expire."""
+    """The debit account is frozen, so its reservations can only be lowered, get a new expiry, be released or expire."""
     CREDIT_ACCOUNT_FROZEN = 67
-    """The credit account is frozen, so its reservations can only be lowered, be released or expire."""
+    """The credit account is frozen, so its reservations can only be lowered, get a new expiry, be released or expire."""
     DEBIT_ACCOUNT_OVERFLOW = 68
     """The debit account's posted and reserved debits would reach 2^127."""
     CREDIT_ACCOUNT_OVERFLOW = 69
