@@ -48,25 +48,27 @@ class Environment:
         self._environment.pop("NUMBA_CACHE_DIR", None)  # commands that other tests ran in this process have set it
 
     def install(self, *requirements: str, environment: Mapping[str, str] | None = None) -> str:
-        """Install with one command, and return pip's verbose output.
+        """Install with one command, and return pip's log.
 
         Pip writes no byte code, because the tests import few of the installed modules.
         """
-        command = [*PIP, "--python", str(self.bin / "python"), "install", "--no-compile", "-vv", *requirements]
+        log = self.bin.with_name("pip.log")  # With `-vv`, pip would spend most of its time on formatting.
+        command = [*PIP, "--python", str(self.bin / "python"), "install", "--no-compile", f"--log={log}", *requirements]
         merged = {**os.environ, **(environment or {})}
         done = subprocess.run(command, env=merged, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)
         assert done.returncode == 0, done.stderr[-4000:]
-        return done.stdout + done.stderr
+        return log.read_text()
 
-    def copy_kernels(self, except_module: str) -> Path:
-        """Copy this checkout's machine code into the installed server's cache, and return that cache folder.
+    def link_kernels(self, except_module: str) -> Path:
+        """Link this checkout's machine code into the installed server's cache, and return that cache folder.
 
         The first start then compiles only one module, instead of repeating the minutes of `make setup`.
         """
         (engine,) = self.bin.parent.glob("lib/*/site-packages/posting_engine/engine")
+        (engine / "__pycache__").mkdir(exist_ok=True)
         for kernel in find_cache_root().glob("kernel-*"):
             if kernel.is_dir() and not any(kernel.glob(f"{except_module}.*")):
-                shutil.copytree(kernel, engine / "__pycache__" / kernel.name)
+                (engine / "__pycache__" / kernel.name).symlink_to(kernel)
         return engine / "__pycache__"
 
     def run(self, *command: str, cwd: Path) -> str:

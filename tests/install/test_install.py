@@ -61,7 +61,7 @@ def test_server_installs_from_a_git_url_and_announces_kernel_compilation_once(tm
     environment, service = Environment(tmp_path / "environment"), service_in(tmp_path / "service")
     told = environment.install(url, environment={"POSTING_ENGINE_NOT_COMPILED": "1"})
     assert not {name for name in names_asked_for(told) if "posting" in name}
-    cache = environment.copy_kernels(except_module="memtable")
+    cache = environment.link_kernels(except_module="memtable")
     with environment.up(service) as (address, said):
         assert any(cache.glob("kernel-*/memtable.*"))
         assert said.count("Compiling the engine's kernels, once for this installation") == 1
