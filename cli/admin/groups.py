@@ -334,7 +334,7 @@ def _build_group_lookup(server: Server) -> Callable[[bytes], int]:
 
 
 def _format_advice(stats: AccountCrossingStats) -> str:
-    return "split it" if stats.is_split_better else "make new accounts near it"
+    return "split it" if stats.is_split_better else "give its new counterparties its placement key"
 
 
 def _crossing_to_json(stats: AccountCrossingStats) -> dict[str, object]:

@@ -209,7 +209,7 @@ REFUSED_REASON_UNKNOWN_LABEL: Final = "refused; the group that knows the reason 
     "--account",
     type=ID,
     help="An account of the transfers, so that the lookup usually needs only that account's group. The output then "
-    "omits the history, and may omit other transfers with the same id.",
+    "omits the history, and may omit other transfers with the same id. A transfer between other accounts is found too.",
 )
 @stale_option
 @json_option

@@ -203,7 +203,7 @@ class SourceSnapshotCopier:
                 path.unlink(missing_ok=True)
             advice = self._snapshots.explain_missing_space(response.size - request.offset)
             if advice or not response.piece:
-                self._log.copy_progress = f"{status}: {advice or 'it is being written'}"
+                self._log.copy_progress = f"{status}: {advice or 'the source is still writing the snapshot'}"
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
             await asyncio.to_thread(_append_piece, path, response.piece)
