@@ -4,6 +4,7 @@
 transfers, that takes many times as long as the kernel.
 
 **The steps.** The record may hold local transfers and chains, ordinary steps, runs with settlements, or texts.
+Local reversals, and local transfers that are combined with runs, take the general path.
 
 1. `load` copies the record into the arrays. One compiled pass resets them, hashes the ids, and takes the RESERVE rows
    of final steps and settlements from a ring of recent rows. The id index must not know any other id. Commits and

@@ -47,7 +47,7 @@ from postingengine.wire import (
 from postingengine.wire.reads import SHARED_TAG, rejects_reads, wrap_request
 
 REQUEST_BYTES_MAX: Final = 128 << 10
-"""Larger requests use a unary call, because they would delay the messages after them on the stream."""
+"""A larger request from one caller uses a unary call, because it would delay later messages on the stream."""
 SHARED_REQUEST_BYTES_MAX: Final = 1 << 20
 """The limit for a batch that many callers share across groups, because a unary call returns no partial results.
 

@@ -135,7 +135,6 @@ DUPLICATES: Final = struct.Struct("<QII")
 
 It holds the time of the first retry (ns), the count, and 1 if the leader counts retries.
 """
-_DUPLICATES_OFFSET: Final = HEADER_BYTES - DUPLICATES.size
 DUPLICATES_NOT_COUNTED: Final = bytes(DUPLICATES.size)
 NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
 CALLER: Final = struct.Struct("<IIHHIQ")
@@ -214,7 +213,7 @@ class LogRecord(NamedTuple):
     rows: Words
     extra: bytes
     preamble: bytes
-    """The log record's encoded header, caller table and caller identities, which the journal stores unchanged."""
+    """The bytes before the rows: header, callers, and marks or texts. The journal renumbers the callers of runs."""
     version: int = FORMAT_VERSION
     """The format version that selects the rules. In a combined record, it is that of the first rows."""
 
@@ -414,12 +413,6 @@ def read_encoded_marks(preamble: bytes) -> bytes:
     """Return the account marks of a log record, which are stored at the end of its preamble."""
     marks_bytes = 0 if preamble[VERSION_OFFSET] == COMBINED_VERSION else HEADER.unpack_from(preamble)[7] // 8 * 8
     return preamble[len(preamble) - marks_bytes :]
-
-
-def read_duplicate_count(preamble: bytes | memoryview) -> DuplicateCount | None:
-    """Return the count of retried transfers in a log record's header, or None if the leader did not count them."""
-    since_ns, count, is_counted = DUPLICATES.unpack_from(preamble, _DUPLICATES_OFFSET)
-    return DuplicateCount(since_ns, count) if is_counted else None
 
 
 def renumber_caller_rows(preamble: bytes, row_count: int, is_skipped: npt.NDArray[np.bool_] | None) -> bytes:

@@ -55,7 +55,7 @@ class TextQueue:
         return bool(self._waiters) or self._waiting_bytes > WAITING_BYTES_MAX // 2
 
     def put(self, texts: Texts) -> None:
-        """Queue descriptions and text references, so that they are logged before all transfers that are admitted later.
+        """Queue descriptions and text references, so that they are logged with or before all later transfers.
 
         Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full.
         """
