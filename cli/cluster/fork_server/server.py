@@ -45,6 +45,7 @@ def _preload_modules() -> None:
     Importing up front also prevents a process from mixing modules from before and after an upgrade.
     """
     with import_without_collections():
+        import cli.cluster.processes  # noqa: F401
         import engine.service.node  # noqa: F401
         import router.direct_post_metrics
         import router.workers.supervisor  # noqa: F401
