@@ -20,7 +20,7 @@ class Promise(StrEnum):
     KEPT = "acknowledged transfers are never lost"
     ONCE = "nothing is posted twice"
     OUTCOME = "each id has one permanent outcome"
-    REJECTED = "an id that was reported as not logged is never stored"
+    REJECTED = "an id that every attempt reported as not logged is never stored"
     WHOLE = "transfers and chains are atomic"
     MONEY = "money is neither created nor lost"
     SUMS = "the amounts of an account or reservation add up"
