@@ -52,7 +52,7 @@ class Environment:
 
         Pip writes no byte code, because the tests import few of the installed modules.
         """
-        log = self.bin.with_name("pip.log")  # With `-vv`, pip would spend most of its time on formatting.
+        log = self.bin.with_name("pip.log")
         command = [*PIP, "--python", str(self.bin / "python"), "install", "--no-compile", f"--log={log}", *requirements]
         merged = {**os.environ, **(environment or {})}
         done = subprocess.run(command, env=merged, capture_output=True, text=True, check=False, timeout=INSTALL_S_MAX)

@@ -21,9 +21,10 @@ def run_line(
     """Run a line in `folder`, whatever its exit code.
 
     A plain `posting-engine` command is forked, because its imports cost several times as much as its work. Bash runs
-    every other line, and every line that needs a preloaded library.
+    every other line, and every line that needs a preloaded library or must not inherit one of the user's variables.
     """
-    if (command := _PLAIN_COMMAND.fullmatch(line.replace("\\\n", ""))) and LOADER not in environment:
+    can_fork = LOADER not in environment and forked_servers.INITIAL_ENVIRONMENT.keys() <= environment.keys()
+    if can_fork and (command := _PLAIN_COMMAND.fullmatch(line.replace("\\\n", ""))):
         variables = {**environment, WORKING_FOLDER_VARIABLE: str(folder)}
         return forked_servers.run(*shlex.split(command[1]), timeout_s=timeout_s, environment=variables)
     return subprocess.run(

@@ -21,7 +21,7 @@ STARTED_S_MAX: Final = 180.0
 _OUTPUT: Final = tempfile.TemporaryDirectory(prefix="posting-engine-forks-")
 _COMMAND_PREFIX: Final = (sys.executable, "-m", "tests.support.processes.fork_server")
 """This module receives the command line of the product's fork server, and takes its place."""
-_INITIAL_ENVIRONMENT: Final = dict(os.environ)
+INITIAL_ENVIRONMENT: Final = dict(os.environ)
 
 
 @cache
@@ -34,7 +34,7 @@ def _start_server(release: Path | None) -> ForkServer:
         import_path = os.pathsep.join(str(release.absolute() / folder) for folder in ("", "client", "cli/installed"))
         server = ForkServer(output, environment={"PYTHONPATH": import_path, "PYTHONSAFEPATH": "1"})
     atexit.register(server.close)
-    with mock.patch.dict(os.environ, _INITIAL_ENVIRONMENT, clear=True):
+    with mock.patch.dict(os.environ, INITIAL_ENVIRONMENT, clear=True):
         server._ensure_started()
     return server
 
