@@ -1,7 +1,7 @@
 """Faults: errors that leave a call or an item without an outcome. On the wire a fault is a `google.rpc.Status` with
 ErrorInfo.
 
-Inside a process a fault is a plain value. Its `logged` field tells the caller how to retry. "no" means that the attempt
+Inside a process a fault is a plain value. Its `logged` field determines how to retry. "no" means that the attempt
 logged no outcome. "unknown" means that the request may have taken effect, so the caller must retry
 with the same ids.
 """
