@@ -163,7 +163,7 @@ def test_each_reconciliation_command_reports_balance_gaps_between_bank_files(
 
     (folder := tmp_path / "arriving").mkdir()
     with pytest.raises(InterruptedError):
-        watch_folder(session, folder, ChangeReporter(7, as_json=False), pause)
+        watch_folder(session, folder, ChangeReporter(10_000, as_json=False), pause)
     assert words in capsys.readouterr().out
 
 

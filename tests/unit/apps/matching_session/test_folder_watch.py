@@ -93,7 +93,7 @@ def test_metrics_endpoint_reports_open_items_by_age() -> None:
 def test_reconciliation_exception_is_reported_once_when_found_and_once_when_resolved(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    bank, reporter = lines((2, 100, "A"), (3, 70, "B")), ChangeReporter(0, as_json=False)
+    bank, reporter = lines((2, 100, "A"), (3, 70, "B")), ChangeReporter(10_000, as_json=False)
 
     def told(*ours: Entry) -> list[str]:
         entries = EntryTable(ours)
@@ -104,6 +104,16 @@ def test_reconciliation_exception_is_reported_once_when_found_and_once_when_reso
     assert told() == []
     assert told(entry(2, 100, "A")) == ["settled"]
     assert told(entry(2, 100, "A"), entry(3, 70, "B")) == ["settled"]
+
+
+def test_alarm_is_raised_once_and_only_for_items_older_than_the_limit(capsys: pytest.CaptureFixture[str]) -> None:
+    today = datetime.now(UTC).date()
+    parsed = [ParsedLine(today - timedelta(days=days), 250, (), "") for days in (5, 9)]
+    bank = find_new_lines(bytes(16), [ParsedStatement("S", "", None, None, parsed)], [], EURO)
+    reporter = ChangeReporter(7, as_json=False)
+    for _ in range(2):
+        reporter.report_items(Reconciliation(bank, EntryTable(), match_lines(bank, EntryTable()), 2))
+    assert re.findall("ALARM: (.*)", capsys.readouterr().out) == ["1 item open for more than 7 days"]
 
 
 def test_reconciliation_exception_is_reported_again_after_its_suggested_match_is_used(
