@@ -186,7 +186,7 @@ class _BulkPoster:
         rows = self._rows[indexes]
         response = await self._client.post_batch(self._pack_with_texts(rows), timeout_s=self._pace.timeout_s)
         for position, fault in response.faults.items():
-            if fault.told.is_transient:  # The outcome may be unknown.
+            if fault.retryable:  # Even a denied payment may have posted in an earlier attempt.
                 raise fault
             self._faults[int(indexes[position])] = fault.told.message
         results = np.frombuffer(response.packed, _RESULT_DTYPE)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable
 from datetime import UTC, date, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -14,7 +15,7 @@ from apps.jobs.input_fingerprint import compute_fingerprint, is_only_run, mark_l
 from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows, derive_retry_id
 from apps.matching.lines import MatchingError
 from engine.core.formats.records import CREDIT, ID, REFERENCE, Words
-from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded
+from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded, NotAllowed
 from postingengine.faults import Told, fault_of
 from postingengine.statements import ChainState
 from postingengine.texts import with_texts
@@ -127,6 +128,18 @@ async def test_bulk_job_detects_that_it_was_started_twice_or_its_payment_list_wa
     assert not await is_only_run(client, [JOB, more])
     await mark_list_replaced(client, JOB)
     assert not await is_only_run(client, [JOB])
+
+
+async def test_payment_that_is_denied_after_a_lost_response_is_not_reported_as_unpaid(client: AsyncClient) -> None:
+    denial = Told(grpc.StatusCode.PERMISSION_DENIED, "the role was revoked", "ROLE_MISSING", "no")
+
+    async def post_batch(batch: bytes, *, timeout_s: float) -> Any:
+        response = await client.post_batch(batch, timeout_s=timeout_s)
+        return SimpleNamespace(packed=bytes(len(response.packed)), faults={0: fault_of(denial, outcome_unknown=True)})
+
+    with pytest.raises(NotAllowed, match="the outcome is unknown"):
+        await run(SimpleNamespace(post_batch=post_batch), rows_to([100]))
+    assert (await run(client, rows_to([100]))).count(PaymentState.PAID_BEFORE) == 1
 
 
 async def test_refused_payees_are_reported_and_paid_once_after_the_cause_is_fixed(client: AsyncClient) -> None:
