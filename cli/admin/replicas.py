@@ -197,9 +197,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     section = replica_config(config, group, replica)
     replicas = tuple(member.id for member in group_config(config, group).replicas)
     if len(replicas) == 1:
-        message = (
-            f"group {group} has one replica: no other copy of its data exists, so restore the folder from a backup"
-        )
+        message = f"group {group} has one replica: no other copy of its data exists, so `restore` a backup"
         raise EngineStopped(ExitCode.REFUSED, message)
     folder = Path(section.folder)
     if is_listening(section.grpc):

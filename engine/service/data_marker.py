@@ -76,6 +76,9 @@ def format_recovery_advice(place: "ReplicaIdentity") -> str:
     """Return the recovery instructions for a replica whose data is lost."""
     if _is_only_replica(place):
         return "restore a backup"
+    others = len(group_config(place.config, place.group).replicas) - 1
+    if others == 1:  # The other replica cannot elect a leader alone, so `replace` would refuse.
+        return "run `posting-engine backup` while the other replica runs, and restore that backup"
     options = f"--config {place.config_path or 'cluster.yml'} --group {place.group} --replica {place.replica.id}"
     return f"run `posting-engine replace {options}`, and start it"
 

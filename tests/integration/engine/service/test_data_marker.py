@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service import disk_monitor
-from engine.service.data_marker import require_data_present, write_data_markers
+from engine.service.data_marker import format_recovery_advice, require_data_present, write_data_markers
 from engine.service.replica_identity import ReplicaIdentity
 from tests.support.clusters.running_node import cluster, identity, running_node, write_cluster
 
@@ -57,6 +57,13 @@ def test_marker_still_stops_its_replica_after_cluster_yml_lists_peers(place):
     require_data_present(place._replace(replica=peers[0]))
     with pytest.raises(EngineStopped, match="replica a of group 0 is missing"):
         require_data_present(place)
+
+
+@pytest.mark.parametrize(("peer_names", "advice"), [("b", "restore that backup"), ("bc", "posting-engine replace")])
+def test_lost_replica_recommends_replace_only_if_its_peers_form_a_majority(place, peer_names, advice):
+    peers = [replace(place.replica, id=name, folder=place.replica.folder + name) for name in peer_names]
+    group = replace(place.config.groups[0], replicas=(place.replica, *peers))
+    assert advice in format_recovery_advice(place._replace(config=replace(place.config, groups=(group,))))
 
 
 def test_added_group_that_cannot_write_its_marker_warns_despite_the_begun_key(place, tmp_path, caplog):
