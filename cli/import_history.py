@@ -91,8 +91,9 @@ def _report(message: str) -> None:
 def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: Any) -> None:
     """Build a new cluster from CSV or Parquet history.
 
-    The cluster keeps the files' order, booking times and opening dates. All files are checked first, and nothing is
-    imported if a row is bad or a balance differs. After an interruption, run the same command again.
+    The cluster keeps the files' order, booking times and opening dates. A further run may book older accounts and holds
+    at the end of the imported history. All files are checked first, and nothing is imported if a row is bad or a
+    balance differs. After an interruption, run the same command again.
 
     Further runs can add files until the cluster's first start, and skip the rows that are already imported. The
     manual's page "Import files" lists all columns.

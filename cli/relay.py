@@ -97,10 +97,10 @@ class RedactingGroup(click.Group):
 def relay() -> None:
     """Export ledger events to other systems.
 
-    A relay delivers every event, even across crashes and outages. Events from one group stay in order, so a transfer
-    arrives before its commit, release or reversal. Events from different groups may arrive out of order by as much as a
-    whole backlog, even for one account. To receive each account's entries in order, pass --entries to a webhook, Kafka
-    or NATS relay.
+    A relay delivers every event, even across crashes and outages. If a webhook keeps refusing an event, the relay skips
+    that event until you run `relay retry`. Events from one group stay in order, so a transfer arrives before its
+    commit, release or reversal. Events from different groups may arrive out of order by as much as a whole backlog,
+    even for one account. To receive each account's entries in order, pass --entries to a webhook, Kafka or NATS relay.
 
     In a checkout, `make relay` installs the dependencies. Elsewhere, use `pip install 'posting-engine[relay]'` for
     PostgreSQL and webhooks, and the extras [kafka], [nats] and [parquet] for the other targets.
@@ -315,11 +315,11 @@ def webhook(
     """Send events to a webhook.
 
     Each event goes to URL as a CloudEvent in JSON, signed according to Standard Webhooks. A group's events arrive in
-    order and at least once. Use the `webhook-id` header to detect duplicates.
+    order and at least once, except for dead letters. Use the `webhook-id` header to detect duplicates.
 
-    The relay waits while URL is unreachable or responds with 408, 429, 502, 503 or 504. After any other status except
-    2xx, it retries the event and finally moves it to the dead-letter list: see `relay dead` and `relay retry`.
-    Redirects are not followed.
+    The relay waits while URL is unreachable or responds with 408, 429, 502, 503 or 504. Status 410 stops the relay.
+    After any other status except 2xx, it retries the event and finally moves it to the dead-letter list: see
+    `relay dead` and `relay retry`. Redirects are not followed.
     """
     _require_relay_module("webhook")
     from apps.relay.webhook import WebhookSink
@@ -491,8 +491,8 @@ def nats(
 ) -> None:
     """Publish events to NATS JetStream.
 
-    SERVERS has the form nats://HOST:PORT,... Each event is a CloudEvent in JSON. A group's events arrive in order,
-    exactly once.
+    SERVERS has the form nats://HOST:PORT,... Each event is a CloudEvent in JSON. A group's events arrive in order and
+    at least once.
 
     A stream drops duplicates within its duplicate window, which defaults to two minutes. After a longer outage, the
     relay reads the stream's latest messages and skips the events that are already there. A work-queue or interest

@@ -26,7 +26,8 @@ class ExitCode(IntEnum):
     DISK_FULL = 68
     """The disk has no space left for the log or the store. Free some space and restart."""
     SYNC_FAILED = 69
-    """An fsync failed. The process stops instead of retrying, because the written data may be lost. Check the disk."""
+    """A write or an fsync failed or stalled. The process stops instead of retrying, because the written data may be
+    lost. Check the disk."""
     APPLY_FAILED = 70
     """A committed log record could not be applied.
 
@@ -47,7 +48,7 @@ class ExitCode(IntEnum):
     MAP_FULL = 77
     """The store's LMDB map is full. Raise `store_map_bytes_max` and restart."""
     INCOMPLETE = 78
-    """A group did not respond. The output is correct, but that group's part is missing."""
+    """A group did not respond. That group's part of the output is missing or stale."""
     INDEX_DAMAGED = 79
     """The idempotency index fails its checksums. Restart the replica, which rebuilds the index from the journal."""
 

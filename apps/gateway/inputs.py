@@ -37,9 +37,10 @@ PAGE_ITEMS_MAX: Final = 1000
 STREAM_S_MAX: Final = 86_400
 FLAG_MEANINGS: Final[dict[FlagName, str]] = {
     "balancing_debit": "moves as much as the debit account allows, up to the amount",
-    "balancing_credit": "moves as much as the credit account allows, up to the amount",
+    "balancing_credit": "moves at most the amount, and fills the credit account up to its maximum balance, or "
+    "else to zero plus any overdraft limit on credits",
     "remainder": "pays the part of the amount that the preceding balancing transfers of a chain left unpaid",
-    "force": "skips all limits, and needs the `force` role",
+    "force": "skips all limits and blocks, and needs the `force` role",
     "limit_exempt": "skips the velocity limits of a `post`, and needs the `force` role",
     "late": "allows a value date in a closed day",
 }
@@ -57,7 +58,7 @@ class LimitsInput(Input):
     """Velocity limits for one side of an account. An omitted limit stays as it is, and null removes the limit."""
 
     payment_max: Amount | UnsetType | None = UNSET
-    """Largest amount of a single payment."""
+    """Largest amount of one transfer or one leg of a chain."""
     day_max: Amount | UnsetType | None = UNSET
     """Largest total per day."""
     month_max: Amount | UnsetType | None = UNSET
@@ -266,7 +267,7 @@ class NewTransfers(Input):
     """The transfers of a batch or chain."""
 
     transfers: Annotated[list[Leg], Meta(min_length=1, max_length=TRANSFERS_PER_REQUEST_MAX)]
-    """The transfers, in the order in which they are applied."""
+    """The transfers. A chain keeps this order. On several groups, a batch needs `strict_order` to keep it."""
     strict_order: bool = False
     """Give every account's outcomes and statement the order of a batch, which takes longer on several groups. A chain
     always keeps its order."""

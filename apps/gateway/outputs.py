@@ -149,7 +149,7 @@ class Limits(Struct):
     """The velocity limits of one side of an account, and how much they still allow."""
 
     payment_max: Amount | None
-    """Largest amount of a single payment."""
+    """Largest amount of one transfer or one leg of a chain."""
     day_max: Amount | None
     """Largest total per day."""
     month_max: Amount | None
@@ -615,7 +615,8 @@ class Event(Struct):
     entry: EventEntry | None
     """The side that this message describes, if the request set `entries`."""
     event_id: str
-    """The permanent identity of this event. Use it to detect a redelivery."""
+    """Identifies this event within one cluster, so use it to detect a redelivery. Forget the stored values after a
+    restore or promotion, because the new cluster reuses the values of lost events."""
     cursor: str
     """Store this value with the result of your work, and send it as `after` to resume."""
 

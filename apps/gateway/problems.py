@@ -28,7 +28,7 @@ class ProblemType(NamedTuple):
 
 
 PROBLEM_TYPES: Final = {
-    400: ProblemType("Invalid request", "This request had no effect. Correct the field that `field` names."),
+    400: ProblemType("Invalid request", "This request moved no money. Correct the field that `field` names."),
     401: ProblemType("Not authenticated", "Send a valid token in the header `Authorization: Bearer TOKEN`."),
     403: ProblemType("Not allowed", "The caller is missing a role, or the request came from another web site."),
     404: ProblemType(

@@ -38,7 +38,7 @@ def backup(
     """Back up a running cluster to an archive.
 
     Copies everything that the cluster has logged into the folder ARCHIVE. A later run copies only the new data.
-    `restore` can then create a cluster as of any time that the archive covers.
+    `restore` can then create a cluster as of any time in the archive at which the groups were consistent.
 
     If the cluster has cold history, a new archive refers to the objects in cold storage instead of copying them, and
     `restore` needs those objects.

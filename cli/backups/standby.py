@@ -81,7 +81,7 @@ def _print_progress(line: str) -> None:
     "is_alone",
     is_flag=True,
     help="Do not apply the rest of the archive first. Writes that the standby has not applied are lost, so "
-    "use it only if the archive is lost or damaged. Requires a cluster of one group.",
+    "use it only if the archive is lost, damaged or older than the standby. Requires a cluster of one group.",
 )
 @click.option(
     "--yes",
@@ -105,7 +105,7 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
     """Promote a standby to an independent cluster.
 
     Use it only after the primary cluster is lost or stopped, because the two clusters keep separate books from then on.
-    The command stops the standby in --folder if it is running, and applies the rest of the archive.
+    The command stops the standby in --folder if `up` runs it, and applies the rest of the archive.
 
     If the standby runs on several machines, first stop it on all of them. Run this command with `--new-plan FILE` on
     one machine, and then with `--plan FILE` on each other machine that has a replica.

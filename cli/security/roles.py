@@ -45,7 +45,7 @@ def roles() -> None:
     \b
     read      balances, statements, transfers, events
     post      transfers
-    force     transfers that skip limits (also needs post)
+    force     transfers that skip limits or blocks (also needs post)
     accounts  open, change, freeze and close accounts
     operate   split accounts, move leadership, add ledgers, close days
     audit     audits, open items, settings, backups

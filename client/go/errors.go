@@ -13,9 +13,10 @@ var (
 	// ErrRefused means that the engine refused the request, for example for insufficient funds. No money moved. The
 	// refusal is permanent for the id, so another try needs a new id.
 	ErrRefused = errors.New("refused")
-	// ErrConflict means that the id was already used for a request with different fields. This request had no effect.
+	// ErrConflict means that the id was already used for a request with different fields. This request changed nothing,
+	// but the first use of the id may have moved money.
 	ErrConflict = errors.New("conflict")
-	// ErrInvalidRequest means that the request had no effect and cannot succeed unchanged.
+	// ErrInvalidRequest means that the request moved no money and cannot succeed unchanged.
 	ErrInvalidRequest = errors.New("invalid request")
 	// ErrOutcomeUnknown means that the money may have moved. Send the same request with the same id again, and the
 	// money moves at most once.

@@ -76,7 +76,7 @@ type Event struct {
 	AdjustedBy Money
 	// Controls holds the blocks and other controls that an account event sets.
 	Controls ControlChanges
-	// Group and Position identify the event permanently, so use them to detect a redelivery.
+	// Group and Position identify the event within one cluster id, so use them to detect a redelivery.
 	Group    uint32
 	Position uint64
 

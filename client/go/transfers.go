@@ -35,9 +35,11 @@ const (
 	Linked = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_LINKED)
 	// BalancingDebit moves as much as is available on the debit account, up to the amount.
 	BalancingDebit = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_BALANCING_DEBIT)
-	// BalancingCredit is like BalancingDebit, but for the credit account.
+	// BalancingCredit is like BalancingDebit, but for the credit account. It fills an account up to its maximum balance,
+	// if it has one.
 	BalancingCredit = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_BALANCING_CREDIT)
-	// Force skips balance and velocity limits. If roles are enforced, it requires the role "force".
+	// Force skips balance limits, maximum balances, velocity limits and blocks. If roles are enforced, it requires the
+	// role "force".
 	Force = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_FORCE)
 	// KeepRest makes a commit keep the remaining amount reserved.
 	KeepRest = TransferFlags(pb.TransferFlag_TRANSFER_FLAG_KEEP_REST)

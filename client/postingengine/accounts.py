@@ -63,7 +63,7 @@ class Limits(NamedTuple):
     """
 
     payment_max: Amount | None = None
-    """Largest amount that a single payment may move."""
+    """Largest amount that one transfer or one leg of a chain may move."""
     day_max: Amount | None = None
     """Largest total amount of payments per day. `Account.limits_time_zone` defines when days and months begin."""
     month_max: Amount | None = None

@@ -152,7 +152,8 @@ class _Event(NamedTuple):
 class Event(Extended, _Event):
     """One ledger event, such as a posted transfer or a created account.
 
-    The pair of `group` and `position` identifies the event permanently, so use it to detect redelivery.
+    The pair of `group` and `position` identifies the event within one cluster id, so use it to detect redelivery. A
+    restored or promoted cluster reuses the positions of lost events.
     """
 
     before: Mapping[int, Place]

@@ -1,7 +1,7 @@
 """Exceptions for requests that have no outcome. A refusal is an outcome, and is returned rather than raised.
 
-Check `Fault.outcome_unknown` first. If it is False, this call moved no money. If it is True, the request may have
-taken effect: retry it with the same id until it returns its outcome.
+Check `Fault.outcome_unknown` first. If it is False, this call moved no money, apart from the other items of a batch. If
+it is True, the request may have taken effect: retry it with the same id until it returns its outcome.
 
 An invalid request raises the same exception class whether the client or the engine detects it.
 """
@@ -146,7 +146,10 @@ class WrongType(InvalidItem, TypeError):
 
 
 class NotAllowed(Fault):
-    """The caller is not authenticated, or lacks the role or ledger permission for the call."""
+    """The caller is not authenticated, or is missing the role or ledger permission for the call.
+
+    Check `outcome_unknown`, because an earlier attempt may have taken effect before a token expired.
+    """
 
 
 class NotFound(Fault):

@@ -223,9 +223,9 @@ class Posting(ABC):
     ) -> list[Result]:
         """Pay `amount` to `credit` from the accounts in `sources`, in order, and return one `Result` per source.
 
-        Each source pays what it has available, and the last one pays the rest. If the rest does not fit, the last
-        result gives the reason and nothing moves. `Result.moved` is each source's part, which may be 0. A retry with
-        the same `id` returns the same parts.
+        Each source pays what it has available, and the last one pays the rest. The last source goes below zero unless
+        it has a balance limit. If the rest exceeds that limit, the last result gives the reason and nothing moves.
+        `Result.moved` is each source's part, which may be 0. A retry with the same `id` returns the same parts.
 
         The first leg has `id`, so `chain(id)` finds all legs. The other arguments and the errors are those of `post`.
         """

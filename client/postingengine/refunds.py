@@ -53,7 +53,8 @@ def refund_in_proportion(
     order decides the rounding, and decides where the money entered if it flows in a cycle.
 
     The first reversal has `id`, and the other ids derive from it. A retry with the same arguments therefore refunds
-    once, another refund under this id is a conflict, and `chain(id)` finds the refund.
+    once, another refund under this id is a conflict if both share a group or `unique_ids` is set, and `chain(id)` finds
+    the refund.
 
     Pass the sum of the chain's earlier refunds as `refunded_before`, so that rounding differences do not add up.
     `Decimal` amounts need the ledger's number of decimal places as `scale`. Raises `InvalidItem`.

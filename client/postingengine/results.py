@@ -87,7 +87,7 @@ class Result(Extended, _Result):
 
     @property
     def refused(self) -> bool:
-        """Whether the request was refused and had no effect.
+        """Whether the request was refused. Test `conflict` first, because the id's first use may have moved money.
 
         `outcome` gives the reason, and a retry with this id gives the same reason.
         """

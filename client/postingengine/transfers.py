@@ -78,9 +78,11 @@ class Flag(IntFlag):
     BALANCING_DEBIT = 2
     """Move as much as is available on the debit account, up to the requested amount."""
     BALANCING_CREDIT = 4
-    """Like `BALANCING_DEBIT`, but for the credit account. With both flags, the smaller amount moves."""
+    """Like `BALANCING_DEBIT`, but for the credit account. It fills an account up to its maximum balance, if it has one.
+    With both flags, the smaller amount moves."""
     FORCE = 8
-    """Skip balance and velocity limits, but no other check. If roles are enforced, this requires the role `force`."""
+    """Skip balance limits, maximum balances, velocity limits and blocks.
+    If roles are enforced, this requires the role `force`."""
     KEEP_REST = 16
     """COMMIT only: keep the remaining amount reserved for further commits."""
     LATE = 32

@@ -64,9 +64,9 @@ class Outcome(IntEnum):
     DEBIT_ACCOUNT_OVERFLOW = 68
     CREDIT_ACCOUNT_OVERFLOW = 69
     INSUFFICIENT_FUNDS = 70
-    """The amount exceeds the available balance of the debit account."""
+    """The amount exceeds the available balance of the paying account."""
     CREDIT_LIMIT_EXCEEDED = 71
-    """The credit account's credits would exceed its debits plus its overdraft limit or its maximum balance."""
+    """The receiving account's credits would exceed its debits plus its overdraft limit or its maximum balance."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
     """The amount exceeds the debit account's limit per payment. The next five outcomes are also velocity limits."""
     DEBIT_DAY_MAX_EXCEEDED = 73

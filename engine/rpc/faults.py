@@ -37,7 +37,7 @@ class Reason(StrEnum):
     BATCH_EMPTY = "BATCH_EMPTY"
     """The request has no items. Send at least one."""
     BATCH_TOO_LARGE = "BATCH_TOO_LARGE"
-    """The request has more than 8190 items or too many bytes. Split the batch."""
+    """The request has more than 8190 items or too many bytes. Split the batch, and keep its ids."""
     BATCH_LENGTH_ODD = "BATCH_LENGTH_ODD"
     """The length of a packed batch is not a multiple of 128 bytes."""
     BATCH_BOTH_FORMS = "BATCH_BOTH_FORMS"

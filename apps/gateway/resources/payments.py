@@ -31,8 +31,9 @@ from postingengine import (
 async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
     """Pay or reserve from several accounts in order.
 
-    Each source pays what it has available, and the last source pays the rest or refuses the whole payment. The
-    response has one transfer per source, whose amount may be zero. The first transfer gets the request's id.
+    Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless its
+    balance limit refuses the whole payment. The response has one transfer per source, whose amount may be zero. The
+    first transfer gets the request's id.
     """
     id, credit = call.choose_id(body.id), parse_id(body.credit, "credit")
     sources = [parse_id(source, f"sources[{index}]") for index, source in enumerate(body.sources)]

@@ -97,16 +97,17 @@ func (AccountFlag) EnumDescriptor() ([]byte, []int) {
 // Velocity limits for one side of an account, in minor units. Each limit must be below 2^127. The value
 // 2^128 - 1 means no limit.
 //
-// A POST or RESERVE counts towards the limits when it is made. An amount that is later released or reversed no longer
-// counts. A FORCE transfer counts but is never refused. A LIMIT_EXEMPT transfer is neither checked nor counted.
-// Counting starts when the side gets its first limit (Allowance.counts_from). Account.limits_time_zone defines when
-// days and months begin.
+// A POST or RESERVE counts towards the limits when it is made. An amount that is later released or reversed is given
+// back only to the day and month in which its payment or reservation began. A FORCE transfer counts, but these limits
+// never refuse it. A LIMIT_EXEMPT transfer is neither checked nor counted. Counting starts when the side gets its first
+// limit (Allowance.counts_from). Account.limits_time_zone defines when days and months begin.
 type Limits struct {
 	state         protoimpl.MessageState
 	sizeCache     protoimpl.SizeCache
 	unknownFields protoimpl.UnknownFields
 
-	// The maximum for one payment. If omitted, a new account has no such limit and an update keeps the current one.
+	// The maximum for one transfer or one leg of a chain. If omitted, a new account has no such limit and an update keeps
+	// the current one.
 	PaymentMax *Uint128 `protobuf:"bytes,1,opt,name=payment_max,json=paymentMax,proto3" json:"payment_max,omitempty"`
 	// The maximum total per day. If omitted, a new account has no such limit and an update keeps the current one.
 	DayMax *Uint128 `protobuf:"bytes,2,opt,name=day_max,json=dayMax,proto3" json:"day_max,omitempty"`
@@ -316,7 +317,7 @@ type Account struct {
 	Metadata map[string]string `protobuf:"bytes,14,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key,proto3" protobuf_val:"bytes,2,opt,name=value,proto3"`
 	// The reason why debits are blocked, or empty if they are not. One line of up to 256 bytes of UTF-8. A block refuses
 	// each POST, RESERVE, REVERSE and raised reservation that would debit the account, with DEBITS_BLOCKED. Commits,
-	// releases and transfers with FORCE pass. A split account cannot be blocked.
+	// releases and transfers with FORCE pass. A blocked account cannot be split, but a split account can be blocked.
 	DebitBlock string `protobuf:"bytes,15,opt,name=debit_block,json=debitBlock,proto3" json:"debit_block,omitempty"`
 	// The reason why credits are blocked, or empty if they are not, as in `debit_block`. The refusal is CREDITS_BLOCKED.
 	CreditBlock string `protobuf:"bytes,16,opt,name=credit_block,json=creditBlock,proto3" json:"credit_block,omitempty"`

@@ -912,7 +912,7 @@ type SubscribeResponse struct {
 	// in debit account. Both have the overdraft limit in amount.
 	Packed []byte `protobuf:"bytes,2,opt,name=packed,proto3" json:"packed,omitempty"`
 	// The ascending journal positions of the events, 8 little-endian bytes each. The group and position identify an event
-	// permanently.
+	// within one cluster id.
 	Positions []byte `protobuf:"bytes,3,opt,name=positions,proto3" json:"positions,omitempty"`
 	// The caller names that `asked_by` refers to.
 	Callers []string `protobuf:"bytes,4,rep,name=callers,proto3" json:"callers,omitempty"`

@@ -95,9 +95,9 @@ const (
 	Outcome_OUTCOME_DEBIT_ACCOUNT_OVERFLOW Outcome = 68
 	// The credit account's posted and reserved credits would reach 2^127.
 	Outcome_OUTCOME_CREDIT_ACCOUNT_OVERFLOW Outcome = 69
-	// The debit account's available balance, including its overdraft limit, is less than the amount.
+	// The paying account has too little available, even with its overdraft limit. A reversal's credit account pays.
 	Outcome_OUTCOME_INSUFFICIENT_FUNDS Outcome = 70
-	// The credit account would exceed its maximum balance, or its limit on credits including its overdraft limit.
+	// The receiving account would exceed its maximum balance, or its limit on credits including its overdraft limit.
 	Outcome_OUTCOME_CREDIT_LIMIT_EXCEEDED Outcome = 71
 	// The amount exceeds the debit account's limit for one outgoing payment.
 	Outcome_OUTCOME_DEBIT_PAYMENT_MAX_EXCEEDED Outcome = 72

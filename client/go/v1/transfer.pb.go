@@ -106,10 +106,11 @@ const (
 	// POST and RESERVE: moves as much as is available on the debit account, including its overdraft, up to the amount.
 	// Moves zero if nothing is available.
 	TransferFlag_TRANSFER_FLAG_BALANCING_DEBIT TransferFlag = 2
-	// Like BALANCING_DEBIT, but for the credit account. With both flags, the smaller amount moves.
+	// Like BALANCING_DEBIT, but for the credit account. It fills an account up to its maximum balance, if it has one.
+	// With both flags, the smaller amount moves.
 	TransferFlag_TRANSFER_FLAG_BALANCING_CREDIT TransferFlag = 4
-	// Skips balance and velocity limits but no other check, for payments that have already happened, such as card
-	// advices. If roles are enforced, the caller needs the role `force`.
+	// POST, RESERVE and REVERSE: skips balance limits, maximum balances, velocity limits and blocks, for payments that
+	// have already happened, such as card advices. If roles are enforced, the caller needs the role `force`.
 	TransferFlag_TRANSFER_FLAG_FORCE TransferFlag = 8
 	// COMMIT only: keeps the remaining amount reserved for further commits.
 	TransferFlag_TRANSFER_FLAG_KEEP_REST TransferFlag = 16

@@ -74,9 +74,9 @@ class Outcome(IntEnum):
     CREDIT_ACCOUNT_OVERFLOW = 69
     """The credit account's posted and reserved credits would reach 2^127."""
     INSUFFICIENT_FUNDS = 70
-    """The debit account's available balance, including its overdraft limit, is less than the amount."""
+    """The paying account has too little available, even with its overdraft limit. A reversal's credit account pays."""
     CREDIT_LIMIT_EXCEEDED = 71
-    """The credit account would exceed its maximum balance, or its limit on credits including its overdraft limit."""
+    """The receiving account would exceed its maximum balance, or its limit on credits including its overdraft limit."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72
     """The amount exceeds the debit account's limit for one outgoing payment."""
     DEBIT_DAY_MAX_EXCEEDED = 73

@@ -37,7 +37,7 @@ class PostingServiceStub:
     ids and fields. A whole call can fail as follows:
     - INVALID_ARGUMENT: the request is malformed.
     - UNAUTHENTICATED: the caller was not identified.
-    - RESOURCE_EXHAUSTED with the engine's ErrorInfo: the server is overloaded and logged nothing.
+    - RESOURCE_EXHAUSTED: the server is overloaded, or a disk is nearly full. Nothing was logged if `logged` is "no".
     - ABORTED: the account placement is out of date, so refresh it.
     - UNAVAILABLE, DEADLINE_EXCEEDED, or any status without the engine's ErrorInfo: the outcome is unknown, so retry with
     the same ids.
@@ -154,7 +154,7 @@ class PostingServiceServicer:
     ids and fields. A whole call can fail as follows:
     - INVALID_ARGUMENT: the request is malformed.
     - UNAUTHENTICATED: the caller was not identified.
-    - RESOURCE_EXHAUSTED with the engine's ErrorInfo: the server is overloaded and logged nothing.
+    - RESOURCE_EXHAUSTED: the server is overloaded, or a disk is nearly full. Nothing was logged if `logged` is "no".
     - ABORTED: the account placement is out of date, so refresh it.
     - UNAVAILABLE, DEADLINE_EXCEEDED, or any status without the engine's ErrorInfo: the outcome is unknown, so retry with
     the same ids.
@@ -424,7 +424,7 @@ class PostingService:
     ids and fields. A whole call can fail as follows:
     - INVALID_ARGUMENT: the request is malformed.
     - UNAUTHENTICATED: the caller was not identified.
-    - RESOURCE_EXHAUSTED with the engine's ErrorInfo: the server is overloaded and logged nothing.
+    - RESOURCE_EXHAUSTED: the server is overloaded, or a disk is nearly full. Nothing was logged if `logged` is "no".
     - ABORTED: the account placement is out of date, so refresh it.
     - UNAVAILABLE, DEADLINE_EXCEEDED, or any status without the engine's ErrorInfo: the outcome is unknown, so retry with
     the same ids.

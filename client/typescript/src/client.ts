@@ -210,8 +210,9 @@ export class PostingClient {
   /**
    * Posts up to 8190 transfers in one call, and returns one `Result` or `Fault` per transfer, in order.
    *
-   * A transfer can spend money that an earlier one brings, and can commit, release or reverse an earlier one. With
-   * `strictOrder`, every account sees its transfers in the order of the batch, which is slower on several groups.
+   * A transfer can spend money that an earlier one brings, apart from rare cases across groups, and can commit, release
+   * or reverse an earlier one. With `strictOrder`, every account sees its transfers in the order of the batch, which is
+   * slower on several groups.
    *
    * Throws a `Fault` if the call as a whole got no response. A retry is safe if every transfer has the same `id`.
    */
@@ -243,8 +244,9 @@ export class PostingClient {
   /**
    * Pays from several accounts in order, all or nothing, and returns one `Result` per source. Throws as `postChain`.
    *
-   * Each source pays what it has available, and the last source pays the rest or refuses the payment. The `moved` of
-   * each result is that source's part, which may be zero. The first leg has the payment's `id`.
+   * Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless its
+   * balance limit refuses the whole payment. The `moved` of each result is that source's part, which may be zero. The
+   * first leg has the payment's `id`.
    */
   async postFrom(sources: readonly string[], payment: Payment): Promise<Result[]> {
     return this.postChain(legsFromSources(sources, payment));

@@ -47,7 +47,7 @@ export interface Following {
   waitMs?: number;
 }
 
-/** One ledger event. `group` and `position` identify it permanently, so use them to detect redelivery. */
+/** One ledger event. `group` and `position` identify it within one cluster id, so use them to detect redelivery. */
 export interface Event extends Texts {
   kind: EventKind;
   /** The id of the transfer or of the created account. For EXPIRE, the id of the reservation. */

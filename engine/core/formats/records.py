@@ -107,7 +107,7 @@ class Flag(IntFlag):
     BALANCING_DEBIT = 2
     BALANCING_CREDIT = 4
     FORCE = 8
-    """Skips balance and velocity limits, but no other check. Valid for POST, RESERVE and REVERSE."""
+    """Skips balance limits, maximum balances, velocity limits and blocks. Valid for POST, RESERVE and REVERSE."""
     KEEP_REST = 16
     """Keeps the remaining amount reserved after a COMMIT, so that further commits are possible."""
     LATE = 32

@@ -50,7 +50,7 @@ def require_bounded_size(chunks: Iterable[Chunk], earlier_bytes: int = 0) -> Non
     if (size := earlier_bytes + sum(chunk.size for chunk in chunks)) > REQUEST_BYTES_MAX:
         message = (
             f"the request needs {size >> 20} MiB of cold history, more than {REQUEST_BYTES_MAX >> 20} MiB: split the "
-            "request"
+            "request, and keep its ids"
         )
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message))
 

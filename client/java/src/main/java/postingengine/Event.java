@@ -28,7 +28,7 @@ import postingengine.v1.Uint128;
  * @param tookEffect false if the request was refused
  * @param original the transfer that the event commits, releases or reverses
  * @param effectiveAt the value date, which equals the booking time if the transfer has none
- * @param position identifies the event permanently within its group, so use both to detect a redelivery
+ * @param position identifies the event within its group and cluster id, so use both to detect a redelivery
  * @param cursor resumes after this event, so store it together with the result of your work
  * @param replacesMetadata whether an account update replaces the account's metadata with this event's
  * @param newDescription the description that an account update sets, or null if it keeps the description

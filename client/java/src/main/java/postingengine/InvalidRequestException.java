@@ -1,6 +1,6 @@
 package postingengine;
 
-/** The request had no effect and cannot succeed unchanged. {@link #field} names the invalid field, if there is one. */
+/** The request moved no money and cannot succeed unchanged. {@link #field} names the invalid field, if there is one. */
 public final class InvalidRequestException extends PostingException {
   private static final long serialVersionUID = 1;
 

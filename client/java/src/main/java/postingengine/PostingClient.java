@@ -174,9 +174,9 @@ public class PostingClient implements AutoCloseable {
   /**
    * Pays from several accounts in order, all or nothing, and returns one result per source.
    *
-   * <p>Each source pays what it has available, and the last source pays the rest or refuses the payment. The amount
-   * moved in each result is that source's part, which may be zero. The sources replace the payment's debit account. The
-   * first leg has the payment's id.
+   * <p>Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless
+   * its balance limit refuses the whole payment. The amount moved in each result is that source's part, which may be
+   * zero. The sources replace the payment's debit account. The first leg has the payment's id.
    */
   public List<Result> postFrom(List<UUID> sources, Transfer payment) {
     return postChain(Sources.buildLegs(sources, payment));
