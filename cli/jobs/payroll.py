@@ -89,9 +89,10 @@ def command(
     sum of the others. The whole file is refused if a line is invalid or appears twice.
 
     If the job is stopped and started again, it pays each line once, even if its day has been closed since. The list is
-    fixed at the first start, so another list for the same --day needs a --name. Until the payroll is finished, a list
-    of the same payer is refused under any other day or name if it has lines that this payroll paid or owes. After that,
-    a list of the same day is refused if it has most of those lines.
+    fixed at the first start, so another list for the same --day needs a --name, unless it is a corrected --unserved
+    file or you pass --corrected. Until the payroll is finished, a list of the same payer is refused under any other day
+    or name if it has lines that this payroll paid or owes. After that, a list of the same day is refused if it has most
+    of those lines.
 
     Payments that were refused are listed. Fix their accounts and run the same command again. Alternatively, write them
     to a file with --unserved, correct that file, and run it with the same options.

@@ -184,9 +184,9 @@ def pay(
 ) -> None:
     """Pay from several accounts, or split among several.
 
-    Moves AMOUNT, in major units, in one chain: all legs take effect or none does. The parts add up exactly, and a part
-    of zero is left out. `chain` and `refund` find the legs by the payment's id. After a failure, run the command again
-    with the --id that it printed. The money moves only once.
+    Moves AMOUNT, in major units, in one chain: all legs take effect or none does. The parts add up exactly, and a
+    recipient's part of zero is left out. `chain` and `refund` find the legs by the payment's id. After a failure, run
+    the command again with the --id that it printed. The money moves only once.
 
     Example: `posting-engine pay 30.00 --from name:promo --from name:cash --to name:shop`
     """

@@ -76,7 +76,7 @@ class _AmountCommand(click.Command):
     "--force",
     is_flag=True,
     help="Skip blocks, balance limits, maximum balances and the payment, day and month limits. The transfer can "
-    "overdraw an account without bound or break a court order, so use it only for a seizure, or for a "
+    "overdraw an account without bound or break a court order, so use it only for a seizure, a mandatory refund or a "
     "payment that has already happened elsewhere.",
 )
 @click.option(

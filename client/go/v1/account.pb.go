@@ -977,8 +977,9 @@ type Balances struct {
 	CreditsReserved *Uint128 `protobuf:"bytes,4,opt,name=credits_reserved,json=creditsReserved,proto3" json:"credits_reserved,omitempty"`
 	// credits posted - debits posted.
 	Balance *Int128 `protobuf:"bytes,5,opt,name=balance,proto3" json:"balance,omitempty"`
-	// The amount that can be spent: credits posted - debits posted - debits reserved + overdraft limit. With
-	// CREDITS_MUST_NOT_EXCEED_DEBITS, debits and credits are swapped. FORCE transfers can make it negative.
+	// The amount that can be spent: credits posted - debits posted - debits reserved, plus the overdraft limit if the
+	// account has a balance rule. With CREDITS_MUST_NOT_EXCEED_DEBITS, debits and credits are swapped. FORCE transfers
+	// can make it negative.
 	Available *Int128 `protobuf:"bytes,6,opt,name=available,proto3" json:"available,omitempty"`
 	// The amount reserved for cross-group debits that are still in doubt in this group. It is already deducted from
 	// `available`. Only stale reads set it, because other reads wait for the decision.

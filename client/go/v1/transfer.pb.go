@@ -103,8 +103,8 @@ const (
 	// Links this transfer to the next one in the batch. The linked transfers form a chain, and all take effect or none
 	// does. The last leg must not have this flag.
 	TransferFlag_TRANSFER_FLAG_LINKED TransferFlag = 1
-	// POST and RESERVE: moves as much as is available on the debit account, including its overdraft, up to the amount.
-	// Moves zero if nothing is available.
+	// POST and RESERVE: moves as much as is available on the debit account, up to the amount. Its overdraft counts only
+	// if it has a balance rule on debits. Moves zero if nothing is available.
 	TransferFlag_TRANSFER_FLAG_BALANCING_DEBIT TransferFlag = 2
 	// Like BALANCING_DEBIT, but for the credit account. It fills an account up to its maximum balance, if it has one.
 	// With both flags, the smaller amount moves.
