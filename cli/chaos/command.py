@@ -175,8 +175,8 @@ def chaos(
     Runs a workload on new accounts while you, --break, --start or --fault inject faults. Restore the cluster before the
     run ends, so that every outcome can be checked.
 
-    Exits with 0 if every promise was kept, with CHECK_FAILED if one was broken, and with INCOMPLETE if some could not
-    be checked.
+    Exits with 0 if every promise was kept, with CHECK_FAILED if one was broken, and with INCOMPLETE if the verdict is
+    UNKNOWN.
 
     An HTML report and a JSON report are written next to the history. To show a fault of your own on the timeline,
     append a note when you inject it:

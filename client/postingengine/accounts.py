@@ -161,7 +161,7 @@ class AccountUpdate:
     expected_version: int
     """The `AccountState.version` that you read. The update is refused if the account has changed since."""
     overdraft_limit: Amount = 0
-    """The new overdraft limit. The default removes the overdraft. It has no effect without a balance rule."""
+    """The new overdraft limit. The default removes the overdraft. Without a balance rule, it changes no transfer."""
     frozen: bool = False
     """Whether the account is frozen after the update."""
     closed: bool = False

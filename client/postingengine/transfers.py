@@ -153,7 +153,8 @@ class Transfer:
     def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> "Transfer":
         """Build a REVERSE of this transfer for `amount`. Nothing is posted yet.
 
-        The default is the full amount, or for a balancing transfer the amount that actually moved.
+        The default is this transfer's stated amount, which is refused after a partial reversal. For a balancing or
+        remainder leg, the default is `AMOUNT_ALL`, which reverses everything that is left.
         """
         if amount is None:
             is_balancing = self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.REMAINDER)

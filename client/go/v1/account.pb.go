@@ -493,8 +493,8 @@ type AccountUpdate struct {
 	Ledger uint32 `protobuf:"varint,3,opt,name=ledger,proto3" json:"ledger,omitempty"`
 	// The AccountState.version that the caller read. The update is refused if it has changed. Range 1 to 2^32 - 1.
 	ExpectedVersion uint32 `protobuf:"varint,4,opt,name=expected_version,json=expectedVersion,proto3" json:"expected_version,omitempty"`
-	// The new overdraft limit, minor units. Range 0 to 2^127 - 1. If omitted, the limit becomes 0. It has no effect on an
-	// account without a balance rule.
+	// The new overdraft limit, minor units. Range 0 to 2^127 - 1. If omitted, the limit becomes 0. Without a balance
+	// rule, it only raises the reported available amount, and changes no transfer.
 	OverdraftLimit *Uint128 `protobuf:"bytes,5,opt,name=overdraft_limit,json=overdraftLimit,proto3" json:"overdraft_limit,omitempty"`
 	// Whether the account is frozen after the update.
 	Frozen bool `protobuf:"varint,6,opt,name=frozen,proto3" json:"frozen,omitempty"`
@@ -977,9 +977,8 @@ type Balances struct {
 	CreditsReserved *Uint128 `protobuf:"bytes,4,opt,name=credits_reserved,json=creditsReserved,proto3" json:"credits_reserved,omitempty"`
 	// credits posted - debits posted.
 	Balance *Int128 `protobuf:"bytes,5,opt,name=balance,proto3" json:"balance,omitempty"`
-	// The amount that can be spent: credits posted - debits posted - debits reserved, plus the overdraft limit if the
-	// account has a balance rule. With CREDITS_MUST_NOT_EXCEED_DEBITS, debits and credits are swapped. FORCE transfers
-	// can make it negative.
+	// The amount that can be spent: credits posted - debits posted - debits reserved + overdraft limit. With
+	// CREDITS_MUST_NOT_EXCEED_DEBITS, debits and credits are swapped. FORCE transfers can make it negative.
 	Available *Int128 `protobuf:"bytes,6,opt,name=available,proto3" json:"available,omitempty"`
 	// The amount reserved for cross-group debits that are still in doubt in this group. It is already deducted from
 	// `available`. Only stale reads set it, because other reads wait for the decision.

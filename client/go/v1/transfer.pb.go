@@ -307,7 +307,7 @@ type Transfer struct {
 
 	// The idempotency key, chosen by the caller. Reuse it for every retry. 16 bytes, not all zeros.
 	Id []byte `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The account debited. 16 bytes, not all zeros.
+	// The account debited, or for a REVERSE the original's debit account. 16 bytes, not all zeros.
 	DebitAccount []byte `protobuf:"bytes,2,opt,name=debit_account,json=debitAccount,proto3" json:"debit_account,omitempty"`
 	// The account credited, which must differ from the debit account. 16 bytes, not all zeros.
 	CreditAccount []byte `protobuf:"bytes,3,opt,name=credit_account,json=creditAccount,proto3" json:"credit_account,omitempty"`
