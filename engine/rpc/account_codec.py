@@ -4,6 +4,7 @@ The settings in the table of `postingengine.account_settings` are read, validate
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
@@ -40,6 +41,8 @@ _BALANCE_LIMITS: Final = (AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFla
 _SETTINGS_BY_NAME: Final = {setting.name: setting for setting in SETTINGS}
 _SETTING_FIELDS: Final = frozenset(name.partition(".")[0] for name in _SETTINGS_BY_NAME)
 _EMPTY_IN_REDACTION: Final = _SETTING_FIELDS | {"description", "metadata", "add_balance_limit", ZONE_FIELD}
+_get_field_name: Final = cache(attrgetter("name"))
+"""The cache also keeps each field's descriptor alive, which protobuf would otherwise build again for every command."""
 _LABEL_NAMES: Final = frozenset(setting.name for setting in LABELS)
 REDACTED_SETTINGS: Final = tuple(
     setting.name
@@ -128,7 +131,7 @@ def _encode_commands(
 def _read_settings(message: Message, settings: _Settings, prefix: str = "", *, is_creation: bool) -> None:
     """Validate the settings that a message sets, and add them to `settings`. A new account has nothing to remove."""
     for field, field_value in message.ListFields():
-        name = prefix + field.name
+        name = prefix + _get_field_name(field)
         if (setting := _SETTINGS_BY_NAME.get(name)) is not None:
             if (value := _parse_value(setting, field_value)) != setting.empty or not is_creation:
                 settings[name] = value
@@ -203,7 +206,7 @@ def _move_into_row(record: bytes, command: Account | AccountUpdate, settings: _S
 
     The row holds all that it can, so that a retry equals the row that a leader of any release has stored.
     """
-    added_limit = command.add_balance_limit if isinstance(command, AccountUpdate) else 0
+    added_limit = command.add_balance_limit if type(command) is AccountUpdate else 0
     if not (added_limit or command.limits_time_zone) and _LABEL_NAMES.issuperset(settings):
         return record
     debits, credits_ = (bool(settings.pop(name)) if name in settings else None for name in BLOCK_FIELDS)

@@ -3,7 +3,7 @@
 It handles one item at a time, so it suits interactive use and low rates. `engine.rpc.account_codec` shares its checks.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
 import numpy as np
@@ -137,10 +137,10 @@ def require_at_most(value: int, maximum: int, field: str) -> int:
     return value
 
 
-def encode_flags(flags: Iterable[int], flag_type: type[Flag] | type[AccountFlag]) -> int:
+def encode_flags(flags: Sequence[int], flag_type: type[Flag] | type[AccountFlag]) -> int:
     """Return the bits of a list of distinct, known flags."""
     bits = 0
-    for flag in flags:
+    for flag in flags[:]:  # Iterating over a protobuf list is slower than copying it.
         if flag and (flag not in flag_type._value2member_map_ or flag & bits):
             message = f"flag {flag} is unknown, or set twice: list each known flag at most once"
             raise UnencodableField(Reason.FLAGS_INVALID, "flags", message)

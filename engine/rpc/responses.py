@@ -1,6 +1,7 @@
 """Builds protobuf responses from the NumPy arrays (`RESULT_DTYPE`) and faults that hold a batch's results."""
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Final, cast
 
 import msgspec
@@ -113,22 +114,30 @@ the effective time.
 
 def account_results(batch_result: BatchResponse) -> list[AccountResult]:
     """Return one `AccountResult` message per account or update."""
-    return [
-        AccountResult(fault=fault_to_status(fault))
-        if fault is not None
-        else AccountResult(
-            outcome=cast("Outcome", _LIMIT_CONFLICT_OUTCOMES.get(outcome, outcome)),
-            replayed=bool(flags & _REPLAYED),
-            timestamp=timestamp,
-            group=group,
-            position=None if position == NO_POSITION else position,
-            knows_limits=True,
-            knows_limits_time_zone=True,
-            knows_metadata=True,
-            knows_controls=True,
-        )
-        for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result)
-    ]
+    results = list[AccountResult]()
+    for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result):
+        if fault is not None:
+            results.append(AccountResult(fault=fault_to_status(fault)))
+            continue
+        results.append(result := AccountResult.FromString(_encode_shared_fields(outcome, flags, group)))
+        result.timestamp = timestamp
+        if position != NO_POSITION:
+            result.position = position
+    return results
+
+
+@lru_cache
+def _encode_shared_fields(outcome: int, flags: int, group: int) -> bytes:
+    """Encode the fields that many account results share, because parsing them is faster than setting them."""
+    return AccountResult(
+        outcome=cast("Outcome", _LIMIT_CONFLICT_OUTCOMES.get(outcome, outcome)),
+        replayed=bool(flags & _REPLAYED),
+        group=group,
+        knows_limits=True,
+        knows_limits_time_zone=True,
+        knows_metadata=True,
+        knows_controls=True,
+    ).SerializeToString()
 
 
 def _iterate_results(batch_result: BatchResponse) -> Iterable[tuple[Fault | None, int, int, int, int, int]]:

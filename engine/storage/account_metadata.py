@@ -70,6 +70,7 @@ _BY_FORMER_NAME: Final = b"f"
 _BY_VERSION: Final = b"v"
 _LOG_INDEX_BYTES: Final = 8
 _KINDS_WITH_METADATA: Final = (RecordKind.EVENTS, RecordKind.CHANGE)
+_encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(AccountMetadata)
 
 MetadataByAccount = dict[bytes, AccountMetadata]
@@ -124,8 +125,8 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         for packed_block in blocks:
             if (kind := read_record_kind(memoryview(packed_block.data)[HEADER_BYTES:])) in _KINDS_WITH_METADATA:
                 block = decode_block(packed_block.data)
-                for change in list_metadata_changes(kind, block.rows, block.extra):
-                    self._put(transaction, change, packed_block.log_index)
+                if changes := list_metadata_changes(kind, block.rows, block.extra):
+                    self._save_changes(transaction, changes, packed_block.log_index)
 
     def read(self, accounts: Iterable[bytes]) -> MetadataByAccount:
         """Return the metadata of `accounts`, keyed by account id. Accounts without metadata are omitted."""
@@ -215,19 +216,38 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
         expected_names = sorted(_name_key(account, value) for account, value in expected_metadata.items() if value.name)
         return saved_metadata == expected_metadata and names == expected_names
 
-    def _put(self, transaction: lmdb.Transaction, change: MetadataChange, log_index: int) -> None:
+    def _save_changes(self, transaction: lmdb.Transaction, changes: Sequence[MetadataChange], log_index: int) -> None:
+        """Write the changes of one log record: all first values in one sorted call, and then the replacements."""
+        first_entries, replacements = {}, list[tuple[MetadataChange, AccountMetadata, AccountMetadata]]()
+        with transaction.cursor(db=self._database) as cursor:
+            saved_items = cursor.getmulti([_BY_ID + change.account for change in changes])
+            values = {bytes(key[1:]): self._decode(value) for key, value in saved_items}
+            for change in changes:
+                previous = values.get(change.account)
+                if (value := apply_metadata_change(values, change)) is None:
+                    continue
+                self.has_any = True
+                if previous is not None:
+                    replacements.append((change, previous, value))
+                    continue
+                first_entries[_BY_ID + change.account] = _encoder.encode(value)
+                if value.name:
+                    first_entries[_name_key(change.account, value)] = b""
+            cursor.putmulti((key, first_entries[key]) for key in sorted(first_entries))
+        for replacement in replacements:
+            self._replace(transaction, *replacement, log_index)
+
+    def _replace(
+        self,
+        transaction: lmdb.Transaction,
+        change: MetadataChange,
+        previous: AccountMetadata,
+        value: AccountMetadata,
+        log_index: int,
+    ) -> None:
         database, account = self._database, change.account
-        encoded_previous = transaction.get(_BY_ID + account, db=database)
-        previous = None if encoded_previous is None else self._decode(encoded_previous)
-        if (value := apply_metadata_change({account: previous} if previous else {}, change)) is None:
-            return
-        self.has_any = True
-        transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
-        if previous is None or encoded_previous is None:
-            if value.name:
-                transaction.put(_name_key(account, value), b"", db=database)
-            return
-        transaction.put(_version_key(account, previous.version), encoded_previous, db=database)
+        transaction.put(_BY_ID + account, _encoder.encode(value), db=database)
+        transaction.put(_version_key(account, previous.version), _encoder.encode(previous), db=database)
         encoded_log_index = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
         if previous.name not in ("", value.name):
             key = _name_key(account, previous)

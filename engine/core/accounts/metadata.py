@@ -27,7 +27,7 @@ ADOPTED_VERSION: Final = 0
 """The version of labels that a repeated creation gave to an account without any. The account's history omits them."""
 
 
-class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True, gc=False):
     """The metadata of one account. This format is replicated: append fields, and never change one."""
 
     version: int

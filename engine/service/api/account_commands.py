@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import msgspec
 
 from engine.core.accounts.amounts import has_amounts
+from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.account_codec import AccountCommands
 from engine.rpc.checks import find_item_faults
 from engine.rpc.faults import Fault, with_item_index
@@ -56,10 +57,11 @@ async def _post_in_parts(
 def _divide(commands: AccountCommands, invalid_items: dict[int, Fault]) -> Iterator[tuple[list[int], CallSettings]]:
     """Yield the indexes and the settings of each part of the valid commands."""
     items, settings = list[int](), CallSettings()
+    rows = commands.rows.tobytes()
     for item, tagged in enumerate(commands.tagged):
         if item not in invalid_items:
             items.append(item)
-            settings.add(commands.rows[item].tobytes(), tagged)
+            settings.add(rows[item * RECORD_BYTES : (item + 1) * RECORD_BYTES], tagged)
         if settings.size_bytes >= SETTINGS_BYTES_TARGET:
             yield items, settings
             items, settings = [], CallSettings()
