@@ -39,7 +39,9 @@ def restore(
     ARCHIVE is a folder that `backup` wrote. The new cluster gets its own id, so it never mixes with the old cluster's
     processes and files.
 
-    Writes that were acknowledged after the restored time are missing. Callers must send them again with the same ids.
+    Writes that were acknowledged after the restored time are missing. Callers must send them again with the same ids,
+    but must omit each refused transfer that they replaced under a new id. Follow the steps at the end of
+    docs/operating/recover.md.
 
     Start the cluster with `posting-engine up --folder FOLDER`. If the old cluster was secure, create certificates
     first.
@@ -55,6 +57,9 @@ def restore(
     print_line(f"Restored a new cluster in {folder}, with {describe_restored_data(until_ns, beyond=beyond)}.")
     print_line(
         "Later writes may be missing, even if they were acknowledged: callers must resend them with the same ids."
+    )
+    print_line(
+        "First read the last section of docs/operating/recover.md, because some refused transfers must not be resent."
     )
     print_line("Stop the old cluster before you start this one, because their books cannot be merged.")
     print_start_instructions(folder, secure=secure)

@@ -111,7 +111,8 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
     one machine, and then with `--plan FILE` on each other machine that has a replica.
 
     Writes that the primary acknowledged after the printed time are missing. Callers must send them again with the same
-    ids.
+    ids, but must omit each refused transfer that they replaced under a new id. Follow the steps at the end of
+    docs/operating/recover.md.
     """
     if sum(map(bool, (is_alone, new_plan, plan))) > 1:
         raise click.UsageError("pass only one of --without-archive, --new-plan and --plan")
@@ -145,6 +146,9 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
         f"{describe_restored_data(result.until_ns, beyond=result.has_later_writes)}."
     )
     print_line("Later writes are missing, even if they were acknowledged: callers must resend them with the same ids.")
+    print_line(
+        "First read the last section of docs/operating/recover.md, because some refused transfers must not be resent."
+    )
     if plan_path:
         print_line(f"Copy {plan_path} to each remaining machine, and run `posting-engine promote --plan FILE` there.")
         print_line(f"A machine without a replica needs only the new {folder / FILE_NAME}.")

@@ -96,8 +96,8 @@ def command(
 
     An account earns interest for each day on its end-of-day balance by value date, and owes interest at the same rate
     on a negative balance. A non-business day belongs to the next business day, so money that arrives on a holiday earns
-    from that day on. Only the sum over all accounts is rounded. A backdated transfer corrects the next accrual. The
-    rate is stored in the ledger, and a different rate is refused without --change.
+    from that business day on. Only the sum over all accounts is rounded. A backdated transfer corrects the next
+    accrual. The rate is stored in the ledger, and a different rate is refused without --change.
     """
     if chosen.rate:
         raise click.UsageError(

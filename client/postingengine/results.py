@@ -62,6 +62,7 @@ class Result(Extended, _Result):
 
     moved: int | None = None
     """For a transfer, the minor units that it moved, reserved or released; 0 if it was refused.
+    For an adjustment, it is the reservation's new total.
 
     It is None if the request does not determine the amount and the engine did not report it, as older engines do not.
     """

@@ -10,7 +10,8 @@ from cli.main import posting_engine
 from docs.generator.markdown import format_table
 
 SECTIONS: Final = {
-    "outcomes": "An outcome is permanent. Every retry with the same id and fields returns it again.",
+    "outcomes": "An outcome is permanent. Every retry with the same id and fields returns it again. "
+    "[Guarantees](../concepts/guarantees.md) lists the exceptions.",
     "faults": (
         "A fault is an error without an outcome. Either nothing was logged, or the outcome is unknown and you must "
         "retry with the same id. [Idempotency](../concepts/idempotency.md) explains how to tell the two cases apart."

@@ -40,8 +40,9 @@ const (
 	// given in the original's order, so the debit account receives the money.
 	TransferKind_TRANSFER_KIND_REVERSE TransferKind = 5
 	// Changes an open reservation, which keeps its id. The amount is the reservation's new total, including the part that
-	// is already committed. Only an increase is checked against balances and limits. A nonzero `timeout_s` replaces the
-	// deadline, counting from the adjustment. An adjustment cannot be a leg of a chain.
+	// is already committed. Only an increase is checked against balances and limits (`payment_max` applies to the new
+	// total). A nonzero `timeout_s` replaces the deadline, counting from the adjustment. An adjustment cannot be a leg of
+	// a chain.
 	TransferKind_TRANSFER_KIND_ADJUST TransferKind = 6
 )
 
