@@ -125,11 +125,11 @@ def _made_again(
 
 
 class InvalidRequest(Fault, ValueError):
-    """The request is invalid and cannot succeed unchanged. It moved no money."""
+    """The request is invalid and cannot succeed unchanged. This call moved no money."""
 
 
 class InvalidItem(InvalidRequest):
-    """One item or its chain is invalid, and `field` names the cause. It moved no money.
+    """One item or its chain is invalid, and `field` names the cause. This call did not post that item.
 
     With `unique_ids`, give a corrected transfer a new id, because this attempt may have claimed the id.
 
