@@ -29,7 +29,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is not responding"
-          description: The process or its machine is down. If a replica is lost permanently, rebuild it with `posting-engine replace`.
+          description: The process or its machine is down. If a replica is lost permanently, rebuild it with `posting-engine replace`. A group of one or two needs a restore instead.
 
       - alert: PostingEngineDiskFull
         # `disk_nearly_full` is also 1 for a full store, which has another remedy and its own alert.
@@ -168,7 +168,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Replica {{ $labels.replica }} of group {{ $labels.group }} found corruption in its stored data
-          description: "Run `posting-engine describe` to locate the damage, and `posting-engine replace` to rebuild the replica from its peers."
+          description: "Run `posting-engine describe` to locate the damage, and `posting-engine replace` to rebuild the replica from its peers. A group of one or two needs a restore instead."
 
       - alert: PostingEngineClockWrong
         expr: posting_engine_clock_wrong == 1
