@@ -5,7 +5,7 @@ fields that cannot be set. They slice repeated fields, because iterating over on
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any, Final, cast
 
 import grpc
@@ -71,8 +71,9 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         id=as_id(account.id),
         ledger=whole(account.ledger, "ledger", LEDGER_MAX),
         code=whole(account.code, "code", CODE_MAX),
-        flags=[cast(account_pb2.AccountFlag, 1 << bit) for bit in range(FLAG_BITS) if account.flags >> bit & 1],
-        overdraft_limit=uint128(overdraft_minor),
+        # None omits a field, which is cheaper for both sides than an empty list, message or map.
+        flags=_list_account_flags(account.flags) or None,
+        overdraft_limit=uint128(overdraft_minor) if overdraft_minor else None,
         reference=reference,
         reference_text=text,
         description=checked(account.description, "description", DESCRIPTION_BYTES_MAX),
@@ -81,9 +82,14 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         debit_limits=_limits_message(account.debit_limits),
         credit_limits=_limits_message(account.credit_limits),
         limits_time_zone=checked(account.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
-        metadata=check_metadata(account.metadata),
+        metadata=check_metadata(account.metadata) or None,
         **_encode_controls(account),
     )
+
+
+@lru_cache
+def _list_account_flags(flags: int) -> tuple[account_pb2.AccountFlag, ...]:
+    return tuple(cast(account_pb2.AccountFlag, 1 << bit) for bit in range(FLAG_BITS) if flags >> bit & 1)
 
 
 def transfer_message(transfer: Transfer) -> transfer_pb2.Transfer:
@@ -211,6 +217,8 @@ LIMITS_IGNORED: Final = (
 
 def ignored_limits(asked: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
     """Return whether an older engine applied a request but ignored its velocity limits, time zone or new name."""
+    if result.knows_limits and result.knows_limits_time_zone:
+        return False
     renames = isinstance(asked, account_pb2.AccountUpdate) and asked.HasField("name")
     names_any = renames or bool(asked.debit_limits.ListFields() or asked.credit_limits.ListFields())
     ignores_zone = bool(asked.limits_time_zone) and not result.knows_limits_time_zone

@@ -84,6 +84,8 @@ def metadata_fault(metadata: Mapping[str, str]) -> str | None:
 
 def check_metadata(metadata: Mapping[str, str]) -> Mapping[str, str]:
     """Return metadata unchanged if it is valid. Otherwise raise `InvalidItem`."""
+    if metadata is NO_METADATA:
+        return metadata
     if not isinstance(metadata, dict | Mapping):
         raise wrong_type(f"metadata is a {type(metadata).__name__}; it must be a mapping of str to str", "metadata")
     for key, value in metadata.items():

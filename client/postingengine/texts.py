@@ -78,8 +78,7 @@ def checked(text: str, field: str, bytes_max: int) -> str:
     """
     if not isinstance(text, str):
         raise wrong_type(f"{field} is a {type(text).__name__}; it must be a str", field)
-    fault = fault_in(text, field, bytes_max)
-    if fault is not None:
+    if text and (fault := fault_in(text, field, bytes_max)) is not None:
         raise invalid(fault, field, "TEXT_INVALID")
     return text
 

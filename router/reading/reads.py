@@ -114,7 +114,9 @@ class ReadHandlers:
         response, caller = api.CreateAccountsResponse(), caller.with_placement_epoch(self._directory.placement.epoch)
 
         async def create(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult]:
-            group_request = type(query)(accounts=[query.accounts[item] for item in items], attempt=query.attempt)
+            group_request = query
+            if len(items) < len(query.accounts):
+                group_request = type(query)(accounts=[query.accounts[item] for item in items], attempt=query.attempt)
             return await self._send_account_command("CreateAccounts", group, group_request, response, caller)
 
         response.results.extend(await self._run_account_command([account.id for account in query.accounts], create))

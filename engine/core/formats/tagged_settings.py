@@ -38,6 +38,7 @@ class SettingsPayload(msgspec.Struct, frozen=True, array_like=True):
     """Only in a block: the id and the encoded labels of each open, unnamed account that was created again with them."""
 
 
+_settings_decoder: Final = msgspec.msgpack.Decoder()
 _payload_decoder: Final = msgspec.msgpack.Decoder(SettingsPayload)
 
 
@@ -55,7 +56,7 @@ def decode_tagged_settings(data: bytes | None) -> AccountSettings:
     """Decode the settings of one command. `data` is None for a command without any."""
     if not data:
         return NO_SETTINGS
-    settings: dict[str, Any] = msgspec.msgpack.decode(data)
+    settings: dict[str, Any] = _settings_decoder.decode(data)
     for name, value in settings.items():
         if isinstance(value, bytes):
             settings[name] = int.from_bytes(value, "little")

@@ -86,6 +86,14 @@ def check_folder(folder: Path) -> None:
     verify(folder)
 
 
+def test_account_that_one_record_names_and_renames_is_found_only_by_its_newest_name(tmp_path: Path) -> None:
+    with opened(tmp_path, ROOMY) as machine:
+        apply_all(machine, [settings_record(), beside_record(FIRST + LATER)])
+        machine.save()
+        check(machine.store.account_metadata)
+        assert machine.store.account_metadata.read_versions(BOB, 1, 3) == {1: AccountMetadata(1, "bob"), 3: HELD[BOB]}
+
+
 @pytest.mark.long
 def test_newest_account_name_survives_save_snapshot_and_restore(tmp_path: Path) -> None:
     with opened(tmp_path / "old", ROOMY) as machine:
