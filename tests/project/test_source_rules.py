@@ -56,12 +56,7 @@ def count_statements(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
 
 @cache
 def trees() -> dict[str, ast.Module]:
-    """Parse every source file once, without garbage collections, which would take longer than the parsing."""
-    gc.disable()
-    try:
-        return {name_of(path): ast.parse(path.read_text()) for path in sources()}
-    finally:
-        gc.enable()
+    return {name_of(path): ast.parse(path.read_text()) for path in sources()}
 
 
 @cache
@@ -71,10 +66,12 @@ def list_nodes(tree: ast.Module) -> list[ast.AST]:
 
 @pytest.fixture(scope="module", autouse=True)
 def free_syntax_trees():
-    """Free the trees afterwards, because their millions of nodes would slow every later garbage collection."""
+    """Pause garbage collection until the trees are freed, because it would spend seconds on their millions of nodes."""
+    gc.disable()
     yield
     trees.cache_clear()
     list_nodes.cache_clear()
+    gc.enable()
 
 
 def test_every_module_has_a_docstring() -> None:
