@@ -78,7 +78,7 @@ def format_recovery_advice(place: "ReplicaIdentity") -> str:
         return "restore a backup"
     others = len(group_config(place.config, place.group).replicas) - 1
     if others == 1:  # The other replica cannot elect a leader alone, so `replace` would refuse.
-        return "run `posting-engine backup` while the other replica runs, and restore that backup"
+        return "run `posting-engine backup ARCHIVE` while the other replica runs, and restore that backup"
     options = f"--config {place.config_path or 'cluster.yml'} --group {place.group} --replica {place.replica.id}"
     return f"run `posting-engine replace {options}`, and start it"
 

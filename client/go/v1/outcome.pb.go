@@ -95,7 +95,7 @@ const (
 	Outcome_OUTCOME_DEBIT_ACCOUNT_OVERFLOW Outcome = 68
 	// The credit account's posted and reserved credits would reach 2^127.
 	Outcome_OUTCOME_CREDIT_ACCOUNT_OVERFLOW Outcome = 69
-	// The paying account has too little available, even with its overdraft limit. A reversal's credit account pays.
+	// The paying account's available balance, including its overdraft limit, is less than the amount.
 	Outcome_OUTCOME_INSUFFICIENT_FUNDS Outcome = 70
 	// The receiving account would exceed its maximum balance, or its limit on credits including its overdraft limit.
 	Outcome_OUTCOME_CREDIT_LIMIT_EXCEEDED Outcome = 71

@@ -74,7 +74,7 @@ class Outcome(IntEnum):
     CREDIT_ACCOUNT_OVERFLOW = 69
     """The credit account's posted and reserved credits would reach 2^127."""
     INSUFFICIENT_FUNDS = 70
-    """The paying account has too little available, even with its overdraft limit. A reversal's credit account pays."""
+    """The paying account's available balance, including its overdraft limit, is less than the amount."""
     CREDIT_LIMIT_EXCEEDED = 71
     """The receiving account would exceed its maximum balance, or its limit on credits including its overdraft limit."""
     DEBIT_PAYMENT_MAX_EXCEEDED = 72

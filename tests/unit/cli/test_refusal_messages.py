@@ -25,7 +25,7 @@ def test_refusal_message_gives_the_reason_and_advises_a_new_id() -> None:
     told = build_transfer_refusal(ID, Outcome.INSUFFICIENT_FUNDS)
     assert told.code == ExitCode.REFUSED
     assert str(told) == (
-        "00000000-0000-0000-0000-000000000007 was refused, INSUFFICIENT_FUNDS: the debit account's available balance, "
+        "00000000-0000-0000-0000-000000000007 was refused, INSUFFICIENT_FUNDS: the paying account's available balance, "
         "including its overdraft limit, is less than the amount; this id stays refused: use a new id to try again"
     )
 
