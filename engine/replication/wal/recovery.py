@@ -437,8 +437,7 @@ def _rewrite_last_batch(files: SegmentFiles, numbers: list[int], first: int, end
 def _build_damage_error(problem: str) -> EngineStopped:
     return EngineStopped(
         ExitCode.DATA_DAMAGED,
-        f"{problem}; nothing was changed: replace this replica, or, if its group has no other, "
-        "restore it from a backup",
+        f"{problem}; nothing was changed: replace this replica, or, in a group of one or two, restore a backup",
     )
 
 
