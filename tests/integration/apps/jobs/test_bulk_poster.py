@@ -16,7 +16,7 @@ from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows, de
 from apps.matching.lines import MatchingError
 from engine.core.formats.records import CREDIT, ID, REFERENCE, Words
 from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded, NotAllowed
-from postingengine.faults import Told, fault_of
+from postingengine.faults import ErrorStatus, fault_of
 from postingengine.statements import ChainState
 from postingengine.texts import with_texts
 from tests.support.clusters.running_cluster import running, two_groups
@@ -72,7 +72,7 @@ class Dying:
             answer = await self._client.post_batch(batch, timeout_s=timeout_s)
         if self._left >= 0:
             return answer
-        raise fault_of(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "gone"), outcome_unknown=True)
+        raise fault_of(ErrorStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "gone"), outcome_unknown=True)
 
 
 def test_transfer_ids_derive_from_job_day_account_and_occurrence() -> None:
@@ -131,7 +131,7 @@ async def test_bulk_job_detects_that_it_was_started_twice_or_its_payment_list_wa
 
 
 async def test_payment_that_is_denied_after_a_lost_response_is_not_reported_as_unpaid(client: AsyncClient) -> None:
-    denial = Told(grpc.StatusCode.PERMISSION_DENIED, "the role was revoked", "ROLE_MISSING", "no")
+    denial = ErrorStatus(grpc.StatusCode.PERMISSION_DENIED, "the role was revoked", "ROLE_MISSING", "no")
 
     async def post_batch(batch: bytes, *, timeout_s: float) -> Any:
         response = await client.post_batch(batch, timeout_s=timeout_s)
