@@ -100,7 +100,8 @@ VERIFIED_BLOCK_TTL_S: Final = 60.0
 STORE_UNAVAILABLE_RETRY_S: Final = 1.0
 """Delay before the scrub retries while a snapshot is replacing the store."""
 _DAMAGE_REMEDY: Final = (
-    "replace this replica while the others are healthy, or, in a group of one or two, restore a backup"
+    "replace this replica while the others are healthy, or, in a group of one or two, "
+    "back up any surviving replica and restore a backup"
 )
 
 

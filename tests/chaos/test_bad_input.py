@@ -69,7 +69,8 @@ async def test_replica_exits_with_an_error_if_its_data_folder_is_corrupt_or_belo
     flip_bytes(segment)
     assert ends_with(cluster, "b") == ExitCode.DATA_DAMAGED
     assert (
-        "replace this replica, or, in a group of one or two, restore a backup" in cluster.output("b").splitlines()[-1]
+        "replace this replica, or, in a group of one or two, back up any surviving replica and restore a backup"
+        in cluster.output("b").splitlines()[-1]
     )
 
     shutil.rmtree(cluster.data_folder("b"))

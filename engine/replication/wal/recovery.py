@@ -437,7 +437,8 @@ def _rewrite_last_batch(files: SegmentFiles, numbers: list[int], first: int, end
 def _build_damage_error(problem: str) -> EngineStopped:
     return EngineStopped(
         ExitCode.DATA_DAMAGED,
-        f"{problem}; nothing was changed: replace this replica, or, in a group of one or two, restore a backup",
+        f"{problem}; nothing was changed: replace this replica, or, in a group of one or two, "
+        "back up any surviving replica and restore a backup",
     )
 
 

@@ -591,7 +591,7 @@ class SegmentedLog:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
                 f"{self._files.segment_path(segment_number)} is damaged at byte {offset}; replace this "
-                "replica, or, in a group of one or two, restore a backup",
+                "replica, or, in a group of one or two, back up any surviving replica and restore a backup",
             )
         return data[RECORD_HEADER_BYTES:], header.payload_crc
 
