@@ -9,7 +9,7 @@ import (
 
 // PostFrom pays from several accounts in order, all or nothing, and returns one result per source.
 //
-// Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless its
+// Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
 // balance limit refuses the whole payment. The Moved of each result is that source's part, which may be zero. The
 // payment's Debit is ignored. The first leg has the payment's ID.
 func (c *Client) PostFrom(ctx context.Context, sources []ID, payment Transfer) (results []Result, err error) {

@@ -223,7 +223,7 @@ class Posting(ABC):
     ) -> list[Result]:
         """Pay `amount` to `credit` from the accounts in `sources`, in order, and return one `Result` per source.
 
-        Each source pays what it has available, and the last one pays the rest. The last source goes below zero unless
+        Each source pays what it has available, and the last one pays the rest. The last source can go negative unless
         it has a balance limit. If the rest exceeds that limit, the last result gives the reason and nothing moves.
         `Result.moved` is each source's part, which may be 0. A retry with the same `id` returns the same parts.
 

@@ -1,7 +1,7 @@
 """Builds the chains that pay or reserve an amount from several accounts in order, and that end such a hold.
 
 A payment has one leg per source, and each leg states the whole amount. Every source except the last pays what it has
-available, and the last one pays the rest. That source goes below zero, unless its balance limit refuses the whole
+available, and the last one pays the rest. That source can go negative, unless its balance limit refuses the whole
 payment. The engine determines these parts in one atomic step.
 
 The first leg has the payment's own id, so `chain` finds all legs by that id.

@@ -31,7 +31,7 @@ from postingengine import (
 async def create_payment(call: Call, body: inputs.NewPayment) -> outputs.ChainReceipt:
     """Pay or reserve from several accounts in order.
 
-    Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless its
+    Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
     balance limit refuses the whole payment. The response has one transfer per source, whose amount may be zero. The
     first transfer gets the request's id.
     """

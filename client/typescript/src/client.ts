@@ -244,7 +244,7 @@ export class PostingClient {
   /**
    * Pays from several accounts in order, all or nothing, and returns one `Result` per source. Throws as `postChain`.
    *
-   * Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless its
+   * Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
    * balance limit refuses the whole payment. The `moved` of each result is that source's part, which may be zero. The
    * first leg has the payment's `id`.
    */

@@ -12,7 +12,7 @@ export type Payment = Omit<Transfer, "debit" | "kind" | "followed">;
 
 /**
  * Returns one leg per source, each of which states the whole amount. The engine takes what each source has available,
- * and the last source pays the rest. That source goes below zero, unless its balance limit refuses the whole payment.
+ * and the last source pays the rest. That source can go negative, unless its balance limit refuses the whole payment.
  */
 export function legsFromSources(sources: readonly string[], payment: Omit<Transfer, "debit">): Transfer[] {
   const distinct = new Set(Array.isArray(sources) ? sources.map((source) => bytesOf(source, "sources").toString("hex")) : []);

@@ -174,7 +174,7 @@ public class PostingClient implements AutoCloseable {
   /**
    * Pays from several accounts in order, all or nothing, and returns one result per source.
    *
-   * <p>Each source pays what it has available, and the last source pays the rest. That source goes below zero, unless
+   * <p>Each source pays what it has available, and the last source pays the rest. That source can go negative, unless
    * its balance limit refuses the whole payment. The amount moved in each result is that source's part, which may be
    * zero. The sources replace the payment's debit account. The first leg has the payment's id.
    */
