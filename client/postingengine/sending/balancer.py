@@ -10,6 +10,9 @@ Steps 3 and 4 use only the healthy routers whose round trips are nearly the shor
 
 A connection that fails is avoided for a while. If no connection is known to be healthy, the addresses are tried in
 order. Nodes and older routers do not identify themselves, so they are used only in that way.
+
+A transfer that a router is still posting is retried on the same connection, where the retry waits for the running work.
+Another router would start that work again, and would add load to groups that are already slow.
 """
 
 import asyncio
@@ -21,6 +24,7 @@ from typing import Final
 
 from postingengine import real_time
 from postingengine.certificates import Shown
+from postingengine.faults import ErrorStatus
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.link import RouterProcess
 from postingengine.sending.outages import OutageQueue
@@ -48,6 +52,11 @@ ROUTER_CUT_OFF: Final = "ROUTER_CUT_OFF"
 
 pick_index: Final = random.SystemRandom().randrange
 """Return a random index. Forked or seeded processes would all make the same choice with the shared generator."""
+
+
+def is_still_posting(status: ErrorStatus) -> bool:
+    """Return whether an item's error only says that its router needs more time, and expects a retry at once."""
+    return status.reason == "FATE_UNKNOWN" and status.retry_after_s == 0
 
 
 class RouterDistances:
@@ -161,11 +170,11 @@ class Endpoints:
         """Return a connection to this address, preferring the current connection."""
         return next(endpoint for endpoint in (self.current, *self._all) if endpoint.address == address)
 
-    def handle_item_error(self, endpoint: Endpoint, reason: str) -> None:
-        """Choose another connection for the retry of an item that had a transient error with this reason."""
-        if reason == ROUTER_CUT_OFF:
+    def handle_item_error(self, endpoint: Endpoint, status: ErrorStatus) -> None:
+        """Prefer other connections after an item's transient error, unless the router is still posting that item."""
+        if status.reason == ROUTER_CUT_OFF:
             self.fail_over(endpoint)
-        else:
+        elif not is_still_posting(status):
             self._avoid(endpoint)
 
     def _avoid(self, endpoint: Endpoint) -> None:

@@ -13,6 +13,8 @@ from postingengine.transfers import RECORD_BYTES, REFERENCE_AT, chain_of
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
 
+    from postingengine.sending.endpoints import Endpoint
+
 NO_DEADLINE_S: Final = float("inf")
 
 
@@ -37,7 +39,7 @@ class Batch:
 
     __slots__ = (
         *("above", "attempts", "deadlines_s", "first_deadline_s", "longest_chain"),
-        *("last_status", "may_be_logged", "packed", "texts", "waiters"),
+        *("last_status", "may_be_logged", "packed", "router", "texts", "waiters"),
     )
 
     def __init__(self) -> None:
@@ -58,6 +60,8 @@ class Batch:
         """
         self.last_status: ErrorStatus | None = None
         """Status of the last failed attempt."""
+        self.router: Endpoint | None = None
+        """The connection that the next attempt must use, because its router is still posting these transfers."""
         self.above: list[SpanContext] = []
         """Span contexts of the callers that are traced."""
 
@@ -103,6 +107,7 @@ class Batch:
             return self
         remaining_batch = Batch()
         remaining_batch.extend(self, self.waiting_rows())
+        remaining_batch.router = self.router
         return remaining_batch
 
     def split_in_half(self) -> "list[Batch]":

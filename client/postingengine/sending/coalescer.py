@@ -12,7 +12,7 @@ Everything in this module runs on one event loop.
 """
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
@@ -23,7 +23,7 @@ from postingengine import real_time
 from postingengine.faults import ErrorStatus, NotAdmitted, Unavailable, decode_status
 from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, read_moved, require_answers, result_of
-from postingengine.sending.balancer import Endpoints
+from postingengine.sending.balancer import Endpoints, is_still_posting
 from postingengine.sending.batch import NO_DEADLINE_S, Batch, Waiter
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.gathering import GATHERED_TRANSFERS_MAX, Gathering
@@ -87,8 +87,8 @@ class Coalescer:
         self._calls_max, self._queue_max = calls_in_flight_max, queue_transfers_max
         self._filling = Batch()
         self._ready: deque[Batch] = deque()
-        self._retry_batch = Batch()
-        """Transfers that got a transient error and are waiting together for their next attempt."""
+        self._retry_batches = defaultdict[Endpoint | None, Batch](Batch)
+        """Transfers that got a transient error and wait for their next attempt, by the connection that it must use."""
         self.suspended = set[Batch]()
         """The transfers and chains that wait for a group that is down. They take no room in the queue."""
         self._sending: dict[Batch, asyncio.Task[None] | None] = {}
@@ -347,9 +347,9 @@ class Coalescer:
         self._send_if_queued()
 
     def _handle_final_response(self, batch: Batch, endpoint: Endpoint, response: PostTransfersResponse) -> None:
-        self._handle_response(batch, response)
+        self._handle_response(batch, endpoint, response)
         if response.faults and batch.last_status is not None and batch.last_status.is_transient:
-            self._endpoints.handle_item_error(endpoint, batch.last_status.reason)
+            self._endpoints.handle_item_error(endpoint, batch.last_status)
 
     async def _send(self) -> None:
         """Send the next batch, and schedule another task for any batches that remain."""
@@ -361,8 +361,8 @@ class Coalescer:
         if not batch.attempts and self.log_indexes:
             self._gathering.start_call(batch, self._rows, group_count=len(self.log_indexes))
         self._send_if_queued()
-        endpoint = self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
-        batch.attempts += 1
+        endpoint = batch.router or self._endpoints.choose(is_small_post=len(batch.packed) < REQUEST_BYTES_MAX)
+        batch.attempts, batch.router = batch.attempts + 1, None
         attempt_s = ATTEMPT_S_MAX + ATTEMPT_S_PER_LEG * batch.longest_chain * batch.attempts
         timeout_s = max(min(max(batch.deadlines_s) - self._loop.time(), attempt_s), 0.0)
         is_shared = self._rows > 1 and not self._rows == batch.longest_chain >= LONG_CHAIN_LEGS_MIN
@@ -385,14 +385,14 @@ class Coalescer:
             del self._sending[batch]
             self._send_if_queued()
 
-    def _handle_response(self, batch: Batch, response: PostTransfersResponse) -> None:
+    def _handle_response(self, batch: Batch, endpoint: Endpoint, response: PostTransfersResponse) -> None:
         """Process the final response to a batch. Raise ValueError if a transfer has neither a result nor an error."""
         self._take_results(batch, response)
         require_answers(response.packed_results, len(response.faults))
         self._failures, rows = 0, len(batch)
         if response.faults:
             rows -= self._handle_item_faults(
-                batch, {fault.index: decode_status(fault.status) for fault in response.faults}
+                batch, endpoint, {fault.index: decode_status(fault.status) for fault in response.faults}
             )
         self._release_rows(rows)
 
@@ -426,7 +426,7 @@ class Coalescer:
             offset += RECORD_BYTES
         self.record_log_indexes([(entry.group, entry.log_index) for entry in response.log_indexes])
 
-    def _handle_item_faults(self, batch: Batch, statuses: dict[int, ErrorStatus]) -> int:
+    def _handle_item_faults(self, batch: Batch, endpoint: Endpoint, statuses: dict[int, ErrorStatus]) -> int:
         """Handle the transfers of a batch that came back with errors, and return the number of transfers queued for a
         retry.
 
@@ -441,7 +441,8 @@ class Coalescer:
                 if batch.last_status.down_group is not None:
                     self._suspend(batch, chain, batch.last_status.down_group, batch.last_status)
                     continue
-                self._schedule_retry(batch, chain, chain_statuses)
+                router = endpoint if is_still_posting(batch.last_status) else None
+                self._schedule_retry(batch, chain, chain_statuses, router)
                 retried_count += len(chain)
                 continue
             for row, status in chain_statuses.items():
@@ -470,10 +471,12 @@ class Coalescer:
             self._rows += len(batch)
             self._schedule_retry(batch, range(len(batch)), {0: status._replace(retry_after_s=0.0)})
 
-    def _schedule_retry(self, batch: Batch, chain: range, statuses: dict[int, ErrorStatus]) -> None:
-        if len(self._retry_batch) + len(chain) > BATCH_TRANSFERS_MAX:
-            self._enqueue_retry_batch()
-        retry_batch, first_status = self._retry_batch, statuses[min(statuses)]._replace(item=None)
+    def _schedule_retry(
+        self, batch: Batch, chain: range, statuses: dict[int, ErrorStatus], router: Endpoint | None = None
+    ) -> None:
+        if len(self._retry_batches[router]) + len(chain) > BATCH_TRANSFERS_MAX:
+            self._enqueue_retry_batch(router)
+        retry_batch, first_status = self._retry_batches[router], statuses[min(statuses)]._replace(item=None)
         retry_batch.extend(batch, chain)
         retry_batch.may_be_logged |= any(status.may_be_logged for status in statuses.values())
         if not self._retry_is_due:
@@ -491,13 +494,14 @@ class Coalescer:
             self._loop.call_later(SWEEP_INTERVAL_S, self._start_retry)
             return
         self._retry_is_due = False
-        self._enqueue_retry_batch()
+        for router in list(self._retry_batches):
+            self._enqueue_retry_batch(router)
         self._send_if_queued()
 
-    def _enqueue_retry_batch(self) -> None:
-        if self._retry_batch:
-            self._ready.append(self._retry_batch)
-            self._retry_batch = Batch()
+    def _enqueue_retry_batch(self, router: Endpoint | None) -> None:
+        if batch := self._retry_batches.pop(router):
+            batch.router = router
+            self._ready.append(batch)
 
     def _handle_call_failure(self, batch: Batch, endpoint: Endpoint, status: ErrorStatus) -> None:
         """Handle the failure of a whole call by splitting the batch, failing it, or queueing it for a retry."""
@@ -558,7 +562,7 @@ class Coalescer:
     def _waiting_batches(self) -> Iterator[Batch]:
         yield from self._ready
         yield self._filling
-        yield self._retry_batch
+        yield from self._retry_batches.values()
 
 
 def _unusable_response(error: Exception) -> ErrorStatus:

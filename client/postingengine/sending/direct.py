@@ -30,6 +30,7 @@ from postingengine.sending.balancer import (
     ROUTER_CUT_OFF,
     MoveSchedule,
     RouterDistances,
+    is_still_posting,
     pick_index,
 )
 from postingengine.sending.batch import Waiter
@@ -418,7 +419,9 @@ class DirectSender:
         if any(status.reason == ROUTER_CUT_OFF for status in statuses):
             self._disconnect_router()
             self._choose_next_target()
-        elif self._moves is not None and any(status.is_transient for status in statuses):
+        elif self._moves is not None and any(
+            status.is_transient and not is_still_posting(status) for status in statuses
+        ):
             self._moves.hasten()
         return IncompleteAttempt(address, response)
 

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 import grpc
 
 from postingengine.faults import ErrorStatus, fault_of
-from postingengine.sending.balancer import Endpoints
+from postingengine.sending.balancer import Endpoints, is_still_posting
 from postingengine.sending.endpoints import Endpoint
 from postingengine.sending.outages import PROBE_PAUSE_S
 from postingengine.sending.stream import AttemptFailed
@@ -90,6 +90,8 @@ class Attempts:
         """
         self._is_small_post = is_small_post
         self._last_endpoint: Endpoint | None = None
+        self._next_endpoint: Endpoint | None = None
+        """The connection to a router that is still posting the call's items, which the next attempt must use."""
         self._endpoints, self._deadline_s, self._is_write = endpoints, deadline_s, changes
         self._loop = asyncio.get_running_loop()
         self.count, self.may_be_logged = 0, False
@@ -111,7 +113,8 @@ class Attempts:
         """
         failures = 0
         while True:
-            endpoint = self._last_endpoint = self._endpoints.choose(is_small_post=self._is_small_post)
+            endpoint = self._next_endpoint or self._endpoints.choose(is_small_post=self._is_small_post)
+            self._last_endpoint, self._next_endpoint = endpoint, None
             limit_s = min(self.left_s(), self._attempt_s_max)
             self.count += 1
             started_s = self._loop.time()
@@ -133,13 +136,15 @@ class Attempts:
     async def back_off_after_item_error(self, status: ErrorStatus, pause: float) -> bool:
         """Wait after the last response had the error `status` for an item, and return whether to retry.
 
-        The next attempt prefers another server. If it times out, the fault still reports this error.
+        The next attempt prefers another server, unless this one is still posting the item. If that attempt times out,
+        the fault still reports this error.
         """
         if not may_retry(status, pause, self.left_s()):
             return False
         self._last_engine_status, self._connection_error = status, None
         if self._last_endpoint is not None:
-            self._endpoints.handle_item_error(self._last_endpoint, status.reason)
+            self._endpoints.handle_item_error(self._last_endpoint, status)
+        self._next_endpoint = self._last_endpoint if is_still_posting(status) else None
         return await self._wait(status, pause)
 
     async def _wait(self, status: ErrorStatus, pause: float) -> bool:

@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import count
+from itertools import count, product
 
 import pytest
 from grpc_health.v1 import health_pb2_grpc
@@ -14,6 +14,7 @@ from engine.rpc.grpc.server import _HealthServicer
 from postingengine import AsyncClient, Client, Transfer
 from postingengine.sending import balancer, direct
 from postingengine.wire import PROCESS_KEY
+from router.posting.background_work import STILL_IN_PROGRESS
 from tests.support.clients.fake_server import Served, until
 from tests.support.clients.fakes import FakePosting, ServingStreams
 from tests.support.ports import free_address
@@ -175,3 +176,25 @@ def test_client_fails_over_after_one_attempt_if_a_router_reports_that_it_is_part
         assert client.post_transfer(Transfer(A, B, 1, 1, id=transfer_id)).posted
         assert client.post(A, B, 1, ledger=1).posted
         assert (len(first.fake.batches), len(second.fake.batches)) == (1, 2)
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_transfer_that_is_still_in_progress_is_retried_at_the_same_router(is_batch) -> None:
+    async with (
+        router(identity()) as (first, first_fake),
+        router(identity()) as (second, second_fake),
+        AsyncClient([first, second]) as client,
+    ):
+        await post_until(client, lambda: second_fake.batches)
+        transfers = [Transfer(A, B, 1, 1, id=bytes([7, number]) * 8) for number in range(1, 9)]
+        for fake, transfer in product((first_fake, second_fake), transfers):
+            fake.item_faults[transfer.id] = deque([STILL_IN_PROGRESS] * 3)
+        posts = []
+        for transfer in transfers:  # Calls that overlap go to both routers.
+            posts.append(
+                asyncio.ensure_future(client.post_batch([transfer]) if is_batch else client.post_transfer(transfer))
+            )
+            await asyncio.sleep(0)
+        await asyncio.gather(*posts)
+    for transfer in transfers:
+        assert sorted(len(fake.item_faults[transfer.id]) for fake in (first_fake, second_fake)) == [0, 3]
