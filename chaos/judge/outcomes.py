@@ -14,7 +14,7 @@ from chaos.judge.holds import would_end_reservation
 from chaos.judge.promises import CheckFindings, Promise
 
 ABORTED: Final = "CHAIN_ABORTED"
-"""The outcome of a cross-group transaction that was aborted because of a deadlock or an unavailable group."""
+"""The outcome of a cross-group transaction that was aborted because its route changed between two attempts."""
 EXTERNAL_REFUSALS: Final = {
     **{outcome: side for outcome, (_, side) in CONTROL_REFUSALS.items()},
     **{

@@ -42,7 +42,7 @@ REFUSAL_EXPLANATIONS: Final = {
     "CREDITS_BLOCKED": "The account's credits were blocked. The workload blocks a wallet briefly.",
     "CREDIT_LIMIT_EXCEEDED": "The credit would have exceeded a maximum balance, which the workload sets briefly.",
     "CREDIT_ACCOUNT_CLOSED": "The credit account was closed. The workload closes and redacts a few accounts.",
-    "CHAIN_ABORTED": "A cross-group transaction was aborted because of a deadlock or an unavailable group.",
+    "CHAIN_ABORTED": "A cross-group transaction was aborted because its route changed between two attempts.",
 }
 """The explanation of each refusal that the workload can provoke, apart from reused ids."""
 

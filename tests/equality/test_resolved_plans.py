@@ -1,7 +1,9 @@
 """Tests chains with resolved plans during crashes, races and upgrades (`engine.core.cross_group.resolved_plan`)."""
 
 import asyncio
+from typing import Any
 
+import grpc
 import pytest
 
 from engine.core.cross_group.states import Step
@@ -11,7 +13,8 @@ from engine.storage.reading.events import EventReader, JournalEventCursor, Journ
 from router.posting.network import ABORT_DELAY_S_MIN
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import id_of
-from tests.support.router.split_cluster import SplitCluster, run_scenario
+from tests.simulation.groups.wire import failed
+from tests.support.router.split_cluster import NO_ANSWER, Call, SplitCluster, run_scenario
 
 pytestmark = pytest.mark.usefixtures("stopped_scan_clock")
 
@@ -104,6 +107,59 @@ def test_chain_with_several_coordinators_is_replanned_after_a_concurrent_partial
 
     responses = run_scenario(HOMES, HISTORY, scenario)
     assert responses == ["POSTED, POSTED", "posted 0/9, available 9"]
+
+
+@pytest.mark.parametrize(
+    ("legs", "lost_group"),
+    [("post far third 7 id=c2", 1), ("post far third 7 id=c2 + commit buyer far 6 id=c3 of=h2", 2)],
+    ids=["one-original", "originals-in-two-groups"],
+)
+def test_withdrawn_chain_is_refused_as_on_one_group_after_its_reservation_was_captured(
+    legs: str, lost_group: int
+) -> None:
+    """The retry plans the chain with other amounts, which once gave it another coordinator and CHAIN_ABORTED."""
+    chain = f"commit buyer near all id=c1 of=h3 + {legs}"
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        await abandon_during_outage(cluster, chain, lost_group)
+        capture = await cluster.send("commit buyer near all id=other of=h3", OTHER_ROUTER)
+        return [
+            capture,
+            (await cluster.send_with_retries(chain, OTHER_ROUTER)).removesuffix(", CHAIN_FAILED" * chain.count("+")),
+        ]
+
+    history = HISTORY.replace("id=h1 timeout=5", "id=h3")
+    assert run_scenario(HOMES, history, scenario) == ["POSTED", "RESERVATION_ALREADY_COMMITTED"]
+
+
+def test_chain_frees_its_money_during_a_long_outage_of_a_participant_and_posts_on_a_retry() -> None:
+    chain = "post bank near 3 id=c1 + post bank far 2 id=c2 + post far third 2 id=c3"
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        await abandon_during_outage(cluster, chain, 1)
+        return [await cluster.send_with_retries(chain, OTHER_ROUTER), await cluster.send("read third", OTHER_ROUTER)]
+
+    assert run_scenario(HOMES, HISTORY, scenario) == ["POSTED, POSTED, POSTED", "posted 0/2"]
+
+
+async def abandon_during_outage(cluster: SplitCluster, chain: str, lost_group: int) -> None:
+    """Have group 0 prepare a chain whose steps do not reach a participant, until its recovery worker has given up."""
+    wire, nodes = cluster.simulated.wire, cluster.simulated.nodes
+    deliver = wire.call
+
+    async def lose_steps(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
+        call = Call(caller, address, method, request)
+        if address == nodes[lost_group].address and call.has_step(Step.RESERVE, "c1"):
+            await asyncio.sleep(more[0])
+            raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
+        return await deliver(caller, address, method, request, *more)
+
+    wire.call = lose_steps
+    assert NO_ANSWER in await cluster.send(chain)
+    assert nodes[0].replica.machine.ledger_state.open_transaction_count == 1
+    await asyncio.sleep(ABORT_DELAY_S_MIN + 10)
+    assert nodes[0].replica.machine.ledger_state.open_transaction_count == 0
+    wire.call = deliver
 
 
 @pytest.mark.long

@@ -155,7 +155,7 @@ def test_split_account_closes_if_a_group_is_added_while_its_buckets_are_read() -
 
 
 @pytest.mark.long
-def test_group_that_learns_late_of_a_cutover_aborts_the_chain_blocking_it() -> None:
+def test_group_that_learns_late_of_a_cutover_withdraws_the_chain_blocking_it() -> None:
     """It logs no cut while `first` is open, and decides nothing with the new group before: so not `second`, which has
     reserved the money that `first` needs."""
 
@@ -187,7 +187,7 @@ def test_group_that_learns_late_of_a_cutover_aborts_the_chain_blocking_it() -> N
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(play, "CALL_S", 2.0)
         told = answers("account d limit=debits\npost c d 10 id=in", wait_for_each_other, f"wait 30\n{first}\n{second}")
-    assert told[1:] == ["CHAIN_ABORTED replayed, CHAIN_FAILED replayed", "POSTED replayed, POSTED replayed"]
+    assert told[1:] == ["CHAIN_FAILED, INSUFFICIENT_FUNDS", "POSTED replayed, POSTED replayed"]
 
 
 def before_cuts(one: Cluster, act: Callable[[str, MoveSlots], Awaitable[object]]) -> None:

@@ -36,11 +36,11 @@ for two different transfers.
 9. If a plan for the same rows is on record, drive that plan instead of a new one. Otherwise a retry after an account
    split waits for groups that have prepared the first plan and ignore the second. If a participant has decided another
    plan, release this plan at once, and report that decision (`engine.core.cross_group.driver`).
-10. Only the recovery worker of a prepared participant aborts at the deadline, and only while another participant has
-    not prepared (`aborts_by_holders_only`, `deadline_aborts`). Otherwise a router that times out aborts a valid payment
-    just before another router decides it. With two groups there is no other participant, so the worker always proceeds
-    to DECIDE.
-11. A recovery worker eventually aborts a transaction for which a split account's bucket stays underfunded. Otherwise
+10. Only the recovery worker of a prepared participant withdraws a transaction at the deadline, and only while another
+    participant has not prepared (`aborts_by_holders_only`, `deadline_aborts`). Otherwise the prepared money would stay
+    reserved during that participant's outage. With two groups there is no other participant, so the worker always
+    proceeds to DECIDE.
+11. A recovery worker eventually withdraws a transaction for which a split account's bucket stays underfunded. Otherwise
     the prepared money would stay reserved while that bucket's recall waits for an unavailable group.
 12. Respond POSTED only after the money has arrived in every credited group, including money returned from a
     reservation, and after all groups have opened or ended the reservations concerned (`posted_told_after_credits`,
@@ -85,7 +85,7 @@ _ABANDONED_STATES: Final = (State.RELEASED, State.TOMBSTONE)
 
 
 class DriverContext(NamedTuple):
-    """Says whether a router or a recovery worker drives a cross-group transaction, and why a worker may abort it."""
+    """Says whether a router or a recovery worker drives a cross-group transaction, and why it may give up."""
 
     worker_group: int | None = None
     """The group whose recovery worker drives the transaction, or None if a router drives it.
@@ -96,15 +96,10 @@ class DriverContext(NamedTuple):
     """Whether the recovery worker's group has a prepared amount, or a caller's reservation, that is past its
     deadline.
     """
-    is_underfunded: bool = False
-    """Whether the recovery worker must abort the transaction even if every participant has prepared.
+    must_abort: bool = False
+    """Whether the recovery worker must have the transaction refused, because it cannot run again under its plan.
 
-    Despite the name, the worker sets this flag in four cases:
-
-    - A bucket of a split account has been underfunded for so long that its recall cannot finish.
-    - The transaction must step back, but one of its groups cannot withdraw it until an upgrade has finished.
-    - The transaction has stayed blocked past its deadline while the worker's group has yet to log a cutover.
-    - The transaction is overdue, and a group reports that its original transfer has a different plan.
+    Either a leader of the previous release cannot withdraw it, or its original transfer has a different plan.
     """
     must_withdraw: bool = False
     """Whether the driver must withdraw the prepares, unless the transaction is already decided or refused."""
@@ -240,15 +235,12 @@ def _before_decision(
     if refused_states:
         failed_leg, reason = first_refusal((logged_state.leg, logged_state.reason) for logged_state in refused_states)
         return [_abort_command(transaction, reason, failed_leg)]
-    can_decide = len(prepared_states) == len(transaction.participants)
-    gives_up = context.is_underfunded or (context.is_overdue and not can_decide)
-    if (
-        gives_up
-        and context.worker_group in transaction.participants
-        and _is_prepared(states.get(context.worker_group), transaction)
-    ):
-        # With two groups the deadline never causes this abort, because the worker's group is the only participant.
-        return [_abort_command(transaction, Outcome.CHAIN_ABORTED, 0)]
+    worker_group = context.worker_group
+    if worker_group in transaction.participants and _is_prepared(states.get(worker_group), transaction):
+        if context.must_abort:
+            return [_abort_command(transaction, Outcome.CHAIN_ABORTED, 0)]
+        if context.is_overdue and len(prepared_states) < len(transaction.participants):
+            return [build_fence_step(transaction, prepared_states)]
     return _advance_attempt(transaction, states, prepared_states, context)
 
 

@@ -64,11 +64,10 @@ def plan_resolved(
     every original outside the chain, by the index of the dependent leg. `remaining_amounts` is keyed by their ids.
 
     The coordinator is the highest of the originals' coordinators, so that two chains lock the same originals in the
-    same order. If there is only one, another group coordinates. However, if a leg is certain to be refused, its
-    original's coordinator is chosen. The other groups may otherwise report only a consequence of that refusal, such as
-    a later leg without funds.
+    same order. If there is only one, another group coordinates. The choice must not depend on the remaining amounts,
+    because a withdrawn chain can run again only under the same coordinator.
     """
-    left, amounts_by_leg, refusing_groups = dict(remaining_amounts), dict[int, tuple[int, int]](), list[int]()
+    left, amounts_by_leg = dict(remaining_amounts), dict[int, tuple[int, int]]()
     for leg, event in enumerate(unpack(rows)):
         amount = event.amount
         if event.kind in DEPENDENT_KINDS:
@@ -78,16 +77,14 @@ def plan_resolved(
             ends_reservation = event.kind != Kind.REVERSE and not event.flags & Flag.KEEP_REST
             amounts_by_leg[leg] = amount, unused if ends_reservation else 0
             left[event.followed] = 0 if ends_reservation else unused
-            if leg in originals and (not remaining or amount > remaining):
-                refusing_groups.append(originals[leg].coordinator)
         left[event.id] = amount
     highest_group = max((original.coordinator for original in originals.values()), default=sides[-1].credit)
-    coordinator, first_group = refusing_groups[0] if refusing_groups else highest_group, sides[-1].credit
+    coordinator, first_group = highest_group, sides[-1].credit
     has_one_coordinator = all(
         leg in originals and originals[leg].coordinator == highest_group for leg in amounts_by_leg
     )
     other_groups = [group for side in sides for group in side if group != highest_group]
-    if has_one_coordinator and other_groups and not refusing_groups:
+    if has_one_coordinator and other_groups:
         # The group that would refuse a missing original still acts first or decides (rule 3 in `driver`).
         coordinator, first_group = other_groups[-1], highest_group
     resolved = tuple(

@@ -167,7 +167,7 @@ class TransactionDriver:
     def choose_steps(self) -> tuple[TransactionState | None, Sequence[StepCommand]]:
         """Return the decision if it may be reported, and the steps to send next.
 
-        If a chain's groups prepare one after the other and one of them refuses, the later groups are still asked once.
+        If a chain's groups do not all prepare at once and one of them refuses, the later groups are still asked once.
         They may refuse an earlier leg, and a single group would report that refusal.
         """
         states = self.states
@@ -178,7 +178,7 @@ class TransactionDriver:
             chain = commands[0].transaction
             groups = [group for group in chain.participants if group not in states and group not in self._asked_groups]
             is_refused = bool(groups) and any(logged.state is State.REFUSED for logged in states.values())
-            if is_refused and chain.coordinator not in states and is_ordered(chain):
+            if is_refused and chain.coordinator not in states and (chain.plan.resolved or is_ordered(chain)):
                 return decision, [build_reserve_step(chain, group, self.context) for group in groups]
         return decision, commands
 

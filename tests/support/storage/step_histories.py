@@ -321,7 +321,7 @@ class World:
         states, short = {group: logged}, False
         for _ in range(20):
             for order in next_steps(
-                logged.transaction, states, DriverContext(group, is_overdue=True, is_underfunded=short)
+                logged.transaction, states, DriverContext(group, is_overdue=True, must_abort=short)
             ):
                 answered = self._send(order.group, [order])[0]
                 short |= answered is None  # A bucket is underfunded, and nothing funds it here.

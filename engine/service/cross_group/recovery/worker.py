@@ -58,8 +58,8 @@ TRANSACTIONS_PER_YIELD_MAX: Final = 64
 """Number of transactions examined before the worker yields to the event loop."""
 SHORTFALL_RETRY_DELAY_S: Final = 0.5
 """Delay before retrying a transaction for which a split account's bucket was underfunded."""
-SHORTFALL_ABORT_AFTER_S: Final = 5.0
-"""How long a bucket may stay underfunded for a transaction before the worker aborts the transaction.
+SHORTFALL_WAIT_S_MAX: Final = 5.0
+"""How long a bucket may stay underfunded for a transaction before the worker withdraws the transaction.
 
 The time counts from when the worker first saw the shortfall. The worker also waits for the transaction's own deadline,
 because a recall may be waiting for slow groups.
@@ -81,7 +81,7 @@ class RecoverableTransaction(NamedTuple):
     deadline_ns: int
     """The deadline that applies in the transaction's current state.
 
-    In state RESERVED (prepared), it is the time after which this group may request an abort, and 0 means never. In
+    In state RESERVED (prepared), it is the time after which this group may withdraw it, and 0 means never. In
     state HELD (an open reservation), it is the reservation's deadline.
     """
     logged: TransactionState
@@ -133,7 +133,7 @@ class _RecoveryAttempt:
         """
 
     def status_queries(self) -> list[StepCommand]:
-        """Return the status queries to send before aborting an overdue transaction.
+        """Return the status queries to send before withdrawing an overdue transaction.
 
         If all participants of an overdue transaction have prepared, it is decided normally instead.
         """
@@ -336,11 +336,12 @@ class RecoveryWorker:
         # one.
         has_plan_mismatch = logged is not None and contains_original(logged.transaction, command.transaction)
         may_stay_blocked = is_blocked and (reply.flags & SHORT or self._is_missing_cutover())
-        must_abort = may_stay_blocked and self._record_shortfall(command.transaction.transaction_id, attempt)
-        if must_abort or (has_plan_mismatch and attempt.facts.is_overdue):
-            attempt.facts = attempt.facts._replace(is_underfunded=True)
-        if reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED:  # Only a router can check the plan.
-            attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
+        is_stuck = may_stay_blocked and self._record_shortfall(command.transaction.transaction_id, attempt)
+        doubts_plan = reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED  # Only a router can check it.
+        if has_plan_mismatch and attempt.facts.is_overdue:
+            attempt.facts = attempt.facts._replace(must_abort=True)
+        if is_stuck or doubts_plan:
+            attempt.facts = attempt.facts._replace(must_withdraw=True)
         elif is_blocked and (report := read_blocker_report(reply)) is not None:
             self._prevent_deadlock(attempt, report)
         attempt.waits_for.discard(command.group)
@@ -357,9 +358,9 @@ class RecoveryWorker:
             return
         reaction = self._deadlocks.react(opened.logged, opened.deadline_ns, report, latency_ns)
         if reaction is Reaction.WITHDRAW:
-            attempt.facts = attempt.facts._replace(is_overdue=False, must_withdraw=True)
+            attempt.facts = attempt.facts._replace(must_withdraw=True)
         elif reaction is Reaction.ABORT:
-            attempt.facts = attempt.facts._replace(is_underfunded=True)
+            attempt.facts = attempt.facts._replace(must_abort=True)
 
     def _finish_command(self, attempt: _RecoveryAttempt, command: StepCommand, reply: StepReply | None) -> None:
         if reply is None:
@@ -382,13 +383,13 @@ class RecoveryWorker:
 
     def _record_shortfall(self, chain_id: bytes, attempt: _RecoveryAttempt) -> bool:
         """Record that a split account's bucket has too little money for a transaction, and return whether the
-        transaction must now be aborted.
+        transaction must now be withdrawn.
         """
         now_ns, shortfall = self._clock_ns(), self._shortfalls.get(chain_id)
         since_ns = shortfall.since_ns if shortfall else now_ns
         if shortfall is not None or len(self._shortfalls) < ACTIVE_TRANSACTIONS_MAX:
             self._shortfalls[chain_id] = _Shortfall(since_ns, now_ns)
-        return now_ns >= max(since_ns + int(SHORTFALL_ABORT_AFTER_S * _NS_PER_S), attempt.opened.deadline_ns)
+        return now_ns >= max(since_ns + int(SHORTFALL_WAIT_S_MAX * _NS_PER_S), attempt.opened.deadline_ns)
 
     def _end_if_idle(self, attempt: _RecoveryAttempt) -> None:
         """End a recovery attempt that has no commands in flight.

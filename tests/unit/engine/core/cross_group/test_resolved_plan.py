@@ -44,8 +44,8 @@ def test_planner_gives_each_linked_capture_or_reversal_the_amount_left_by_earlie
     assert plan_chain().plan.resolved == ((0, 1, 3, 0), (1, 1, 5, 2), (2, 2, 1 << 70, 0))
 
 
-def test_planner_picks_the_group_that_will_refuse_a_leg_as_the_coordinator() -> None:
-    assert (plan_chain(reserved=8).coordinator, plan_chain(reserved=7).coordinator) == (2, 1)
+def test_coordinator_stays_the_same_after_a_concurrent_commit_has_used_up_the_reservation() -> None:
+    assert [plan_chain(reserved).coordinator for reserved in (8, 7, 0)] == [2, 2, 2]
 
 
 def test_coordinator_of_a_referenced_transfer_joins_the_transaction_without_owning_an_account() -> None:

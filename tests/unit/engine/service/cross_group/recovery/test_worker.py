@@ -430,9 +430,9 @@ def test_recovery_aborts_after_the_deadline_if_a_split_account_still_lacks_local
         cluster.route(chain, Step.RESERVE)
         cluster.short = {1}
         await cluster.scan()
-        await cluster.scan(after_s=worker.SHORTFALL_ABORT_AFTER_S / 2)
+        await cluster.scan(after_s=worker.SHORTFALL_WAIT_S_MAX / 2)
         assert cluster.states(chain) == [State.RESERVED, State.NONE]
-        await cluster.scan(after_s=worker.SHORTFALL_ABORT_AFTER_S / 2)
+        await cluster.scan(after_s=worker.SHORTFALL_WAIT_S_MAX / 2)
         if deadline_s:
             assert cluster.states(chain) == [State.RESERVED, State.NONE], "a router may be bringing the money"
             await cluster.scan(after_s=deadline_s)
