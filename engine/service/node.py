@@ -590,7 +590,10 @@ def _make_servers(
         **{path: wrap(path, build_bytes_handler(peer, path.rpartition("/")[2])) for path in PEER_METHODS},
     }
     singles = SinglePostHandler(replica, None)
-    short_handlers = {POST_TRANSFERS: traces.wrap_short(singles.accept), STEP: traces.wrap_short(singles.accept_step)}
+    short_handlers = {
+        POST_TRANSFERS: traces.wrap_short(singles.accept),
+        STEP: traces.wrap_short(peer_servicer.steps.accept),
+    }
     server_greeting = encode_greeting(replica_identity.config.cluster_id, replica_identity.group)
     wrap_with_check = with_placement_check(replica, wrap)
     binary_handlers |= {

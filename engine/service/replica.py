@@ -201,11 +201,6 @@ class Replica(ReplicaCore):
         is_ready = self._role is _LEADER and ledger_state.settings is not None and not ledger_state.is_source_copy
         return is_ready and not self.recalls.buckets.has_buckets and self.batcher.table_budget.has_room(row_count)
 
-    def can_step_single(self, row_count: int) -> bool:
-        """Return whether a single step has no other record, cutover, recall or step in doubt to wait for."""
-        is_held = self.cross_group_pause.is_active or self.steps_in_doubt.has_entries or self.prepare_gate.has_waiters
-        return self.batcher.is_idle and not is_held and self.can_post_single(row_count)
-
     async def resolve_flags(self, submission: Submission, rows: Words, deadline_s: float) -> None:
         """Retry the transfers of an applied submission that are in doubt, and count its duplicates."""
         await self._in_doubt.resolve(submission, rows, deadline_s)

@@ -31,8 +31,7 @@ from engine.service.cold.thawing import INLINE_ROWS_MAX, ThawingBatcher
 from engine.service.consistent_reads import ConsistentReader
 from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
 from engine.service.cross_group.writing.run_queue import RunSubmission
-from engine.service.cross_group.writing.single_step import SingleStep
-from engine.service.cross_group.writing.step_queue import SingleStepSubmission, StepSubmission
+from engine.service.cross_group.writing.step_queue import StepSubmission
 from engine.service.health.health_monitors import ClockMonitor
 from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.writing.applier import Applier
@@ -217,9 +216,9 @@ class ReplicaCore:
         except TimeoutError:
             raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
-    async def step(self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float) -> StepSubmission:
+    async def step(self, steps: StepRecord, caller: Caller, deadline_s: float) -> StepSubmission:
         """Log and apply two-phase commit steps (`Batcher.step`) by `deadline_s`, which is in event loop time."""
-        return await self.submit_steps(StepSubmission(steps, caller, deadline_s, self._loop))
+        return await self.submit_steps(StepSubmission(steps, caller, deadline_s))
 
     async def submit_steps(self, submission: Steps) -> Steps:
         """Log and apply ordinary steps or runs, unless resharding forbids them. Raises `CallFailed`."""
@@ -232,15 +231,22 @@ class ReplicaCore:
         finally:
             stop_watching()
 
-    def submit_single_step(self, submission: SingleStepSubmission) -> None:
-        """Do the work of `submit_steps` without waiting, if `Replica.can_step_single`. Raises `CallFailed`."""
-        self.cross_group_pause.require_current_placement(submission, self.settings())
-        self.batcher.step_single(submission)
-        if not submission.has_ended():
-            submission.on_end.append(self._watch_steps(submission))
+    def can_admit_steps(self, submission: StepSubmission | RunSubmission) -> bool:
+        """Return whether `submit_steps` would queue the steps without waiting."""
+        return not self.cross_group_pause.is_active and self.batcher.can_admit(submission)
 
-    def _watch_steps(self, submission: StepSubmission | RunSubmission) -> Callable[[], None]:
-        """Enforce the deadline of some steps and make a cutover wait for them, until the returned function runs."""
+    def admit_steps(self, submission: StepSubmission | RunSubmission) -> Callable[[], None]:
+        """Do the work of `Batcher.admit` with the checks of `submit_steps`, if `can_admit_steps`."""
+        self.cross_group_pause.require_current_placement(submission, self.settings())
+        return self._watch_steps(submission, self.batcher.admit(submission))
+
+    def _watch_steps(
+        self, submission: StepSubmission | RunSubmission, release: Callable[[], None] | None = None
+    ) -> Callable[[], None]:
+        """Enforce the deadline of some steps and make a cutover wait for them, until the returned function runs.
+
+        That function also calls `release`.
+        """
         starts_transaction = submission.starts_transaction
         in_flight_counter = self.cross_group_pause.count_in_flight(begins=starts_transaction)
         self._step_deadlines.add(submission)
@@ -248,6 +254,8 @@ class ReplicaCore:
         def stop_watching() -> None:
             in_flight_counter[0] -= starts_transaction
             self._step_deadlines.discard(submission)
+            if release is not None:
+                release()
 
         return stop_watching
 

@@ -17,7 +17,6 @@ from engine.core.cross_group.states import Step
 from engine.core.outcomes import Outcome
 from engine.rpc.messages.texts import Texts
 from engine.service.cross_group.writing.run_queue import RunSubmission
-from engine.service.replica import Replica
 from engine.service.writing.batcher import Batcher
 from tests.simulation.faults import short_write_unsynced
 from tests.simulation.groups.faults import skipped_transfer_decided
@@ -28,22 +27,24 @@ LOGGING_DELAY_S: Final = 0.2
 
 def decide_run_logged_late() -> AbstractContextManager[Any]:
     """Make the coordinator acknowledge DECIDE runs before it logs them, which loses credits only if it crashes."""
-    submit_steps, tasks = Replica.submit_steps, set[asyncio.Task[None]]()
+    admit = Batcher.admit
 
-    async def submit_later(replica: Replica, submission: RunSubmission) -> None:
-        await asyncio.sleep(LOGGING_DELAY_S)
-        await submit_steps(replica, submission)
+    def admit_later(batcher: Batcher, submission: RunSubmission) -> None:
+        release = admit(batcher, submission)
+        submission.done.add_done_callback(lambda done: (done.exception(), release()))
+        batcher.wake(at_once=False)
 
-    async def submit(replica: Replica, submission: Any) -> Any:
+    def acknowledge(batcher: Any, submission: Any, *arguments: Any) -> Callable[[], None]:
         if not isinstance(submission, RunSubmission) or Step.DECIDE not in submission.step_kinds:
-            return await submit_steps(replica, submission)
-        task = asyncio.create_task(submit_later(replica, submission))
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
-        submission.results = RunResults(replica.machine.ledger_state.next_position, replica.now_ns())
-        return submission
+            return admit(batcher, submission, *arguments)
+        loop = asyncio.get_running_loop()
+        late = RunSubmission(submission.record, submission.settled_count, submission.caller, submission.deadline_s)
+        loop.call_later(LOGGING_DELAY_S, admit_later, batcher, late)
+        submission.results = RunResults(batcher._machine.ledger_state.next_position, batcher.context.clock_ns())
+        loop.call_soon(submission.complete)
+        return lambda: None
 
-    return mock.patch.object(Replica, "submit_steps", submit)
+    return mock.patch.object(Batcher, "admit", acknowledge)
 
 
 def single_post_logged_late() -> AbstractContextManager[Any]:

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
-from engine.service.cross_group.api.transaction_steps import SingleStep, handle_steps
+from engine.service.cross_group.api.transaction_steps import handle_steps
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, run_scenario
 
@@ -69,9 +69,8 @@ def test_split_account_overdrawn_again_right_after_repayment_refuses_payments():
     ids=["local", "combined request", "cross-group"],
 )
 def test_forced_overdraft_retry_waits_until_other_groups_know_of_the_overdraft(forced, customer, monkeypatch):
-    def handle_as_resent(replica, steps, *arguments, **_):
-        record = steps.record() if isinstance(steps, SingleStep) else steps
-        return handle_steps(replica, record, *arguments, check_stored_first=True)
+    def handle_as_resent(*arguments, **_):
+        return handle_steps(*arguments, check_stored_first=True)
 
     async def scenario(cluster):
         is_announcing, address = asyncio.Event(), cluster.simulated.nodes[HOMES[customer]].address
@@ -92,7 +91,9 @@ def test_forced_overdraft_retry_waits_until_other_groups_know_of_the_overdraft(f
         await asyncio.wait_for(is_announcing.wait(), 5)
         # The leader answers the retry from storage if it can, instead of guessing whether a lookup is worthwhile.
         monkeypatch.setattr("engine.service.api.post_requests.is_probably_stored", lambda *_: True)
-        monkeypatch.setattr("engine.service.cross_group.api.step_requests.handle_steps", handle_as_resent)
+        monkeypatch.setattr("engine.service.cross_group.api.parts.is_probably_stored", lambda *_: True)
+        monkeypatch.setattr("engine.service.cross_group.api.parts.has_obstacle", lambda *_: True)
+        monkeypatch.setattr("engine.service.cross_group.api.parts.handle_steps", handle_as_resent)
         assert (await cluster.send(forced, OTHER_ROUTER)).startswith("POSTED")
         payment = f"post wallet {customer} 50 id=pay"
         assert await cluster.send_with_retries(payment, OTHER_ROUTER) == "INSUFFICIENT_FUNDS"

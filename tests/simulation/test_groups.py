@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from engine.service.api.single_posts import SingleStepCall
+from engine.service.cross_group.api.parts import StepsPart
 from router.cross_group.single_calls import SingleCall
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
@@ -87,7 +87,7 @@ def test_simulation_exercises_the_single_transfer_fast_paths_and_their_fallback(
         method = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *arguments: (calls.update([name]), method(*arguments))[1])
 
-    stages = {"_on_end": SingleCall, "hand_over": SingleCall, "_resolve_flags": SingleStepCall}
+    stages = {"_on_end": SingleCall, "hand_over": SingleCall, "_resolve_flags": StepsPart}
     for name, owner in stages.items():
         count(owner, name)
     for seed in range(1, SEEDS_MAX):

@@ -1,20 +1,24 @@
-"""Encodes and decodes a `StepRequest`, without copying its rows."""
+"""Encodes and decodes a `StepRequest` without copying its rows, and encodes its response."""
 
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
 from engine.core.formats.records import Words
-from engine.peer.v1.peer_service_pb2 import StepRequest
+from engine.peer.v1.peer_service_pb2 import PartResponse, StepRequest, StepResponse
 from engine.rpc.messages.message_parts import MessageParts
 from engine.rpc.wire.fields import (
     JOINED_FIELD_BYTES_MAX,
     encode_field_header,
+    encode_varint,
     prepend_field,
     split_leading_field,
 )
 
 _ROWS_FIELD: Final = StepRequest.ROWS_FIELD_NUMBER
+_PART_TAG: Final = encode_field_header(StepResponse.PARTS_FIELD_NUMBER, 0)[:-1]
+_LEVEL_TAG: Final = encode_varint(StepResponse.FORMAT_LEVEL_FIELD_NUMBER << 3)
+MUST_WAIT: Final = PartResponse(must_wait=True).SerializeToString()
 
 
 def prepend_rows(rows: Words, request: StepRequest) -> MessageParts:
@@ -46,3 +50,16 @@ def encode_envelope(
 def join_if_small(pieces: tuple[bytes | memoryview, ...], row_bytes: int) -> MessageParts:
     """Return the pieces of a request, joined if copying its rows is cheaper than sending separate buffers."""
     return b"".join(pieces) if row_bytes <= JOINED_FIELD_BYTES_MAX else pieces
+
+
+def encode_answers(answers: bytes, log_index: int) -> bytes:
+    """Serialize a `PartResponse` with answers. The same bytes are the `StepResponse` to a plain request."""
+    return PartResponse(answers=answers, log_index=log_index).SerializeToString()
+
+
+def join_part_responses(responses: Sequence[bytes], format_level: int) -> bytes:
+    """Serialize the `StepResponse` to a combined request, given each serialized `PartResponse`."""
+    pieces = [_LEVEL_TAG, encode_varint(format_level)]
+    for response in responses:
+        pieces += _PART_TAG, encode_varint(len(response)), response
+    return b"".join(pieces)

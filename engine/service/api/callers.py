@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import ChainRouting, owns_all_slots
-from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, stale_placement, unavailable
 from engine.rpc.groups.group_client import (
     CALLER_KEY,
     EPOCH_KEY,
@@ -81,6 +81,20 @@ def peer_address(context: Context) -> str:
 def truncate_identity(text: str) -> str:
     """Truncate a text to the size of a caller identity in a log record."""
     return text.encode()[:IDENTITY_BYTES_MAX].decode(errors="ignore")
+
+
+def require_same_group(cluster_id: str, group: int, replica: Replica) -> None:
+    """Raise `CallFailed` (CLUSTER_DIFFERS) if a server's request is meant for another cluster or group."""
+    identity = replica.identity
+    if cluster_id != identity.config.cluster_id:
+        message = f"this request is for cluster {cluster_id}, but this node belongs to another cluster"
+    elif group != identity.group:
+        message = f"this node serves group {identity.group}, not group {group}"
+    else:
+        return
+    raise CallFailed(
+        Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, f"{message}; compare the cluster.yml of both processes")
+    )
 
 
 def require_placement(sender: RequestMetadata, replica: Replica) -> None:

@@ -28,21 +28,21 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadReusedIdsResponse,
     ReadSnapshotRequest,
     ReadSnapshotResponse,
-    StepRequest,
     SumAccountsRequest,
     SumAccountsResponse,
 )
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason
+from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.messages.batch import clamp_attempt
 from engine.rpc.messages.texts import read_texts
 from engine.service.api.callers import (
     caller_identity,
     parse_request_metadata,
+    require_same_group,
 )
 from engine.service.api.ledgers import change_ledgers
 from engine.service.cross_group.api.id_claims import log_claims
-from engine.service.cross_group.api.step_requests import StepRequestHandler, parse_step_request
+from engine.service.cross_group.api.step_requests import StepRequestHandler
 from engine.service.cross_group.reused_ids.checker import IdChecker
 from engine.service.cross_group.reused_ids.worker import find_ids
 from engine.service.reading.account_sums import AccountSumReader
@@ -52,8 +52,7 @@ from engine.service.split.buckets import BucketIndex, make_buckets, merge_bucket
 from engine.service.writing.submission import Caller
 
 _Request: TypeAlias = (
-    StepRequest
-    | MakeBucketsRequest
+    MakeBucketsRequest
     | ReadBucketsRequest
     | MergeBucketsRequest
     | FindIdsRequest
@@ -75,7 +74,7 @@ class PeerServicer:
 
     def __init__(self, replica: Replica, sums: AccountSumReader, exporter: SnapshotExporter | None = None) -> None:
         self._replica, self._sums, self._exporter = replica, sums, exporter
-        self._directory, self._steps = BucketIndex(), StepRequestHandler(replica)
+        self._directory, self.steps = BucketIndex(), StepRequestHandler(replica)
         self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
     async def Step(self, data: bytes, context: Context) -> bytes:  # noqa: N802 - the contract's name
@@ -83,10 +82,7 @@ class PeerServicer:
 
         The method takes and returns serialized messages, so that the rows of a request need not be copied.
         """
-        request, rows = parse_step_request(data)
-        self._require_same_cluster(request)
-        response = await self._steps.serve(request, rows, context, deadline_s(context, self._default_timeout_s))
-        return response.SerializeToString()
+        return await self.steps.serve(data, context, deadline_s(context, self._default_timeout_s))
 
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
         """Create buckets of split accounts through the log."""
@@ -178,14 +174,4 @@ class PeerServicer:
         return self._replica.id_checker
 
     def _require_same_cluster(self, request: _Request) -> None:
-        identity = self._replica.identity
-        if request.cluster_id != identity.config.cluster_id:
-            message = f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
-            raise CallFailed(_wrong_destination_fault(message))
-        if request.group != identity.group:
-            message = f"this node serves group {identity.group}, not group {request.group}"
-            raise CallFailed(_wrong_destination_fault(message))
-
-
-def _wrong_destination_fault(message: str) -> Fault:
-    return Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, f"{message}; compare the cluster.yml of both processes")
+        require_same_group(request.cluster_id, request.group, self._replica)

@@ -1,4 +1,4 @@
-"""Serves a single transfer, or one step of a cross-group transaction, through callbacks (`engine.rpc.short_calls`).
+"""Serves a single transfer through callbacks (`engine.rpc.short_calls`).
 
 The request is checked and admitted by the same functions as any batch. If it gets a plain outcome, the response is sent
 from inside the callback that delivers the outcome. In every other case, such as an invalid transfer, a retry or a
@@ -11,21 +11,16 @@ from collections.abc import Coroutine
 from typing import Final
 
 import numpy as np
-from google.protobuf.message import DecodeError
 
 from engine import short_path
 from engine.core.apply.batch_io import RESULT_DTYPE
-from engine.core.checks.feature_scan import StepScan, scan_steps, scan_transfers
+from engine.core.checks.feature_scan import scan_transfers
 from engine.core.checks.validation import SingleTransferValidator
-from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import PAYLOAD_HEADER, STEPS_VERSION, StepRecord
-from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
-from engine.peer.v1.peer_service_pb2 import StepRequest, StepResponse
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.groups.group_client import TENTATIVE_POST
 from engine.rpc.grpc.server import Context
-from engine.rpc.messages.batch import Batch, clamp_attempt
+from engine.rpc.messages.batch import Batch
 from engine.rpc.messages.checks import find_item_faults
 from engine.rpc.messages.moved_amounts import has_open_amount
 from engine.rpc.messages.texts import NO_TEXTS, select_referenced_texts
@@ -38,7 +33,6 @@ from engine.service.api.callers import (
     check_router,
     choose_route_check,
     parse_request_metadata,
-    peer_address,
 )
 from engine.service.api.post_requests import (
     CountResults,
@@ -50,38 +44,23 @@ from engine.service.api.post_requests import (
     serve_post,
 )
 from engine.service.api.redirects import needs_prediction
-from engine.service.cross_group.api.early_reversals import may_have_early_reversal
-from engine.service.cross_group.api.step_requests import check_step_routing
-from engine.service.cross_group.api.step_validation import read_valid_steps
-from engine.service.cross_group.api.transaction_steps import resolve_step_flags
-from engine.service.cross_group.writing.single_step import SingleStep, parse_single_step
-from engine.service.cross_group.writing.step_queue import SingleStepSubmission
 from engine.service.replica import Replica
-from engine.service.split.underfunded_steps import StepBatchResult
 from engine.service.writing.submission import RESULT_FLAGS_OFFSET, Caller, RouteCheck, SingleSubmission
-from engine.service.writing.write_scope import WriteScope
 
 LOG: Final = logging.getLogger(__name__)
 
 SENDERS_MAX: Final = 1024
 """Number of cached senders at which the cache is cleared."""
-STEP_REQUEST_BYTES_MAX: Final = 2 << 10
-"""A larger request is not parsed here. This is enough for a step of twelve legs."""
 _ROW_START: Final = len(SINGLE_RECORD_PREFIX)
 _ROW_END: Final = _ROW_START + RECORD_BYTES
 _FLAGS_OFFSET: Final = _ROW_START + 123
-_STEP_FLAGS_OFFSET: Final = PAYLOAD_HEADER.size + 1
-"""The offset of the first step's flags in encoded responses."""
-_ONE_STEP: Final = PAYLOAD_HEADER.pack(STEPS_VERSION, 0, 1, 0, 0)[:8]
-"""The start of a payload with one ordinary step."""
-_QUERY: Final = 1 << Step.ASK
 _BEFORE_LOG: Final = RouteCheck.BEFORE_LOG
 _ADJUST: Final = int(Kind.ADJUST)
 _DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
 
 
 class SinglePostHandler:
-    """Accepts the single posts and steps of one stream, or of all routers. Use it only on the event loop."""
+    """Accepts the single posts of one stream, or of all routers. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, count: CountResults | None) -> None:
         """`count` records the results in the metrics. It is None if a router has already counted them."""
@@ -105,36 +84,6 @@ class SinglePostHandler:
         ):
             return SinglePost(self, data, context)
         return None
-
-    def accept_step(self, data: bytes, context: Context) -> "SingleStepCall | None":
-        """Accept a serialized `StepRequest` with the first attempt of one valid step. Implements `ShortHandler`."""
-        replica, identity = self.replica, self.replica.identity
-        if len(data) > STEP_REQUEST_BYTES_MAX or not replica.can_step_single(len(data) // RECORD_BYTES):
-            return None
-        try:
-            request = StepRequest.FromString(bytes(data))
-        except DecodeError:
-            return None
-        if request.attempt > 1 or request.group != identity.group or request.cluster_id != identity.config.cluster_id:
-            return None
-        step = None if request.parts else self._read_step(request.rows, request.steps)
-        if step is None or may_have_early_reversal(replica, step):
-            return None
-        scan = step.scan() if isinstance(step, SingleStep) else scan_steps(step)
-        is_declined = scan.kinds & _QUERY or not short_path.is_taken()
-        return None if is_declined else SingleStepCall(replica, request, step, scan, context)
-
-    def _read_step(self, rows: bytes, payload: bytes) -> StepRecord | SingleStep | None:
-        """Return a request's only step if it is valid and cannot need cold history."""
-        replica, group = self.replica, self.replica.identity.group
-        if (step := parse_single_step(rows, payload, group, self.validator)) is not None:
-            return None if replica.batcher.may_need_thaw(rows) else step
-        if not payload.startswith(_ONE_STEP) or replica.machine.store.cold.state.end.position:
-            return None
-        try:
-            return read_valid_steps(rows, payload, group)
-        except CallFailed:  # The general path reports the error.
-            return None
 
     def check_sender(self, context: Context) -> tuple[RequestMetadata, Caller]:
         """Check the routing of a call, and return its metadata and the caller of a first attempt.
@@ -265,43 +214,3 @@ class SinglePost(SingleSubmission, _AcceptedCall):
             if texts:
                 texts = select_referenced_texts(rows, texts)
             replica.batcher.post_single(self, texts)
-
-
-class SingleStepCall(_AcceptedCall):
-    """An accepted step of one cross-group transfer or chain."""
-
-    def __init__(
-        self, replica: Replica, request: StepRequest, step: StepRecord | SingleStep, scan: StepScan, context: Context
-    ) -> None:
-        self._replica, self._request, self._sender = replica, request, parse_request_metadata(context)
-        identity, epoch = self._sender.identity or peer_address(context), request.placement_epoch or None
-        self._step, self._scan, self._caller = step, scan, Caller(identity, clamp_attempt(request.attempt), epoch=epoch)
-
-    def abort(self, fault: Fault) -> None:
-        """End the submission with `fault`, unless it has ended. A step that was proposed may still take effect."""
-        self._submission.fail(fault)
-
-    def _submit(self) -> None:
-        replica, step, caller = self._replica, self._step, self._caller
-        submission = self._submission = SingleStepSubmission(step, self._scan, caller, self.deadline_s, self._on_end)
-        check_step_routing(replica, self._request.rows, self._request.steps, caller, self._sender)
-        replica.submit_single_step(submission)
-
-    def _on_end(self) -> None:
-        submission = self._submission
-        try:
-            if submission.fault is not None:
-                self._respond(submission.fault)
-            elif (answers := encode_step_responses(submission.answers[0]))[_STEP_FLAGS_OFFSET]:
-                self._continue_in_task(self._resolve_flags(submission))
-            else:
-                self._respond(StepResponse(answers=answers, log_index=submission.log_index).SerializeToString())
-        except Exception:  # The exception would otherwise end the process, because a record is being applied.
-            LOG.exception("the response to a two-phase commit command could not be sent: report this as a bug")
-
-    async def _resolve_flags(self, submission: SingleStepSubmission) -> bytes:
-        result = StepBatchResult(submission.answers[0], submission.log_index)
-        with WriteScope(submission):
-            result = await resolve_step_flags(self._replica, submission.record, result, self._caller, self.deadline_s)
-        answers = encode_step_responses(result.answers)
-        return StepResponse(answers=answers, log_index=result.log_index).SerializeToString()

@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from engine.core.cross_group.runs.request import RunRequest
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.records import Words, as_words
 from engine.host.shared_tasks import start_shared_task
 from engine.replication.interface import ReplicatedLog
@@ -19,6 +21,7 @@ from engine.service.cold.fetching import fetch_chunks, require_bounded_size
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import AnyStepSubmission, Batcher
 from engine.service.writing.submission import Caller, MustWait, Submission
+from engine.service.writing.table_budget import Request as AdmittedRequest
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cold.cold_storage import PARALLEL_CHUNKS, ColdStorage
 from engine.storage.cold.moves import repack_chunk
@@ -88,7 +91,7 @@ class ThawingBatcher(Batcher):
         """Give `fault` to the transfers of a shared batch that need cold storage, and post those of other callers."""
         is_cold = await self.applier.run(partial(mask_cold_rows, self._machine, rows, self._releasing_through))
         is_cold = spread_over_chains(rows, is_cold)
-        submission = self._wrap(rows, caller, deadline_s)
+        submission = self.wrap(rows, caller, deadline_s)
         submission.fail_rows(np.flatnonzero(is_cold), fault)
         if len(hot_rows := np.flatnonzero(~is_cold)):
             caller = caller.select_rows(~is_cold)
@@ -99,14 +102,18 @@ class ThawingBatcher(Batcher):
         """Thaw what the steps, runs or marked transfers need, and then log them. Raises `CallFailed`."""
         if self._storage is None and not self._machine.store.cold.state.end.position:
             return await super().step(submission)
-        request = (
-            as_words(submission.rows_bytes(0, submission.count))
-            if isinstance(submission, Submission)
-            else submission.record
-        )
+        request = _read_request(submission)
         with self._track_request() as token:
             await self._thaw_for(token, request, submission.caller, submission.deadline_s, SHARED_WAIT_S_MAX)
             return await super().step(submission)
+
+    def can_admit(self, submission: AdmittedRequest) -> bool:
+        """Return whether a request fits in the tables, and certainly needs no cold chunk."""
+        if self._machine.store.cold.state.end.position:
+            row = _find_only_row(_read_request(submission))
+            if row is None or self.may_need_thaw(row):
+                return False
+        return super().can_admit(submission)
 
     def may_need_thaw(self, row: bytes) -> bool:
         """Return whether a single transfer may need a cold chunk, and must therefore avoid the short path."""
@@ -132,11 +139,15 @@ class ThawingBatcher(Batcher):
         (`test_local_copy_of_archived_history_is_kept_until_an_in_flight_retry_is_logged`). Raises `CallFailed`.
         """
         state, term = self._machine.store.cold.state, self._replicated_log.status().term
-        self._releasing_through, earlier_requests = state.last_thaw_index, set(self._requests)
-        while not earlier_requests.isdisjoint(self._requests):  # Each request has a deadline.
+        self._releasing_through, earlier_requests = state.last_thaw_index, self._list_requests()
+        while not earlier_requests.isdisjoint(self._list_requests()):  # Each request has a deadline.
             await asyncio.sleep(RELEASE_POLL_INTERVAL_S)
         if self._replicated_log.status().term == term:
             await self.log_cold_change(ReleaseCopies(state.end, state.last_thaw_index))
+
+    def _list_requests(self) -> set[object]:
+        """Return the unfinished requests, including those that were admitted without a task."""
+        return {*self._requests, *self.table_budget.list_admitted()}
 
     def _require_admission(self) -> None:
         if self.refusal is not None and self.refusal.reason != Reason.DISK_NEARLY_FULL:
@@ -217,3 +228,18 @@ class ThawingBatcher(Batcher):
         is_half_full = 2 * self._machine.store.cold.state.thawed_bytes >= THAWED_BYTES_MAX
         if is_half_full and (self._release_task is None or self._release_task.done()):
             self._release_task = start_shared_task(self.release_copies())
+
+
+def _read_request(submission: AdmittedRequest) -> Request:
+    if isinstance(submission, Submission):
+        return as_words(submission.rows_bytes(0, submission.count))
+    return submission.record
+
+
+def _find_only_row(request: Request) -> bytes | None:
+    """Return a request's transfer if the request names no other id or journal position."""
+    rows = request if isinstance(request, np.ndarray) else request.rows
+    if len(rows) != 1 or (isinstance(request, RunRequest) and len(request.settlements)):
+        return None
+    row = rows.tobytes()
+    return None if isinstance(request, StepRecord) and request.steps.tobytes()[:16] != row[:16] else row

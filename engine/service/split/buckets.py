@@ -438,7 +438,7 @@ async def defer_cross_group_retries(
     time).
     """
     results = answered.results
-    if not _may_have_retries(results):
+    if not may_have_retries(results):
         return answered
     is_deferred = results["outcome"] == Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
     if is_deferred.any():  # A chain with originals may be stored with move legs, which its retry does not have.
@@ -462,7 +462,7 @@ async def defer_cross_group_retries(
     return _redirect_items(answered, items, replica.identity.group) if items else answered
 
 
-def _may_have_retries(results: Results) -> bool:
+def may_have_retries(results: Results) -> bool:
     """Return whether a result has a flag or reports an id conflict."""
     labels = count_distinct_values(words_of_results(results)[:, -1], LOW_32_MASK)
     return any(label >> 16 or is_conflict(label) for label, _ in labels)

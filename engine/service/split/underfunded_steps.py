@@ -188,7 +188,7 @@ class _RecalledSteps:
         if not is_logged.any():
             return StepBatchResult(underfunded, 0)
         record, caller = select_callers_steps(self._record, self._caller, is_logged)
-        submission = StepSubmission(record, caller, deadline_s, asyncio.get_running_loop())
+        submission = StepSubmission(record, caller, deadline_s)
         submission.marks = marks
         await self._replica.submit_steps(submission)
         responses = submission.joined_responses()

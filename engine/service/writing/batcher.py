@@ -42,7 +42,7 @@ from engine.rpc.faults import (
 from engine.rpc.messages.texts import NO_TEXTS, Texts
 from engine.service.cross_group.writing.claim_queue import ClaimQueue, ClaimSubmission
 from engine.service.cross_group.writing.run_queue import RunQueue, RunSubmission
-from engine.service.cross_group.writing.step_queue import SingleStepSubmission, StepQueue, StepSubmission
+from engine.service.cross_group.writing.step_queue import StepQueue, StepSubmission
 from engine.service.split.marked_queue import MarkedQueue, MarkedSubmission
 from engine.service.writing.clock import TimestampSource
 from engine.service.writing.map_budget import MapBudget
@@ -109,6 +109,11 @@ class Batcher:
             self._transfers,
         )
         """The queues, in the order in which their records are proposed."""
+        self._queues_by_type: dict[type, RequestQueue[Any, Any]] = {
+            StepSubmission: self.steps,
+            RunSubmission: self.runs,
+            MarkedSubmission: self._marked,
+        }
         self._deadlines = DeadlineWatch(loop, self._transfers.expire)
         self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
         """Callback that decides whether the next log record must process each call's transfers strictly in order.
@@ -175,28 +180,53 @@ class Batcher:
         """
         if ends_in_open_chain(rows):  # The log record would link the last row to the next caller's first row.
             raise CallFailed(_CHAIN_OPEN)
-        submission = self._wrap(rows, caller, deadline_s)
+        submission = self.wrap(rows, caller, deadline_s)
         if self.table_budget.has_room(submission.count):
-            await self._log_rows(submission, texts)
+            await self._log(submission, texts)
         else:
             await self._log_fitting_rows(submission, texts)
         return submission
 
-    def _wrap(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
-        now_ns, now_s, future = self._clock_ns(), self._loop.time(), self._loop.create_future()
+    def wrap(
+        self, rows: Words, caller: Caller, deadline_s: float, done: "asyncio.Future[None] | None" = None
+    ) -> Submission:
+        """Return the submission of rows, shape (n, 16), that arrive now."""
+        now_ns, now_s, future = self._clock_ns(), self._loop.time(), asyncio.Future() if done is None else done
         return Submission(rows, caller, future, first_seen_ns=now_ns, arrived_s=now_s, deadline_s=deadline_s)
 
-    async def _log_rows(self, submission: Submission, texts: Texts) -> None:
-        size_bytes = self._admit_rows(submission.count * RECORD_BYTES, submission.caller, texts)
-        self._transfers.admit(submission)
-        self._pump_soon()
-        self._deadlines.add(submission)
+    def can_admit(self, submission: Request) -> bool:
+        """Return whether `post` or `step` would queue a request without waiting."""
+        return self.table_budget.has_room(submission.row_count)
+
+    def admit(self, submission: Request, texts: Texts = NO_TEXTS) -> Callable[[], None]:
+        """Queue a request that fits in the tables, and return the function to call after it has ended.
+
+        Call `wake` next. Steps bring their texts in their caller. Raises `CallFailed`.
+        """
+        if isinstance(submission, Submission) and not isinstance(submission, MarkedSubmission):
+            size_bytes = self._admit_rows(submission.count * RECORD_BYTES, submission.caller, texts)
+            self._transfers.admit(submission)
+            self._deadlines.add(submission)
+        else:
+            size_bytes, submission.first_seen_ns = self._admit_steps(submission), self._clock_ns()
+            self._queues_by_type[type(submission)].admit(submission)
         self._begin(submission, size_bytes)
+        return partial(self._finish, submission, size_bytes)
+
+    def wake(self, *, at_once: bool) -> None:
+        """Propose the due records in the next iteration of the event loop, or at once unless that is scheduled."""
+        if at_once and not self._pump_due:
+            self._pump()
+        else:
+            self._pump_soon()
+
+    async def _log(self, submission: Request, texts: Texts = NO_TEXTS) -> None:
+        release = self.admit(submission, texts)
+        self._pump_soon()
         try:
             await submission.done
         finally:
-            self._deadlines.discard(submission)
-            self._finish(submission, size_bytes)
+            release()
 
     async def _log_fitting_rows(self, submission: Submission, texts: Texts) -> None:
         """Log the local rows for which the tables have room, and give the others a fault. Raises `CallFailed`."""
@@ -212,8 +242,8 @@ class Batcher:
                 now_ns, deadline_s = self._clock_ns(), submission.deadline_s
                 part = MarkedSubmission(rows, caller, submission.marks, now_ns=now_ns, deadline_s=deadline_s)
             else:
-                part = self._wrap(rows, caller, submission.deadline_s)
-        await (self._log_steps(part) if isinstance(part, MarkedSubmission) else self._log_rows(part, texts))
+                part = self.wrap(rows, caller, submission.deadline_s)
+        await self._log(part, texts)
         if part is not submission:
             submission.merge_retry(admitted_rows, part)
 
@@ -259,6 +289,8 @@ class Batcher:
         self.table_budget.begin(submission)
 
     def _finish(self, submission: Request, size_bytes: int) -> None:
+        if isinstance(submission, Submission):
+            self._deadlines.discard(submission)
         self.map_budget.finish(size_bytes)
         self.table_budget.finish(submission)
 
@@ -306,7 +338,6 @@ class Batcher:
         return size_bytes
 
     def _release(self, submission: SingleSubmission) -> None:
-        self._deadlines.discard(submission)
         self._finish(submission, submission.size_bytes)
 
     async def step(self, submission: AnyStepSubmission) -> AnyStepSubmission:
@@ -319,38 +350,10 @@ class Batcher:
                 await self._log_fitting_rows(submission, NO_TEXTS)
                 return submission
             await self._require_room_for_steps(submission)
-        await self._log_steps(submission)
+        await self._log(submission)
         return submission
 
-    async def _log_steps(self, submission: AnyStepSubmission) -> None:
-        size_bytes = self._admit_steps(submission)
-        submission.first_seen_ns = self._clock_ns()
-        if isinstance(submission, RunSubmission):
-            self.runs.admit(submission)
-        elif isinstance(submission, MarkedSubmission):
-            self._marked.admit(submission)
-        else:
-            self.steps.admit(submission)
-        self._pump_soon()
-        self._begin(submission, size_bytes)
-        try:
-            await submission.done
-        finally:
-            self._finish(submission, size_bytes)
-
-    def step_single(self, submission: SingleStepSubmission) -> None:
-        """Do the work of `step` for a single step, without waiting. Raises `CallFailed`.
-
-        `is_idle` and `TableBudget.has_room` must be true.
-        """
-        size_bytes = self._admit_steps(submission)
-        submission.first_seen_ns = self._clock_ns()
-        self._propose_at_once(self.steps.build_single_record(submission))
-        if not submission.has_ended():
-            self._begin(submission, size_bytes)
-            submission.on_end.append(partial(self._finish, submission, size_bytes))
-
-    def _admit_steps(self, submission: AnyStepSubmission) -> int:
+    def _admit_steps(self, submission: StepSubmission | RunSubmission | MarkedSubmission) -> int:
         """Raise `CallFailed` unless this leader accepts the steps. Queue their texts, and return the size of both."""
         if submission.caller.epoch is None and self._is_replacing_placement:
             raise CallFailed(_PLACEMENT_CHANGING_FAULT)

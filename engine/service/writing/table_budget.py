@@ -116,6 +116,10 @@ class TableBudget:
         if self._uncounted.pop(request, True):
             self._counted_total -= self._counted.pop(request)
 
+    def list_admitted(self) -> list[Request]:
+        """Return the requests between `begin` and `finish`."""
+        return [*self._uncounted, *self._counted]
+
     async def measure(self, request: Request) -> Measurement:
         """Count a request's needs. This waits only if they do not fit at first sight. Raises `CallFailed`."""
         needs = self._count_needs(request)

@@ -1,5 +1,6 @@
 """Injected bugs in the cross-group protocol. Each removes one rule, and the simulation must detect it."""
 
+import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -17,12 +18,10 @@ from engine.core.cross_group.step_responses import blank_step_responses
 from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
 from engine.rpc.cross_group.items import RunsItem
-from engine.service.cross_group.api import transaction_steps
 from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
 from engine.service.cross_group.writing.run_queue import RunSubmission
-from engine.service.cross_group.writing.single_step import SingleStep
-from engine.service.cross_group.writing.step_queue import slice_steps
-from engine.service.replica import Replica
+from engine.service.cross_group.writing.step_queue import StepSubmission, slice_steps
+from engine.service.writing.batcher import Batcher
 from engine.storage.apply.state_machine import StateMachine
 
 KIND_SHIFT = np.uint64(16)
@@ -30,26 +29,36 @@ BYTE = np.uint64(0xFF)
 LATER = (Step.COMMIT, Step.HOLD, Step.RELEASE)
 
 
+def answer_without_logging(answer: Callable[[Batcher, Any], bool]) -> AbstractContextManager[Any]:
+    """Let `answer` store the results of a submission, and return True, in place of logging it."""
+    admit = Batcher.admit
+
+    def admit_unless_answered(batcher: Batcher, submission: Any, *arguments: Any) -> Callable[[], None]:
+        return (lambda: None) if answer(batcher, submission) else admit(batcher, submission, *arguments)
+
+    return mock.patch.object(Batcher, "admit", admit_unless_answered)
+
+
 def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
     """Make groups respond to this step of plain transfers without logging it."""
-    logged = transaction_steps._log_unless_in_doubt
 
-    async def answer(
-        replica: Any, steps: StepRecord | SingleStep, caller: Any, deadline_s: float
-    ) -> transaction_steps.StepBatchResult:
-        record = steps.record() if isinstance(steps, SingleStep) else steps
+    def answer(batcher: Batcher, submission: Any) -> bool:
+        if not isinstance(submission, StepSubmission):
+            return False
+        record = submission.record
         kinds = (record.rows[:, 15] >> KIND_SHIFT) & BYTE
         plain = (
             (record.steps["step"] == step).all() and (record.steps["legs"] == 1).all() and (kinds == Kind.POST).all()
         )
         if not plain or len(record.amounts):
-            return await logged(replica, steps, caller, deadline_s)
+            return False
         answers = blank_step_responses(len(record.steps))
         answers.entries["state"], answers.entries["reason"] = state, record.steps["reason"]
-        answers.entries["digest"], answers.entries["timestamp"] = record.steps["digest"], replica.now_ns()
-        return transaction_steps.StepBatchResult(answers, 0)
+        answers.entries["digest"], answers.entries["timestamp"] = record.steps["digest"], batcher.context.clock_ns()
+        asyncio.get_running_loop().call_soon(submission.store_responses, 0, answers, 0)
+        return True
 
-    return mock.patch.object(transaction_steps, "_log_unless_in_doubt", answer)
+    return answer_without_logging(answer)
 
 
 def decision_not_logged() -> AbstractContextManager[Any]:
@@ -146,15 +155,15 @@ def old_places_kept() -> AbstractContextManager[Any]:
 
 def decide_run_not_logged() -> AbstractContextManager[Any]:
     """Make the coordinator accept DECIDE runs without logging them."""
-    submit_steps = Replica.submit_steps
 
-    async def submit(self: Replica, submission: Any) -> Any:
+    def answer(batcher: Batcher, submission: Any) -> bool:
         if not isinstance(submission, RunSubmission) or submission.step_kinds != {Step.DECIDE}:
-            return await submit_steps(self, submission)
-        submission.results = RunResults(self.machine.ledger_state.next_position, self.now_ns())
-        return submission
+            return False
+        submission.results = RunResults(batcher._machine.ledger_state.next_position, batcher.context.clock_ns())
+        asyncio.get_running_loop().call_soon(submission.complete)
+        return True
 
-    return mock.patch.object(Replica, "submit_steps", submit)
+    return answer_without_logging(answer)
 
 
 def skips_ignored(ignoring_phase: Phase) -> AbstractContextManager[Any]:

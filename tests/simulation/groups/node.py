@@ -31,6 +31,7 @@ from engine.service.api.direct_reads import DirectReads
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
+from engine.service.cross_group.api.step_requests import StepRequestHandler
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.node import _make_recovery_worker
@@ -159,7 +160,7 @@ class Node:
         if self.serves_short_calls:
             calls = CallLimiter(self.place.config.limits.calls_max)
             singles = SinglePostHandler(replica, None)
-            for method, accept in ((POST_TRANSFERS, singles.accept), (STEP, singles.accept_step)):
+            for method, accept in ((POST_TRANSFERS, singles.accept), (STEP, StepRequestHandler(replica).accept)):
                 handlers[method] = offer_first(accept, handlers[method], calls)
         self.wire.endpoints[self.address] = Endpoint(process, handlers)
         self.replica = replica

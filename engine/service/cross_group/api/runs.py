@@ -1,6 +1,5 @@
 """Handles a router's request to reserve, decide or settle plain posts in one group (`engine.core.cross_group.runs`)."""
 
-import asyncio
 from itertools import compress
 
 import numpy as np
@@ -9,6 +8,7 @@ from msgspec.structs import replace
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.checks.validation import fault_text, faults_of
 from engine.core.cross_group.runs.request import RunRequest, decode_runs, require_valid_runs
+from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.step_record import StepsDecodeError
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.rpc.faults import CallFailed, Reason, invalid
@@ -19,27 +19,24 @@ from engine.service.writing.submission import Caller
 
 
 async def handle_runs(
-    replica: Replica, rows: bytes | memoryview, payload: bytes, caller: Caller, deadline_s: float
-) -> RunSubmission:
-    """Validate, log and apply a request, and return it with its results. `deadline_s` is in event loop time.
+    replica: Replica, request: RunRequest, caller: Caller, deadline_s: float
+) -> tuple[RunResults, int]:
+    """Log and apply a valid request that may have to wait, and return its results with their log index.
 
-    Raises `CallFailed`.
+    `deadline_s` is in event loop time. Raises `CallFailed`.
     """
-    request, settled_count = _read_valid_request(rows, payload, replica.identity.group)
-    await replica.wait_for_accounts(deadline_s)
-    if not replica.is_leader:
-        raise CallFailed(replica.not_leader_fault())
     is_held = _mask_held_prepares(replica, request)
     if is_held is not None:
         request = request.select_rows(~is_held)
         caller = replace(caller, row_identities=tuple(compress(caller.row_identities, ~is_held)))
-    submission = RunSubmission(request, settled_count, caller, deadline_s, asyncio.get_running_loop())
-    if len(request.rows) or settled_count:
+    submission = RunSubmission(request, request.settled_count, caller, deadline_s)
+    if len(request.rows) or submission.settled_count:
         await replica.submit_steps(submission)
+    results = submission.results
     if is_held is not None:
-        skipped = np.union1d(np.flatnonzero(is_held), np.flatnonzero(~is_held)[submission.results.skipped])
-        submission.results = submission.results._replace(skipped=skipped)
-    return submission
+        skipped = np.union1d(np.flatnonzero(is_held), np.flatnonzero(~is_held)[results.skipped])
+        results = results._replace(skipped=skipped)
+    return results, submission.log_index
 
 
 def _mask_held_prepares(replica: Replica, request: RunRequest) -> Mask | None:
@@ -50,7 +47,7 @@ def _mask_held_prepares(replica: Replica, request: RunRequest) -> Mask | None:
     return is_held if is_held.any() else None
 
 
-def _read_valid_request(rows: bytes | memoryview, payload: bytes, group: int) -> tuple[RunRequest, int]:
+def read_valid_runs(rows: bytes | memoryview, payload: bytes, group: int) -> tuple[RunRequest, int]:
     """Decode a request, and return it with the number of transfers that it settles. Raises `CallFailed`."""
     try:
         if len(rows) % RECORD_BYTES:

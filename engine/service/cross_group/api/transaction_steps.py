@@ -34,9 +34,6 @@ from engine.core.cross_group.step_responses import (
     merge_responses,
     take_responses,
 )
-from engine.core.formats.records import (
-    as_words,
-)
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.service.api.lookups import is_probably_stored, run_lookup
@@ -44,8 +41,7 @@ from engine.service.cross_group.api.blocked_steps import handle_blocked_steps
 from engine.service.cross_group.api.early_reversals import hold_early_reversals, may_have_early_reversal
 from engine.service.cross_group.api.outdated_chains import mask_outdated_chains
 from engine.service.cross_group.recovery.deadlocks import UNKNOWN_BLOCKER, BlockerReport, write_blocker_report
-from engine.service.cross_group.writing.single_step import SingleStep
-from engine.service.cross_group.writing.step_queue import select_callers_steps, slice_steps
+from engine.service.cross_group.writing.step_queue import StepSubmission, select_callers_steps, slice_steps
 from engine.service.replica import Replica
 from engine.service.split.underfunded_steps import (
     StepBatchResult,
@@ -73,19 +69,35 @@ _ASK: Final = int(Step.ASK)
 _RETRIED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ASK})
 
 
+def has_obstacle(replica: Replica, submission: StepSubmission) -> bool:
+    """Return whether valid steps need `handle_steps`, because it may do more than log them."""
+    steps, caller, recalls = submission.steps, submission.caller, replica.recalls
+    if caller.attempt > 1 or submission.scan.kinds & 1 << _ASK:
+        return True
+    if replica.prepare_gate.has_waiters or replica.steps_in_doubt.has_entries:
+        return True
+    if recalls.buckets.has_buckets:
+        record = submission.record
+        if recalls.pending_steps or recalls.needs_attention(record.rows):
+            return True
+        if caller.epoch is not None and mask_outdated_chains(replica, record) is not None:
+            return True
+    if caller.never_waits and isinstance(steps, StepRecord) and _is_probable_retry(replica, steps):
+        return True
+    return may_have_early_reversal(replica, steps)
+
+
 async def handle_steps(
-    replica: Replica, record: StepRecord | SingleStep, caller: Caller, deadline_s: float, *, check_stored_first: bool
+    replica: Replica, record: StepRecord, caller: Caller, deadline_s: float, *, check_stored_first: bool
 ) -> StepBatchResult:
     """Apply validated two-phase commit steps, each at most once, and return their responses.
 
-    `check_stored_first` means that some steps may already be on record, and is never set for a `SingleStep`.
-    `deadline_s` is in event loop time. Raises `CallFailed` unless every step gets a response.
+    `check_stored_first` means that some steps may already be on record. `deadline_s` is in event loop time.
+    Raises `CallFailed` unless every step gets a response.
     """
     await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
-    if isinstance(record, SingleStep):
-        return await _pass_gate(replica, record, caller, deadline_s)
     if caller.epoch is not None and (is_outdated := mask_outdated_chains(replica, record)) is not None:
         outcomes = StepBatchResult(build_provisional_responses(len(is_outdated), IN_DOUBT), 0)
         outcomes.answers.entries["reason"] = Outcome.ACCOUNT_IS_SPLIT
@@ -180,14 +192,11 @@ def _split_into_jobs(queried_steps: StepRecord) -> list[StepRecord]:
     return [slice_steps(queried_steps, start_index, end_index) for start_index, end_index in pairwise(edges)]
 
 
-async def _pass_gate(
-    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
-) -> StepBatchResult:
+async def _pass_gate(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
     """Log the steps, unless they must let waiting requests (`PrepareGate`) or a reversal's original go first."""
-    may_be_early = may_have_early_reversal(replica, steps)
+    may_be_early = may_have_early_reversal(replica, record)
     if not may_be_early and not replica.prepare_gate.has_waiters:
-        return await _log_unless_in_doubt(replica, steps, caller, deadline_s)
-    record = steps.record() if isinstance(steps, SingleStep) else steps
+        return await _log_unless_in_doubt(replica, record, caller, deadline_s)
     outcomes = StepBatchResult(blank_step_responses(len(record.steps)), 0)
     if may_be_early:
         outcomes = StepBatchResult(await hold_early_reversals(replica, record, caller, deadline_s), 0)
@@ -201,7 +210,7 @@ async def _pass_gate(
 
 
 async def _log_unless_in_doubt(
-    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
+    replica: Replica, record: StepRecord, caller: Caller, deadline_s: float
 ) -> StepBatchResult:
     """Log and apply two-phase commit steps, and return a response for each.
 
@@ -209,11 +218,10 @@ async def _log_unless_in_doubt(
     transaction. It gets its cached response instead.
     """
     if not replica.steps_in_doubt.has_entries:
-        return await _log_and_apply(replica, steps, caller, deadline_s)
-    record = steps.record() if isinstance(steps, SingleStep) else steps
+        return await _log_and_apply(replica, record, caller, deadline_s)
     still_in_doubt, cached_responses = await replica.steps_in_doubt.find_still_in_doubt(record)
     if not still_in_doubt.any():
-        return await _log_and_apply(replica, steps, caller, deadline_s)
+        return await _log_and_apply(replica, record, caller, deadline_s)
     await handle_blocked_steps(replica, select_steps(record, still_in_doubt), cached_responses, caller)
     if still_in_doubt.all():
         return StepBatchResult(cached_responses, 0)
@@ -222,17 +230,11 @@ async def _log_unless_in_doubt(
     return result._replace(answers=take_responses(join_step_responses((result.answers, cached_responses)), order))
 
 
-async def _log_and_apply(
-    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
-) -> StepBatchResult:
+async def _log_and_apply(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
     """Log and apply two-phase commit steps, with any recalls that their buckets of split accounts need."""
     recalls = replica.recalls
-    if not recalls.buckets.has_buckets or not (
-        recalls.pending_steps
-        or recalls.needs_attention(as_words(steps.row) if isinstance(steps, SingleStep) else steps.rows)
-    ):
-        return await _log_new_steps(replica, steps, caller, deadline_s)
-    record = steps.record() if isinstance(steps, SingleStep) else steps
+    if not recalls.buckets.has_buckets or not (recalls.pending_steps or recalls.needs_attention(record.rows)):
+        return await _log_new_steps(replica, record, caller, deadline_s)
     is_held, needs_recall, use = screen_steps(replica, record, caller)
     # A recovery worker must wait for its recall, so that it learns whether the transaction stays blocked.
     if caller.never_waits and (use.is_forced.any() or (caller.is_recovery_worker and needs_recall.any())):
@@ -249,10 +251,8 @@ async def _log_and_apply(
     return outcomes
 
 
-async def _log_new_steps(
-    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
-) -> StepBatchResult:
-    submission = await replica.step(steps, caller, deadline_s)
+async def _log_new_steps(replica: Replica, record: StepRecord, caller: Caller, deadline_s: float) -> StepBatchResult:
+    submission = await replica.step(record, caller, deadline_s)
     outcomes = StepBatchResult(submission.joined_responses(), submission.log_index)
     if not np.count_nonzero(outcomes.answers.entries["flags"]):
         return outcomes

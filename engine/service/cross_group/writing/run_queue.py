@@ -54,11 +54,11 @@ class RunSubmission(QueuedRequest):
         settled_count: int,
         caller: Caller,
         deadline_s: float,
-        loop: asyncio.AbstractEventLoop,
+        done: "asyncio.Future[None] | None" = None,
     ) -> None:
         """Wrap a request that settles `settled_count` transfers. `deadline_s` is in event loop time."""
         self.record, self.settled_count, self.caller, self.deadline_s = request, settled_count, caller, deadline_s
-        self.done, self.row_count = loop.create_future(), len(request.rows)
+        self.done, self.row_count = asyncio.Future() if done is None else done, len(request.rows)
         self.step_kinds = request.step_kinds
         self.starts_transaction = Step.RESERVE in self.step_kinds
         self.only_starts_transfers = self.step_kinds == {Step.RESERVE}

@@ -9,7 +9,6 @@ their total cost.
 """
 
 import asyncio
-from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
@@ -19,7 +18,7 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.core.bounds import LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
-from engine.core.checks.feature_scan import StepScan, scan_steps
+from engine.core.checks.feature_scan import scan_steps
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
@@ -48,7 +47,6 @@ from engine.service.writing.submission import (
     OUTCOME_UNKNOWN_MESSAGE,
     Caller,
     CallerTable,
-    Proposal,
     QueuedRequest,
     Results,
 )
@@ -102,14 +100,16 @@ class StepSubmission(QueuedRequest):
     """The two-phase commit steps of one call, and their responses."""
 
     def __init__(
-        self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float, loop: asyncio.AbstractEventLoop
+        self,
+        steps: StepRecord | SingleStep,
+        caller: Caller,
+        deadline_s: float,
+        done: "asyncio.Future[None] | None" = None,
     ) -> None:
         """Wrap the two-phase commit steps of one call for queuing. `deadline_s` is in event loop time."""
-        self.done = loop.create_future()
-        self._describe(steps, steps.scan() if isinstance(steps, SingleStep) else scan_steps(steps), caller, deadline_s)
-
-    def _describe(self, steps: StepRecord | SingleStep, scan: StepScan, caller: Caller, deadline_s: float) -> None:
-        self.steps, self.scan, self.caller, self.deadline_s = steps, scan, caller, deadline_s
+        self.steps, self.caller, self.deadline_s = steps, caller, deadline_s
+        self.done = asyncio.Future() if done is None else done
+        self.scan = steps.scan() if isinstance(steps, SingleStep) else scan_steps(steps)
         self.first_seen_ns = self.next_step = self._answered_count = 0
         self.marks = b""
         """The encoded account marks to log the steps with. Only calls with equal marks share a log record."""
@@ -214,40 +214,6 @@ class StepSubmission(QueuedRequest):
         return int(self._ends[step - 1]) if step else 0
 
 
-class SingleStepSubmission(StepSubmission):
-    """A submission of one step that ends with callbacks, because a future would wake its task too late."""
-
-    fault: Fault | None = None
-
-    def __init__(
-        self,
-        step: StepRecord | SingleStep,
-        scan: StepScan,
-        caller: Caller,
-        deadline_s: float,
-        on_end: Callable[[], None],
-    ) -> None:
-        """`scan` describes the step."""
-        self._describe(step, scan, caller, deadline_s)
-        self.on_end = [on_end]
-        """The callbacks to run, in order, after the step has its response or a `fault`. They must not raise."""
-
-    def has_ended(self) -> bool:
-        """Return whether the callbacks have been called."""
-        return not self.on_end
-
-    def complete(self) -> None:
-        """Run the callbacks, unless they have run."""
-        callbacks, self.on_end = self.on_end, []
-        for callback in callbacks:
-            callback()
-
-    def abort(self, fault: Fault) -> None:
-        """End the submission with `fault`."""
-        self.fault = fault
-        self.complete()
-
-
 class _StepRun(msgspec.Struct, frozen=True):
     """The consecutive two-phase commit steps that one call contributes to one log record."""
 
@@ -273,11 +239,6 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         bytes_target = min(steps_target * STEP_BYTES, SHARED_RECORD_BYTES_MAX * 3 // 4)
         super().__init__(context, bytes_max=context.limits.step_queue_bytes_max, bytes_target=bytes_target)
         self._batched_target = min(BATCHED_TARGET_MULTIPLIER * bytes_target, BATCHED_BYTES_MAX)
-
-    def build_single_record(self, submission: SingleStepSubmission) -> Proposal:
-        """Build the record of a step that skips the queue, which must be empty."""
-        caller_ranges = [(submission.caller.identity, submission.row_count)]
-        return self._build_record([_StepRun(submission, *submission.take(submission.queued_bytes), caller_ranges)])
 
     def _get_target(self) -> int:
         return self._batched_target if (self._urgent or self._ordinary)[0].is_batched else self._bytes_target

@@ -15,6 +15,7 @@ import pytest
 
 from engine import failpoints
 from engine.core.apply.batch_io import RESULT_DTYPE
+from engine.core.cross_group.states import Step
 from engine.core.formats.records import AMOUNT, Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, Logged, overloaded
@@ -22,7 +23,7 @@ from engine.rpc.messages.message_codec import transfers_to_rows
 from engine.rpc.messages.texts import Texts
 from engine.rpc.short_calls import ShortCall
 from engine.rpc.tcp_transport.frames import STEP
-from engine.service.api.single_posts import SingleStepCall
+from engine.service.cross_group.api.step_requests import StepCall
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import Transfer
 from postingengine.wire import packed_request
@@ -183,19 +184,22 @@ async def test_fast_path_transfer_moves_money_once_if_a_group_request_is_slow_lo
 
 
 async def test_leader_releases_its_counts_after_a_single_step_is_answered_repeated_or_cancelled(caller, monkeypatch):
-    cluster, calls, start = caller.cluster, [], SingleStepCall.start
+    cluster, calls, start = caller.cluster, [], StepCall.start
 
     def start_and_cancel_every_third(call, deadline_s, reply):
-        calls.append(call)
         start(call, deadline_s, reply)
-        if len(calls) % 3 == 0:
-            call.cancel()
+        if call._parts[0]._submission.scan.kinds in (1 << Step.RESERVE, 1 << Step.DECIDE):
+            calls.append(call)
+            if len(calls) % 3 == 0:
+                call.cancel()
 
-    monkeypatch.setattr(SingleStepCall, "start", start_and_cancel_every_third)
+    monkeypatch.setattr(StepCall, "start", start_and_cancel_every_third)
     transfers = [cluster.pay(caller.payer, caller.payee, 1) for _ in range(8)]
     for transfer in transfers * 2:
         await (await caller.start(transfer))[1]
-    assert any(call._continuation for call in calls) and any(call._submission.fault for call in calls)
+    monkeypatch.setattr(StepCall, "start", start)
+    parts = [part for call in calls for part in call._parts]
+    assert any(part.continuation for part in parts) and any(part.response is CALLER_CANCELLED for part in parts)
     assert await cluster.post(*transfers) == [Outcome.POSTED] * 8
     assert (await cluster.balance(caller.payer), await cluster.balance(caller.payee)) == (-8, 8)
 

@@ -9,6 +9,7 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.cross_group.writing.in_doubt import InDoubtResolver
+from engine.service.replica import Replica
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.submission import Caller, Priority, Submission
 from postingengine.v1.account_pb2 import AccountFlag
@@ -28,16 +29,17 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests, may_decide = list[tuple[int, Caller]](), asyncio.Event()
-    post, step = Batcher.post, Batcher.step
+    admit, step = Batcher.admit, Batcher.step
     wait_for_change, waiting_sizes, is_undecided = InDoubtResolver._wait_for_change, list[int](), False
 
     async def record_wait(resolver: InDoubtResolver, accounts: Any, submission: Submission, *arguments: Any) -> bool:
         waiting_sizes.append(submission.count)
         return await wait_for_change(resolver, accounts, submission, *arguments)
 
-    async def record_post(batcher: Batcher, rows: Any, caller: Caller, *arguments: Any) -> Submission:
-        requests.append((len(rows), caller))
-        return await post(batcher, rows, caller, *arguments)
+    def record_post(batcher: Batcher, submission: Any, *arguments: Any) -> Any:
+        if isinstance(submission, Submission):
+            requests.append((submission.count, submission.caller))
+        return admit(batcher, submission, *arguments)
 
     async def delay_decision(batcher: Batcher, submission: Any) -> Any:
         nonlocal is_undecided
@@ -52,10 +54,11 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
         await cluster.node.make_accounts(bank, shop)
         await cluster.node.make_accounts(payer, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
         await cluster.post(cluster.pay(bank, payer, 10))
+        monkeypatch.setattr(Replica, "can_admit_steps", lambda *_: False)
         monkeypatch.setattr(Batcher, "step", delay_decision)
         refused_later = asyncio.create_task(cluster.post(cluster.pay(payer, missing, 5)))
         await until(lambda: is_undecided, "the payer's money is reserved")
-        monkeypatch.setattr(Batcher, "post", record_post)
+        monkeypatch.setattr(Batcher, "admit", record_post)
         monkeypatch.setattr(InDoubtResolver, "_wait_for_change", record_wait)
 
         async def call(*transfers: Transfer) -> list[int]:
@@ -82,17 +85,18 @@ async def test_payer_awaiting_a_cross_group_decision_keeps_transfer_order_and_de
 async def test_merged_bulk_calls_get_no_priority_over_live_payments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    requests, post = list[tuple[int, Caller]](), Batcher.post
+    requests, admit = list[tuple[int, Caller]](), Batcher.admit
 
-    async def record_post(batcher: Batcher, rows: Any, caller: Caller, *arguments: Any) -> Submission:
-        requests.append((len(rows), caller))
-        return await post(batcher, rows, caller, *arguments)
+    def record_post(batcher: Batcher, submission: Any, *arguments: Any) -> Any:
+        if isinstance(submission, Submission):
+            requests.append((submission.count, submission.caller))
+        return admit(batcher, submission, *arguments)
 
     monkeypatch.setattr(dispatch, "SMALL_CALL_ROWS_MAX", FEW_ROWS_MAX)
     async with running(two_groups(tmp_path)) as cluster:
         (bank, shop), (abroad,) = cluster.accounts(0, 2), cluster.accounts(1)
         await cluster.node.make_accounts(bank, shop, abroad)
-        monkeypatch.setattr(Batcher, "post", record_post)
+        monkeypatch.setattr(Batcher, "admit", record_post)
 
         async def call() -> list[int]:
             transfers = [cluster.pay(bank, payee) for payee in (shop, abroad) for _ in PADDING_POSTED]

@@ -1,12 +1,15 @@
 """Tests combined requests on a running node: shared records, faults per part, retries and lookups."""
 
+import asyncio
 import time
 from itertools import count
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from google.rpc.status_pb2 import Status
 
+from engine import short_path
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.runs.results import decode_results
 from engine.core.cross_group.states import State, Step, StepCommand
@@ -18,16 +21,19 @@ from engine.core.formats.texts import encode_reference_text, encode_texts
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.peer.v1 import peer_service_pb2 as peer
 from engine.replication.interface import NotProposed
-from engine.rpc.faults import CallFailed, Reason, fault_from_status
+from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Logged, Reason, fault_from_status
 from engine.rpc.tcp_transport.frames import STEP
 from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, PREVIOUS_LEVEL
 from engine.service.api.lookups import UNKNOWN_FLAGS
+from engine.service.cross_group.api import parts as request_parts
+from engine.service.cross_group.api.step_requests import StepRequestHandler
 from engine.service.replica import Replica
 from engine.storage.cross_group.original_lookup import FOUND, ORIGINAL
 from postingengine.texts import reference_of
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.support.core.protocol_rows import linked
 from tests.support.core.run_requests import Run, build_request, encode_payload
+from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.service.peer_groups import EPOCH, NEVER_MS, accounts_of, running
 
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
@@ -75,11 +81,35 @@ class Leader:
     def build_local(self):
         return self.groups.chain(next(self._numbers), credit=self.payee).rows
 
-    async def send(self, *parts, timeout_s=30, format_level=FORMAT_LEVEL):
-        self.records, self.barriers = [], []
+    def encode(self, parts):
         rows, messages = zip(*parts, strict=True)
         request = peer.StepRequest(cluster_id=self.groups.config.cluster_id, rows=b"".join(rows), parts=messages)
-        data = await self.groups.clients[0].call(STEP, request.SerializeToString(), time.monotonic() + timeout_s)
+        return request.SerializeToString()
+
+    def start(self, *parts, timeout_s=30):
+        """Start a call as the binary transport does, and return it with the future of its response."""
+        context, loop = SimpleNamespace(invocation_metadata=tuple, peer=lambda: "router"), asyncio.get_running_loop()
+        call, response = StepRequestHandler(self.replica).accept(self.encode(parts), context), loop.create_future()
+        with short_path.using(short_path.ALWAYS):
+            call.start(loop.time() + timeout_s, response.set_result)
+        return call, response
+
+    def build_all_kinds(self):
+        runs = build_request(Run(Step.RESERVE, 0, 1, [self.build_crossing().rows]))
+        return (
+            steps_part(Step.RESERVE, self.build_crossing(), self.build_crossing()),
+            build_part(peer.PART_KIND_RUNS, runs.rows.tobytes(), payload=encode_payload(runs)),
+            transfers_part(self.build_local(), self.build_local()),
+        )
+
+    def require_nothing_in_flight(self):
+        replica = self.replica
+        assert not replica.batcher.table_budget.list_admitted() and not replica._step_deadlines._watched
+        assert not any(count for (count,) in replica.cross_group_pause._in_flight_counters)
+
+    async def send(self, *parts, timeout_s=30, format_level=FORMAT_LEVEL):
+        self.records, self.barriers = [], []
+        data = await self.groups.clients[0].call(STEP, self.encode(parts), time.monotonic() + timeout_s)
         response = peer.StepResponse.FromString(data)
         assert response.format_level == format_level
         return response.parts
@@ -214,3 +244,41 @@ async def test_oversized_response_fails_only_its_own_sub_request_of_a_multiplexe
     )
     assert fault_from_status(Status.FromString(oversized.fault)).reason == Reason.BATCH_TOO_LARGE
     assert read_results(posted)["outcome"].tolist() == [Outcome.POSTED]
+
+
+async def test_steps_runs_and_transfers_are_served_without_a_task_or_cyclic_garbage(leader, monkeypatch):
+    await leader.groups.reserve(leader.build_crossing())  # This creates the transit account.
+    monkeypatch.delattr(request_parts, "CallContinuation")
+    with record_cyclic_garbage() as garbage_types:
+        response = await leader.start(*leader.build_all_kinds())[1]
+    steps, runs, transfers = peer.StepResponse.FromString(response).parts
+    assert read_step_states(steps) == [State.RESERVED] * 2 and not len(decode_results(runs.answers, 1).skipped)
+    assert read_results(transfers)["outcome"].tolist() == [Outcome.POSTED] * 2
+    assert not {"StepCall", "StepsPart", "TransfersPart", "Completion"}.intersection(garbage_types)
+    leader.require_nothing_in_flight()
+
+
+@pytest.mark.parametrize("obstacle", ["cancelled", "expired", "overloaded", "full"])
+async def test_parts_that_are_cancelled_late_or_over_a_limit_are_not_logged(leader, monkeypatch, obstacle):
+    batcher, leader.records = leader.replica.batcher, []
+    for queue in batcher._queues if obstacle == "overloaded" else ():
+        monkeypatch.setattr(queue, "waiting_bytes", 1 << 40)
+    if obstacle == "full":
+        monkeypatch.setattr(batcher.table_budget, "limits", batcher.table_budget.limits._make((1000, 0, 0)))
+    parts = leader.build_all_kinds()[: 2 if obstacle == "full" else 3]
+    call, response = leader.start(*parts, timeout_s=0 if obstacle == "expired" else 30)
+    if obstacle == "cancelled":
+        call.cancel()
+    responses = peer.StepResponse.FromString(await response).parts
+    faults = [fault_from_status(Status.FromString(part.fault)) for part in responses]
+    reasons = {"expired": Reason.DEADLINE_PASSED, "overloaded": Reason.OVERLOADED, "full": Reason.GROUP_FULL}
+    expected = reasons.get(obstacle, CALLER_CANCELLED.reason), Logged.NO
+    assert [(fault.reason, fault.logged) for fault in faults] == [expected] * len(parts)
+    await asyncio.sleep(0)
+    assert not any(len(record.rows) for record, _ in leader.records)
+    leader.require_nothing_in_flight()
+
+
+async def test_replica_that_does_not_lead_rejects_the_whole_request(leader, monkeypatch):
+    monkeypatch.setattr(Replica, "is_leader", False)
+    assert leader.start(*leader.build_all_kinds())[1].result().reason == Reason.NOT_LEADER

@@ -4,8 +4,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
@@ -18,12 +16,9 @@ from engine.core.cross_group.step_record import build_steps
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
 from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions, send_steps
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
-from engine.service.cross_group.api.runs import handle_runs
-from engine.service.cross_group.writing.prepare_gate import PrepareGate
-from engine.service.cross_group.writing.run_queue import RunSubmission
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason
+from engine.service.cross_group.api.runs import read_valid_runs
 from engine.service.replica import Replica
-from engine.service.writing.submission import Caller
 from tests.support.core.protocol_rows import row
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload
 from tests.support.service.peer_groups import EPOCH, NEVER_MS, Groups, accounts_of, running, send_runs
@@ -32,31 +27,11 @@ RESERVE = Run(Step.RESERVE, 0, 1, [row("t1"), row("t2")])
 SETTLEMENT = Settlement(5, 50, 60, 4)
 
 
-class FakeReplica:
-    """Replica "a" of group 0, which only notes the requests that it is asked to log."""
-
-    def __init__(self, *, is_leader: bool = True) -> None:
-        self.identity, self.is_leader = SimpleNamespace(group=0), is_leader
-        self.prepare_gate = PrepareGate(time.time_ns)
-        self.submissions: list[RunSubmission] = []
-
-    async def wait_for_accounts(self, deadline_s: float) -> None:
-        """Return at once, because the group already owns its accounts."""
-
-    def not_leader_fault(self) -> Fault:
-        return unavailable(Reason.NOT_LEADER, "another replica leads")
-
-    async def submit_steps(self, submission: RunSubmission) -> None:
-        self.submissions.append(submission)
-
-    async def handle(self, rows: bytes | memoryview, payload: bytes) -> None:
-        await handle_runs(cast(Replica, self), rows, payload, Caller("router", 1), time.monotonic() + 60)
-
-    async def reject(self, rows: bytes, payload: bytes) -> Fault:
-        with pytest.raises(CallFailed) as failure:
-            await self.handle(rows, payload)
-        assert not self.submissions and failure.value.fault.logged is Logged.NO
-        return failure.value.fault
+def reject(rows: bytes, payload: bytes) -> Fault:
+    with pytest.raises(CallFailed) as failure:
+        read_valid_runs(rows, payload, 0)
+    assert failure.value.fault.logged is Logged.NO
+    return failure.value.fault
 
 
 def encode(*parts: Run | Settlement) -> tuple[bytes, bytes]:
@@ -83,10 +58,8 @@ BAD_REQUESTS = {
 
 
 @pytest.mark.parametrize(("rows", "payload", "reason"), BAD_REQUESTS.values(), ids=BAD_REQUESTS)
-async def test_replica_rejects_a_malformed_or_oversized_cross_group_batch(
-    rows: bytes, payload: bytes, reason: str
-) -> None:
-    assert (await FakeReplica().reject(rows, payload)).reason == reason
+def test_replica_rejects_a_malformed_or_oversized_cross_group_batch(rows: bytes, payload: bytes, reason: str) -> None:
+    assert reject(rows, payload).reason == reason
 
 
 @pytest.mark.parametrize(
@@ -94,19 +67,14 @@ async def test_replica_rejects_a_malformed_or_oversized_cross_group_batch(
     [row(""), row(amount=0), row(credit="alice"), row(followed="t0"), row()[:104] + b"\1" + row()[105:]],
     ids=["no id", "no amount", "one account", "an original", "a timestamp"],
 )
-async def test_replica_reports_the_index_of_the_invalid_transfer_in_a_cross_group_batch(invalid_row: bytes) -> None:
-    fault = await FakeReplica().reject(*encode(RESERVE, RESERVE._replace(rows=[invalid_row])))
+def test_replica_reports_the_index_of_the_invalid_transfer_in_a_cross_group_batch(invalid_row: bytes) -> None:
+    fault = reject(*encode(RESERVE, RESERVE._replace(rows=[invalid_row])))
     assert fault.item == 2
 
 
-async def test_replica_reads_a_cross_group_batch_from_an_unaligned_message_offset() -> None:
-    replica = FakeReplica()
-    await replica.handle(memoryview(b"---" + ROWS)[3:], PAYLOAD)
-    assert [(logged.record.rows.tobytes(), logged.settled_count) for logged in replica.submissions] == [(ROWS, 4)]
-
-
-async def test_follower_returns_not_leader() -> None:
-    assert (await FakeReplica(is_leader=False).reject(ROWS, PAYLOAD)).reason == Reason.NOT_LEADER
+def test_replica_reads_a_cross_group_batch_from_an_unaligned_message_offset() -> None:
+    request, settled_count = read_valid_runs(memoryview(b"---" + ROWS)[3:], PAYLOAD, 0)
+    assert (request.rows.tobytes(), settled_count) == (ROWS, 4)
 
 
 # ---- Two real groups ----

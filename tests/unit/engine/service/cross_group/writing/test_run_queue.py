@@ -50,7 +50,7 @@ class Bench(BatcherBench):
         self, *parts: Run | Settlement, caller: Caller = ROUTER, timeout_s: float = 60
     ) -> "asyncio.Task[RunSubmission]":
         request = build_request(*parts)
-        submission = RunSubmission(request, request.settled_count, caller, self.loop.time() + timeout_s, self.loop)
+        submission = RunSubmission(request, request.settled_count, caller, self.loop.time() + timeout_s)
         return self.loop.create_task(self.batcher.step(submission))
 
     async def apply_next(self, *skipped: int) -> LogRecord:

@@ -54,7 +54,7 @@ class Bench(BatcherBench):
     """Takes steps, and posts."""
 
     def step(self, record: StepRecord, within_s: float = 60) -> "asyncio.Task[StepSubmission]":
-        submission = StepSubmission(record, ROUTER, self.loop.time() + within_s, self.loop)
+        submission = StepSubmission(record, ROUTER, self.loop.time() + within_s)
         return self.loop.create_task(self.batcher.step(submission))
 
     def post(self, count: int) -> "asyncio.Task[Submission]":
@@ -157,7 +157,7 @@ async def test_batched_two_phase_commit_messages_never_exceed_the_log_record_siz
     bench = Bench()
     for first in range(1, 5 * 2100, 2100):
         record = batched(2100, first)
-        bench.loop.create_task(bench.batcher.step(StepSubmission(record, LONG, bench.loop.time() + 60, bench.loop)))
+        bench.loop.create_task(bench.batcher.step(StepSubmission(record, LONG, bench.loop.time() + 60)))
     await bench.settle()
     lengths = [len(record) for _, record, _ in bench.log.proposed]
     assert 8000 * (RECORD_BYTES + 16) < max(lengths) <= SHARED_RECORD_BYTES_MAX
@@ -167,7 +167,7 @@ async def test_request_with_many_long_caller_identities_does_not_overfill_a_log_
     identities = tuple(f"{number:0{IDENTITY_BYTES_MAX}}" for number in range(1000))
     bench, many_callers = Bench(), Caller("", 1, row_identities=identities)
     for record, caller in ((batched(7300, 1), LONG), (batched(1000, 8001), many_callers)):
-        bench.loop.create_task(bench.batcher.step(StepSubmission(record, caller, bench.loop.time() + 60, bench.loop)))
+        bench.loop.create_task(bench.batcher.step(StepSubmission(record, caller, bench.loop.time() + 60)))
     await bench.settle()
     assert 7300 * RECORD_BYTES < max(len(record) for _, record, _ in bench.log.proposed) <= SHARED_RECORD_BYTES_MAX
 
@@ -302,7 +302,7 @@ def test_slice_of_a_two_phase_commit_batch_keeps_only_its_own_transfers_groups_a
 async def test_longest_chain_fits_one_log_record_with_all_amounts_and_split_balance_snapshots():
     bench = Bench(step_queue_bytes_max=SHARED_RECORD_BYTES_MAX)
     record = steps(Step.DECIDE, 1, amounts=(4,) * CHAIN_LEGS_MAX, legs=CHAIN_LEGS_MAX)
-    submission = StepSubmission(record, LONG, bench.loop.time() + 60, bench.loop)
+    submission = StepSubmission(record, LONG, bench.loop.time() + 60)
     submission.marks = bytes(RECALL_ACCOUNTS_MAX * MARK_BYTES)
     request = bench.loop.create_task(bench.batcher.step(submission))
     await bench.settle()
@@ -313,7 +313,7 @@ async def test_longest_chain_fits_one_log_record_with_all_amounts_and_split_bala
 
 async def test_an_oversized_record_fails_only_its_own_request():
     bench = Bench()
-    submission = StepSubmission(steps(Step.DECIDE, 1), ROUTER, bench.loop.time() + 60, bench.loop)
+    submission = StepSubmission(steps(Step.DECIDE, 1), ROUTER, bench.loop.time() + 60)
     submission.marks = bytes(LOG_RECORD_BYTES_MAX)
     oversized, following = bench.loop.create_task(bench.batcher.step(submission)), bench.step(steps(Step.DECIDE, 2))
     await bench.settle()
@@ -340,7 +340,7 @@ async def test_overloaded_queue_refuses_prepares_and_logs_transaction_completion
 
 async def test_transfers_stay_attributed_to_their_callers_if_a_request_spans_several_log_records():
     bench, caller = Bench(log_record_bytes_target=RECORD_BYTES), Caller("", 1, row_identities=tuple("aabbbbbbcccc"))
-    submission = StepSubmission(steps(Step.RESERVE, *range(1, 7), legs=2), caller, bench.loop.time() + 60, bench.loop)
+    submission = StepSubmission(steps(Step.RESERVE, *range(1, 7), legs=2), caller, bench.loop.time() + 60)
     request = bench.loop.create_task(bench.batcher.step(submission))
     await bench.settle()
     tables = [[entry[:3] for entry in record.callers] for record in bench.log.records()]
