@@ -66,11 +66,18 @@ def _uninterrupted_exit_stack() -> Iterator[ExitStack]:
 
 @contextmanager
 def run_temporary_cluster(
-    shape: ClusterShape, ledger: str, parent: Path | None, deadline_s: float, *, secure: bool = False, config: str = ""
+    shape: ClusterShape,
+    ledger: str,
+    parent: Path | None,
+    deadline_s: float,
+    *,
+    secure: bool = False,
+    config: str = "",
+    program: Path | None = None,
 ) -> Iterator[tuple[TargetCluster, BenchCluster]]:
     """Run a new cluster in a temporary folder below `parent`, and remove it on exit.
 
-    `config` is appended to its cluster.yml.
+    `config` is appended to its cluster.yml. `program` is the `posting-engine` command of another release.
     """
     if shape.port is not None and not is_port_free(shape.port):
         raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"port {shape.port} is in use; choose another --port, or omit it")
@@ -86,7 +93,7 @@ def run_temporary_cluster(
         size = _describe_size(shape.groups, [shape.replicas], secure)
         announce(f"Starting a temporary cluster of {size} in {folder}.")
         flags = (["--secure"] if secure else []) + (["--http", str(shape.http_port)] if shape.http_port else [])
-        state = stack.enter_context(UpProcess(folder, *flags)).state
+        state = stack.enter_context(UpProcess(folder, *flags, program=program)).state
         target = ClusterTarget(None, folder, deadline_s, None, None, None, None)
         description = f"{size}, on the generator's machine"
         yield TargetCluster(target, _list_routers(target), cluster_id, description, 1), parse_ready_file(state, folder)

@@ -113,16 +113,16 @@ cross_share_option = option(
 processes_option = option(
     "--processes", type=click.IntRange(1, PROCESSES_MAX), default=1, help="Load processes on this machine."
 )
-traffic_options = combine(
-    option("--accounts", type=click.IntRange(2, ACCOUNTS_MAX), default=10_000, help="Number of customer accounts."),
-    option(
-        "--seed",
-        type=click.IntRange(0, 2**32 - 1),
-        default=1,
-        help="Random seed. The same seed gives the same sequence of payers, payees, amounts and due times.",
-    ),
-    processes_option,
+accounts_option = option(
+    "--accounts", type=click.IntRange(2, ACCOUNTS_MAX), default=10_000, help="Number of customer accounts."
 )
+seed_option = option(
+    "--seed",
+    type=click.IntRange(0, 2**32 - 1),
+    default=1,
+    help="Random seed. The same seed gives the same sequence of payers, payees, amounts and due times.",
+)
+traffic_options = combine(accounts_option, seed_option, processes_option)
 temporary_cluster_options = combine(
     option(
         "--port",

@@ -1,91 +1,36 @@
-"""The scale-out workload of `posting-engine bench`, which measures one temporary cluster per shape."""
+"""The scale-out workload of `posting-engine bench`, which measures one temporary cluster per shape and layout."""
 
-import itertools
 import re
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
-from click.core import ParameterSource
 
 from bench.commands import options
+from bench.commands.cluster_options import is_typed
 from bench.commands.clusters import announce, interrupt_on_signals, run_temporary_cluster
-from bench.commands.options import option
+from bench.commands.options import FiniteRange, option
 from bench.commands.output import Outputs, output_options
 from bench.harness.flows.mix import Mix, parse_mix
-from bench.harness.flows.scale_out import FlowPlan, measure_flows
-from bench.harness.flows.wallet import CUSTOMERS_MAX, Wallet
-from bench.harness.generator import TargetCluster, run_generator
-from bench.harness.local_cluster import BenchCluster
+from bench.harness.flows.wallet import CUSTOMERS_MAX, SHOPS
 from bench.harness.machine import MachineConditions
-from bench.harness.plan import Plan, Stream, build_single_phase
-from bench.harness.report import build_scale_out_report
-from bench.harness.results import RunResult
-from bench.harness.scale_out import CpuMeter, Measurement, Shape, add_baselines, find_measurement_warnings
-from bench.harness.summary import MoneyCheck, Summary, summarize
+from bench.harness.plan import DURATION_S_MAX
+from bench.harness.scale_out.cluster_run import AUTOMATIC_SPLITS_CONFIG, ClusterRun
+from bench.harness.scale_out.loads import TUNED_CROSS_SHARE, UNTUNED_SHOPS, Load, LoadOptions, Shape, list_clusters
+from bench.harness.scale_out.machines import CPU_SHARE_MIN, CpuLimit, choose_cpu_limit
+from bench.harness.scale_out.report import build_scale_out_report
+from bench.harness.scale_out.results import Measurement
+from bench.harness.scale_out.slow_clock import share_slow_clock
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_file import REPLICA_NAMES, ClusterShape
 from operations.options.common import GROUPS_MAX, ParsedParamType
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 
-LARGE_BATCH_MIN: Final = 1000
-LARGE_CALLS_PER_GROUP: Final = 4
-SMALL_CALLS_PER_GROUP: Final = 8
-FLOW_CALLERS_PER_GROUP: Final = 256
-FLOW_CROSS_SHARE_DEFAULT: Final = 0.1
 DEADLINE_S: Final = 60.0
-SHARED_MACHINE_CONFIG: Final = "\nlimits: {courier_grace_ms: 20000, queue_age_ms_max: 20000}\n"
-"""Longer timeouts for groups that share a few cores.
-
-Otherwise recovery workers would take over from a router that is only slow, and their work would count as cost.
-"""
-
-
-class ScaleOutOptions(NamedTuple):
-    """The options that decide the load on each cluster."""
-
-    duration_s: float
-    warm_up_s: float
-    rate: float | None
-    concurrency: int | None
-    cross_share: float | None
-    accounts: int
-    seed: int
-    processes: int
-
-    def build_plan(self, shape: Shape, batch: int, duration_s: float) -> Plan:
-        """Return the plan of a uniform load without a warm-up."""
-        calls = shape.groups * (LARGE_CALLS_PER_GROUP if batch >= LARGE_BATCH_MIN else SMALL_CALLS_PER_GROUP)
-        pace = (batch, self.rate, self.concurrency or max(1, calls // self.processes))
-        stream = Stream("transfers", *pace, 0.0, duration_s, cross_share=self.cross_share if shape.groups > 1 else None)
-        return Plan(
-            run=options.create_run_name(),
-            workload="uniform",
-            ledger=options.LEDGER_DEFAULT,
-            accounts=self.accounts,
-            opening_balance=options.OPENING_BALANCE_DEFAULT,
-            seed=self.seed,
-            warm_up_s=0.0,
-            duration_s=duration_s,
-            arrivals="even",
-            streams=(stream,),
-            phases=build_single_phase(duration_s),
-        )
-
-    def build_flow_plan(self, shape: Shape, mixes: Sequence[Mix]) -> FlowPlan:
-        """Return the plan of a load of flows, whose callers grow with the groups."""
-        cross_share = FLOW_CROSS_SHARE_DEFAULT if self.cross_share is None else self.cross_share
-        return FlowPlan(
-            Wallet(options.create_run_name(), self.accounts, 0, self.seed, has_keys=True),
-            options.LEDGER_DEFAULT,
-            [mix.with_gifts(cross_share) for mix in mixes],
-            self.processes,
-            self.concurrency or max(1, shape.groups * FLOW_CALLERS_PER_GROUP // self.processes),
-            self.rate,
-            self.warm_up_s,
-            self.duration_s,
-        )
+SHOPS_MAX: Final = 1_000_000
+MIX: Final = ParsedParamType("flow=weight,...", parse_mix)
 
 
 def _parse_shapes(text: str) -> list[Shape]:
@@ -97,7 +42,7 @@ def _parse_shapes(text: str) -> list[Shape]:
                 f"{item!r} is not a shape: write GROUPSxREPLICAS, from 1x1 to {GROUPS_MAX}x{len(REPLICA_NAMES)}"
             )
         shapes.append(Shape(int(match[1]), int(match[2])))
-    return add_baselines(shapes)
+    return shapes
 
 
 def _parse_batches(text: str) -> list[int]:
@@ -112,40 +57,88 @@ def _parse_batches(text: str) -> list[int]:
     "--shapes",
     type=ParsedParamType("list", _parse_shapes),
     default="1x1,4x1,1x3,2x3",
-    help="Clusters to measure, as GROUPSxREPLICAS. One group with the same replicas is added if it is missing.",
+    help="Clusters to measure, as GROUPSxREPLICAS. Each is compared with a base: one group with the same replicas.",
 )
 @option(
     "--batch",
     "batches",
     type=ParsedParamType("list", _parse_batches),
     default=f"{BATCH_TRANSFERS_MAX},100",
-    help="Transfers per call. Each size is measured separately.",
+    help="Transfers per call, between random customers. Each size is measured separately. The default applies only "
+    "without --mix and --untuned.",
+)
+@option(
+    "--untuned",
+    type=MIX,
+    multiple=True,
+    help="Measure a mix of `bench flows`, such as app or person, without placement keys or splits. May be repeated.",
 )
 @option(
     "--mix",
-    "mixes",
-    type=ParsedParamType("flow=weight,...", parse_mix),
+    "tuned",
+    type=MIX,
     multiple=True,
-    help="Measure a mix of `bench flows`, such as app, instead of batches. Repeat the option for more curves. "
-    f"--accounts then counts customers, --rate counts flows, and --cross-share defaults to {FLOW_CROSS_SHARE_DEFAULT}.",
+    help="Measure a mix on a tuned wallet: customers have placement keys, hot accounts are split automatically, and "
+    f"--cross-share defaults to {TUNED_CROSS_SHARE}. May be repeated.",
 )
-@option("--rounds", type=click.IntRange(1, 100), default=1, help="Times to measure each shape, for a median.")
+@option(
+    "--shops",
+    type=click.IntRange(1, SHOPS_MAX),
+    help=f"Number of shops. Defaults to {SHOPS} for --mix, and to {UNTUNED_SHOPS} for --untuned.",
+)
+@option(
+    "--split-time",
+    "split_time_s",
+    type=FiniteRange(0, DURATION_S_MAX),
+    default=20.0,
+    help="Seconds of load in which hot accounts are split, before each --mix is measured.",
+)
+@option(
+    "--split-shops",
+    type=click.IntRange(0, SHOPS_MAX),
+    help="Split the fee account and this many of the busiest shops in advance, instead of automatically.",
+)
+@option("--unique-ids/--no-unique-ids", default=True, help="The setting `unique_ids` of clusters with several groups.")
+@option(
+    "--base",
+    type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=False, path_type=Path),
+    help="The `posting-engine` command of another release, which then runs the bases.",
+)
+@option(
+    "--cpu-share",
+    type=FiniteRange(CPU_SHARE_MIN, 1),
+    help="CPU quota of each emulated machine, in cores. The default depends on the cores and on the largest shape.",
+)
+@option("--rounds", type=click.IntRange(1, 100), default=1, help="Times to measure each load, for a median.")
 @options.timing_options(5.0, 1.0)
-@option("--rate", type=options.RATE, help="Transfers per second. Without it, the load runs at full speed.")
+@option(
+    "--rate",
+    type=options.RATE,
+    help="Transfers or flows per second, which makes the result a projection. Without it, the load runs at full speed.",
+)
 @option(
     "--concurrency",
     type=click.IntRange(1, options.CONCURRENCY_MAX),
-    help="Most calls in flight per load process. The default grows with the number of groups.",
+    help="Most calls in flight per load process. By default, their total grows with the number of groups.",
 )
 @options.cross_share_option
-@options.traffic_options
+@options.accounts_option
+@options.seed_option
+@click.option(
+    "--processes",
+    type=click.IntRange(1, options.PROCESSES_MAX),
+    default=1,
+    help="Load processes of every cluster, each with one client. Without this option, each group adds one.",
+)
 @output_options
 @options.temporary_cluster_options
 def scale_out(
     shapes: Sequence[Shape],
     batches: Sequence[int],
-    mixes: Sequence[Mix],
-    rounds: int,
+    untuned: Sequence[Mix],
+    tuned: Sequence[Mix],
+    base: Path | None,
+    cpu_share: float | None,
     as_json: bool,
     output: Path | None,
     report: Path | None,
@@ -153,95 +146,84 @@ def scale_out(
     temp_folder: Path | None,
     **values: Any,
 ) -> None:
-    """Project the throughput of more groups from CPU cost.
+    """Measure how throughput grows with more groups.
 
-    Starts a temporary cluster of each shape, and measures the CPU time per transfer of its routers, leaders and
-    followers. The result is a projection of what N groups on N times the hardware would post, relative to one group.
+    Starts a temporary cluster of each shape, and gives each group an equal share of this computer's processors: a core
+    per replica if there are enough, and otherwise a CPU quota, which needs root and a C compiler. If neither is
+    possible, the result is a projection from CPU cost, and is labelled as such.
 
-    Example: `posting-engine bench scale-out --shapes 2x3,4x3 --mix app --mix fee --report scale-out.html`
+    Example: `posting-engine bench scale-out --shapes 2x1,4x1 --untuned app --mix app --report scale-out.html`
     """
-    load, outputs = ScaleOutOptions(**values), Outputs(as_json, output, report)
+    load_options, outputs = LoadOptions(**values), Outputs(as_json, output, report)
     outputs.require_distinct()
-    if mixes and click.get_current_context().get_parameter_source("batches") is not ParameterSource.DEFAULT:
-        raise click.UsageError("--mix and --batch choose different loads: pass only one of them")
-    if mixes and load.accounts > CUSTOMERS_MAX:
-        raise click.UsageError(f"with --mix, --accounts must be at most {CUSTOMERS_MAX}; got {load.accounts}")
-    series = _Series(load)
-    try:
-        with interrupt_on_signals():
-            for number, (_, shape) in enumerate(itertools.product(range(rounds), shapes), 1):
-                announce(f"Cluster {number} of {rounds * len(shapes)}: {shape}")
-                cluster_shape = ClusterShape(shape.groups, shape.replicas, 1, port)
-                with run_temporary_cluster(
-                    cluster_shape, options.LEDGER_DEFAULT, temp_folder, DEADLINE_S, config=SHARED_MACHINE_CONFIG
-                ) as (cluster, local):
-                    if mixes:
-                        series.measure_mixes(cluster, local, shape, mixes)
-                    for batch in () if mixes else batches:
-                        series.measure(cluster, local, shape, batch)
-    except (KeyboardInterrupt, EngineStopped) as error:
-        if not series.measurements:
-            raise
-        reason = (
-            error
-            if isinstance(error, EngineStopped)
-            else EngineStopped(ExitCode.INCOMPLETE, "the measurement was interrupted")
-        )
-        series.warnings.append(f"Some measurements are missing: {reason}")
-        series.emit(outputs, rounds)
-        raise EngineStopped(reason.code, f"the benchmark is incomplete: {reason}") from error
-    series.emit(outputs, rounds)
+    if not is_typed("processes"):
+        load_options = load_options._replace(processes=None)
+    if load_options.accounts > CUSTOMERS_MAX:
+        raise click.UsageError(f"--accounts must be at most {CUSTOMERS_MAX}; got {load_options.accounts}")
+    loads = [*map(Load, untuned), *(Load(mix, is_tuned=True) for mix in tuned)]
+    if is_typed("batches") or not loads:  # Batches run last, because their history would slow the other loads.
+        loads += [Load(batch=batch) for batch in batches]
+    conditions, measurements, stop = MachineConditions(), list[Measurement](), None
+    with tempfile.TemporaryDirectory(prefix="posting-engine-clock-") as folder:
+        limit = _choose_limit(shapes, load_options, cpu_share, Path(folder))
+        try:
+            with interrupt_on_signals():
+                for results in _Series(load_options, limit, base, port, temp_folder).measure(shapes, loads):
+                    measurements += results
+        except (KeyboardInterrupt, EngineStopped) as error:
+            if not measurements:
+                raise
+            is_interrupt = isinstance(error, KeyboardInterrupt)
+            stop = EngineStopped(ExitCode.INCOMPLETE, "the measurement was interrupted") if is_interrupt else error
+    settings = {**load_options._asdict(), "cpu_share": limit.share, "base": base and str(base)}
+    settings = {name: value for name, value in settings.items() if value is not None}
+    warnings = [f"Some measurements are missing: {stop}"] if stop else []
+    outputs.emit(build_scale_out_report(measurements, limit, warnings, settings, conditions.figures()))
+    if isinstance(stop, EngineStopped):
+        raise EngineStopped(stop.code, f"the benchmark is incomplete: {stop}") from stop
 
 
-class _Series:
-    """Collects the measurements of a scale-out run."""
+def _choose_limit(shapes: Sequence[Shape], load_options: LoadOptions, share: float | None, folder: Path) -> CpuLimit:
+    if load_options.rate is not None:
+        return CpuLimit("projection", reason="--rate fixes the throughput")
+    machine_count = max(shape.groups * shape.replicas for shape in shapes)
+    return choose_cpu_limit(machine_count, max(map(load_options.count_processes, shapes)), share, folder)
 
-    def __init__(self, load: ScaleOutOptions) -> None:
-        self._load = load
-        self.measurements: list[Measurement] = []
-        self.warnings: list[str] = []
-        self._machine: dict[str, Any] = {}
 
-    def measure(self, cluster: TargetCluster, local: BenchCluster, shape: Shape, batch: int) -> None:
-        """Warm the cluster up and measure one batch size. Raises `EngineStopped` if the measurement is invalid."""
-        announce(f"Measuring {shape} with {batch:,} transfers per call.")
-        if self._load.warm_up_s:  # The warm-up is a run of its own, so that its background work is not counted.
-            self._run(cluster, self._load.build_plan(shape, batch, self._load.warm_up_s), None)
-        meter = CpuMeter(local)
-        summary = self._run(cluster, self._load.build_plan(shape, batch, self._load.duration_s), meter)
-        (stream,) = summary.streams
-        if not stream.posted:
-            raise EngineStopped(ExitCode.FAILED, f"the cluster of shape {shape} posted nothing: raise --duration")
-        measurement = Measurement(
-            *shape, batch, stream.posted, stream.cross_share, stream.phases[0].transfers_per_s, meter.use
-        )
-        self.measurements.append(measurement)
-        warnings = (*find_measurement_warnings(measurement), *summary.warnings)
-        self.warnings += [f"{shape}, batch {batch}: {warning}" for warning in warnings]
+class _Series(NamedTuple):
+    """The settings that all clusters of a benchmark share."""
 
-    def measure_mixes(self, cluster: TargetCluster, local: BenchCluster, shape: Shape, mixes: Sequence[Mix]) -> None:
-        """Measure mixes of flows. Raises `EngineStopped` if a measurement is invalid."""
-        announce(f"Measuring {shape} with {' and '.join(mix.name for mix in mixes)}.")
-        conditions = MachineConditions()
-        for measurement in measure_flows(cluster, local, shape, self._load.build_flow_plan(shape, mixes)):
-            self.measurements.append(measurement)
-            self.warnings += [f"{shape}, {measurement.mix}: {text}" for text in find_measurement_warnings(measurement)]
-        self._machine = conditions.figures()
+    load_options: LoadOptions
+    limit: CpuLimit
+    base_program: Path | None
+    port: int | None
+    temp_folder: Path | None
 
-    def emit(self, outputs: Outputs, rounds: int) -> None:
-        """Report the measurements so far."""
-        check = MoneyCheck("passed", "The money adds up: all balances matched after each measurement in this report.")
-        settings = {name: value for name, value in self._load._asdict().items() if value is not None}
-        outputs.emit(
-            build_scale_out_report(
-                self.measurements, check, self.warnings, settings | {"rounds": rounds}, self._machine
-            )
-        )
+    def measure(self, shapes: Sequence[Shape], loads: Sequence[Load]) -> Iterator[list[Measurement]]:
+        """Yield the measurements of each cluster, after its balances were checked. Raises `EngineStopped`."""
+        for is_tuned in sorted({load.is_tuned for load in loads}):
+            layout_loads = [load for load in loads if load.is_tuned == is_tuned]
+            for shape, is_base in list_clusters(shapes, has_base_release=self.base_program is not None):
+                announce(f"Measuring {'the base ' * is_base}{shape}: {'; '.join(map(str, layout_loads))}.")
+                yield self._measure_cluster(shape, layout_loads, is_base=is_base, is_tuned=is_tuned)
 
-    def _run(self, cluster: TargetCluster, plan: Plan, meter: CpuMeter | None) -> Summary:
-        result = run_generator(cluster, plan, processes=self._load.processes, around_load=meter)
-        summary, self._machine = summarize(RunResult(plan, [result])), result.machine
-        if problem := summary.find_problem():
-            code, message = problem
-            raise EngineStopped(code, message if summary.check.status == "passed" else summary.check.message)
-        return summary
+    def _measure_cluster(
+        self, shape: Shape, loads: Sequence[Load], *, is_base: bool, is_tuned: bool
+    ) -> list[Measurement]:
+        load_options, limit, has_groups = self.load_options, self.limit, shape.groups > 1
+        unique_ids = has_groups and load_options.unique_ids
+        splits_itself = has_groups and is_tuned and load_options.split_shops is None
+        with (
+            share_slow_clock(limit.clock_library, limit.share) as clock,
+            run_temporary_cluster(
+                ClusterShape(*shape, shape.groups, self.port, unique_ids=unique_ids),
+                options.LEDGER_DEFAULT,
+                self.temp_folder,
+                DEADLINE_S,
+                config=AUTOMATIC_SPLITS_CONFIG * splits_itself,
+                program=self.base_program if is_base else None,
+            ) as cluster,
+        ):
+            wallet = load_options.build_wallet(options.create_run_name(), is_tuned=is_tuned)
+            run = ClusterRun(cluster, shape, load_options, limit, clock, is_base=is_base)
+            return run.measure(wallet, options.LEDGER_DEFAULT, loads)

@@ -26,6 +26,8 @@ class BenchCluster(NamedTuple):
     """Client credentials, if the cluster uses TLS."""
     gateway_url: str | None = None
     gateway_pids: tuple[int, ...] = ()
+    router_metrics: tuple[str, ...] = ()
+    """Metrics address of each router."""
 
     def read_server_cpu_s(self) -> float:
         """Return the CPU seconds that the replicas, the routers and the gateway have used so far."""
@@ -66,6 +68,7 @@ def parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
         tuple(router["pid"] for router in routers),
         tuple(node["metrics"] for node in nodes if "metrics" in node),
         load_operator_credentials(load_config(folder / FILE_NAME)),
+        router_metrics=tuple(router["metrics"] for router in routers if "metrics" in router),
     )
     if isinstance(gateway := state.get("gateway"), dict):
         return cluster._replace(gateway_url=gateway["url"], gateway_pids=(gateway["pid"],))

@@ -18,6 +18,11 @@ class CpuTicks(NamedTuple):
     ticks: int
     stolen: int
     """Ticks in which this virtual machine was runnable but the host ran something else."""
+    idle: int = 0
+
+    def busy_share_since(self, before: "CpuTicks") -> float:
+        """Return the share of CPU time since `before` in which the processors were not idle, from 0 to 1."""
+        return round(1 - (self.idle - before.idle) / max(self.ticks - before.ticks, 1), 3)
 
     def stolen_share_since(self, before: "CpuTicks") -> float:
         """Return the share of CPU time that the host took since `before`, from 0 to 1."""
@@ -27,7 +32,7 @@ class CpuTicks(NamedTuple):
 def read_cpu_ticks() -> CpuTicks:
     """Read the current CPU tick counters."""
     ticks = [int(text) for text in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
-    return CpuTicks(sum(ticks), ticks[-1])
+    return CpuTicks(sum(ticks), ticks[-1], sum(ticks[3:5]))
 
 
 class MachineConditions:

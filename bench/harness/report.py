@@ -12,7 +12,6 @@ from bench.harness.histograms import merge_histograms, percentiles_ms
 from bench.harness.plan import Plan, Stream
 from bench.harness.recorder import TIMELINE_DIGITS
 from bench.harness.results import FORMAT, RunResult
-from bench.harness.scale_out import PROJECTION_NOTE, Measurement, ScaleOutRow, Shape, project_scale_out
 from bench.harness.summary import PERCENTILES, MoneyCheck, Summary, list_stream_results
 from operations.files.html_report import render_document, render_key_value_table, render_table
 from operations.files.plots import Axes, PlotSeries, ShadedBand, format_number, plot
@@ -242,67 +241,3 @@ def _build_timeline(result: RunResult, index: int, summary: Summary) -> tuple[li
         [PlotSeries(name, rates[name]) for name in names],
         [PlotSeries(name, points) for name, points in latencies.items()],
     )
-
-
-# The report of the scale-out workload.
-
-
-def build_scale_out_report(
-    measurements: Sequence[Measurement],
-    check: MoneyCheck,
-    warnings: Sequence[str],
-    options: Mapping[str, object],
-    machine: Mapping[str, object],
-) -> Report:
-    """Build the report of a scale-out run."""
-    rows = project_scale_out(measurements)
-    load, unit, rate = ("mix", "flow", "flows/s") if any(row.mix for row in rows) else ("batch", "transfer", "posted/s")
-    columns = ["shape", load, "cross-group", "routers", "leaders", "followers", "total", "range"]
-    table = Table(
-        f"CPU microseconds per {unit}", [*columns, f"{rate} here", "projected scale-out"], [*map(_format_row, rows)]
-    )
-    document = {
-        "format": FORMAT,
-        "workload": "scale-out",
-        "summary": {"rows": rows, "note": PROJECTION_NOTE, "check": check, "warnings": warnings},
-        "options": options,
-        "machine": machine,
-        "measurements": measurements,
-    }
-    return Report(
-        "Benchmark: projected scale-out",
-        ["A shape is groups x replicas. Each figure is the median of the rounds."],
-        [table],
-        [PROJECTION_NOTE],
-        warnings,
-        check,
-        list(_build_scale_out_charts(rows, unit)),
-        {"Options": options, "Machine": machine},
-        msgspec.to_builtins(document),
-    )
-
-
-def _format_row(row: ScaleOutRow) -> list[str]:
-    return [
-        str(Shape(row.groups, row.replicas)),
-        row.mix or f"{row.batch:,}",
-        f"{row.cross_share:.0%}",
-        *(f"{cpu_us:,.2f}" for cpu_us in (row.routers_us, row.leaders_us, row.followers_us, row.total_us)),
-        "-".join(f"{cpu_us:,.1f}" for cpu_us in row.total_us_range),
-        format_number(row.transfers_per_s),
-        "-" if row.projected_scale_out is None else f"{row.projected_scale_out:.2f}",
-    ]
-
-
-def _build_scale_out_charts(rows: Sequence[ScaleOutRow], unit: str) -> Iterator[Chart]:
-    rows_by_name: dict[str, list[ScaleOutRow]] = {}
-    for row in rows:
-        rows_by_name.setdefault(f"Nx{row.replicas}, " + (row.mix or f"batch {row.batch}"), []).append(row)
-    projections = [
-        PlotSeries(name, [(row.groups, row.projected_scale_out) for row in series if row.projected_scale_out])
-        for name, series in rows_by_name.items()
-    ]
-    linear = PlotSeries("linear", [(groups, groups) for groups in sorted({row.groups for row in rows})])
-    yield Chart("Projected scale-out", [*projections, linear], Axes("groups", "throughput relative to one group"))
-    costs = [PlotSeries(name, [(row.groups, row.total_us) for row in series]) for name, series in rows_by_name.items()]
-    yield Chart(f"CPU time per {unit}", costs, Axes("groups", "µs of all servers"))

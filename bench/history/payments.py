@@ -13,7 +13,7 @@ from bench.accounts import LEDGER
 from bench.harness.flows.catalog import FEE_PERCENT, READ_FLOWS, RESERVATION_TIMEOUT_S
 from bench.harness.flows.ledger import DESCRIPTION, METADATA_KEY
 from bench.harness.flows.mix import parse_mix
-from bench.harness.flows.wallet import PRICE_COUNT, PRICE_MIN, SHOP_WEIGHTS, SHOPS, Wallet
+from bench.harness.flows.wallet import PRICE_COUNT, PRICE_MIN, SHOPS, Wallet
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words
 from engine.core.formats.texts import ID_BYTES, TextKind, encode_reference_text, encode_texts
@@ -60,6 +60,7 @@ class PaymentSource:
 
     def __init__(self, wallet: Wallet) -> None:
         self._rng, self._customers = np.random.default_rng(wallet.seed), wallet.customers
+        self._popularity = np.array(wallet.shop_weights) / sum(wallet.shop_weights)
         ends = np.cumsum([wallet.customers, wallet.customers, SHOPS, SHOPS])
         self._cash, self._promo, self._shops, self._empty, (self._fees, _) = np.split(_list_account_ids(wallet), ends)
         shares = {flow: share for flow, share in parse_mix("app").shares.items() if flow not in READ_FLOWS}
@@ -92,7 +93,7 @@ class PaymentSource:
     def _draw_flows(self, flow: str, count: int) -> list[list[Records]]:
         """Return the payments of `count` flows of one kind. Each payment is a list of legs of shape (count,)."""
         customers, derive = self._rng.integers(0, self._customers, count), self._derive
-        shops = self._rng.choice(self._shops, count, p=np.array(SHOP_WEIGHTS) / sum(SHOP_WEIGHTS))
+        shops = self._rng.choice(self._shops, count, p=self._popularity)
         prices = PRICE_MIN + self._rng.integers(0, PRICE_COUNT, count)
         purchase = derive(np.zeros(count, RECORD_DTYPE), debit=self._cash[customers], credit=shops, amount_low=prices)
         purchase["kind"], purchase["ledger"] = Kind.POST, LEDGER

@@ -372,14 +372,14 @@ async def _serve(
     )
     store_size = StoreSizeWatch(folder.path, machine.store.map_bytes_max)
     mover, exporter = build_history_mover(replica, statements), SnapshotExporter(replica, snapshots)
-    metrics, feed = _make_metrics(replica, statements, disk, rules, store_size, mover), JournalFeed(replica)
+    calls = CallLimiter(replica_identity.config.limits.calls_max)
+    metrics, feed = _make_metrics(replica, statements, disk, rules, store_size, calls, mover), JournalFeed(replica)
     subscriptions = Subscriptions(EventPublisher(replica, feed).publish)
     _add_capacity_sources(replica, subscriptions, store_size)
     snapshots.attach(replica.applier, statements, feed)
     replica.applier.on_save.append(statements.wake)
     group_clients = PeerGroupClients(replica)
     worker = _make_recovery_worker(replica, group_clients)
-    calls = CallLimiter(replica_identity.config.limits.calls_max)
     streams = Streams(
         calls,
         replica_identity.config.limits.stream_batches_in_flight_max,
@@ -507,6 +507,7 @@ def _make_metrics(
     disk: TimedDisk,
     rules: CallerRules,
     store_size: StoreSizeWatch,
+    calls: CallLimiter,
     mover: HistoryMover | None,
 ) -> tuple[MetricsServer, ...]:
     """Build the metrics server if cluster.yml gives it an address. Otherwise nothing is counted."""
@@ -516,7 +517,7 @@ def _make_metrics(
     tally = ApplyCounters()
     replica.machine.on_rows.append(tally.add_rows)
     replica.applier.on_apply.append(tally.add_results)
-    metrics = NodeMetrics(replica, statements, tally, disk, rules, store_size, mover)
+    metrics = NodeMetrics(replica, statements, tally, disk, rules, store_size, calls, mover)
     return (MetricsServer(address, metrics.collect, replica.identity.security),)
 
 

@@ -21,11 +21,14 @@ POLL_PAUSE_S: Final = 0.05
 class UpProcess:
     """A context manager that runs a folder's cluster in a `posting-engine up` subprocess."""
 
-    def __init__(self, folder: Path, *options: str) -> None:
-        """Prepare the command without starting it. The output of `up` goes to up.txt in the folder."""
+    def __init__(self, folder: Path, *options: str, program: Path | None = None) -> None:
+        """Prepare the command without starting it. The output of `up` goes to up.txt in the folder.
+
+        `program` is the `posting-engine` command of another release, which then runs the cluster.
+        """
         self._ready_file, self._output = folder / "ready.json", folder / "up.txt"
         arguments = ["--folder", str(folder), "--ready-file", str(self._ready_file), *options]
-        self._command = [sys.executable, "-m", "cli", "up", *arguments]
+        self._command = [*([sys.executable, "-m", "cli"] if program is None else [str(program)]), "up", *arguments]
         self.state: dict[str, Any] = {}
         """The cluster's addresses and process ids, as `up --ready-file` reported them when the cluster first served."""
         self._process: subprocess.Popen[bytes] | None = None

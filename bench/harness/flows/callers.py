@@ -67,7 +67,7 @@ class Turn(NamedTuple):
 
 @dataclass
 class Tally:
-    """The counts of one measurement. Only the failures and wrong responses include the warm-up."""
+    """The counts of one measurement. Only `total`, the failures and wrong responses include the warm-up."""
 
     completed: Counter[str] = field(default_factory=Counter)
     """The flows that succeeded during the measured time, by name."""
@@ -75,9 +75,12 @@ class Tally:
     """How often each latency occurred, by flow. Flows that failed, or that ended after the measured time, count too."""
     failures: Counter[str] = field(default_factory=Counter)
     wrong_responses: Counter[str] = field(default_factory=Counter)
+    total: int = 0
+    """All flows that succeeded."""
 
     def add(self, other: "Tally") -> None:
         """Add the counts of another process."""
+        self.total += other.total
         self.completed.update(other.completed)
         self.failures.update(other.failures)
         self.wrong_responses.update(other.wrong_responses)
@@ -129,6 +132,7 @@ class Callers:
             tally.failures[f"{name}: {error}"] += 1
         except Fault as fault:
             tally.failures[f"{name}: {fault.reason or fault.told.code.name}"] += 1
+        tally.total += has_succeeded
         if (ended_s := time.monotonic()) >= turn.begin_s:
             tally.latencies_us[name][int((ended_s - began_s) * 1e6)] += 1
             tally.completed[name] += has_succeeded and ended_s <= turn.end_s

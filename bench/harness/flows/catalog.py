@@ -14,7 +14,7 @@ from typing import Final
 from uuid import UUID
 
 from bench.harness.flows.ledger import PAGE_ITEMS, FlowLedger, Leg, RequestFailed
-from bench.harness.flows.wallet import CASH_DEPOSIT, PRICE_COUNT, PRICE_MIN, SHOP_WEIGHTS, BalanceChanges, Wallet
+from bench.harness.flows.wallet import CASH_DEPOSIT, PRICE_COUNT, PRICE_MIN, BalanceChanges, Wallet
 from postingengine import Fault
 
 FEE_PERCENT: Final = 2
@@ -22,7 +22,6 @@ GIFT_CANDIDATES: Final = 12
 """How many customers are drawn to find one in another group. With two groups, this fails once in 4,096 gifts."""
 RESERVATION_TIMEOUT_S: Final = 7 * 86_400
 """Longer than any run, so that no reservation expires before the balance check."""
-_CUMULATIVE_SHOP_WEIGHTS: Final = tuple(itertools.accumulate(SHOP_WEIGHTS))
 
 
 class WrongResponse(Exception):
@@ -43,6 +42,7 @@ class Flows:
     def __init__(self, ledger: FlowLedger, wallet: Wallet, process: int, preloaded_at_ns: int) -> None:
         self._ledger, self._wallet, self._preloaded_at_ns = ledger, wallet, preloaded_at_ns
         self._ids = (wallet.derive_id(f"{process}-{number}") for number in itertools.count())
+        self._cumulative_shop_weights = list(itertools.accumulate(wallet.shop_weights))
         self.random = random.Random(f"{wallet.seed}/{process}")
         self.changes = BalanceChanges(Counter(), Counter())
         self.unresolved_writes: list[Callable[[], Awaitable[None]]] = []
@@ -64,6 +64,11 @@ class Flows:
     async def post(self) -> None:
         """Pay a shop."""
         await self._write(self._post, self._draw_purchase())
+
+    async def pay_person(self) -> None:
+        """Add to the promotional credit of a random customer."""
+        payee = self.random.choice(self._wallet.promo)
+        await self._write(self._post, Leg(next(self._ids), self._draw_customer(), payee, 1))
 
     async def send_gift(self) -> None:
         """Add to the promotional credit of a customer in another group, or of any customer if there is one group."""
@@ -177,7 +182,7 @@ class Flows:
         return self.random.choice(self._wallet.cash)
 
     def _draw_shop(self) -> UUID:
-        return self.random.choices(self._wallet.shops, cum_weights=_CUMULATIVE_SHOP_WEIGHTS)[0]
+        return self.random.choices(self._wallet.shops, cum_weights=self._cumulative_shop_weights)[0]
 
     def _draw_purchase(self, customer: int | None = None) -> Leg:
         payer = self._draw_customer() if customer is None else self._wallet.cash[customer]
@@ -243,6 +248,7 @@ READ_FLOWS: Final[dict[str, Callable[[Flows], Awaitable[None]]]] = {
 FLOWS: Final[dict[str, Callable[[Flows], Awaitable[float | None]]]] = {
     **READ_FLOWS,
     "post": Flows.post,
+    "person": Flows.pay_person,
     "gift": Flows.send_gift,
     "described": Flows.post_described,
     "receipt": Flows.post_with_receipt,

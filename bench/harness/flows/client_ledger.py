@@ -22,6 +22,10 @@ class ClientConnector(NamedTuple):
         """Return a new blocking client, which the caller must close."""
         return Client(self.addresses, credentials=self.target.load_identity(), timeout_s=self.target.deadline)
 
+    def create_client(self) -> AsyncClient:
+        """Return a new asyncio client, which the caller must close."""
+        return AsyncClient(self.addresses, credentials=self.target.load_identity(), timeout_s=self.target.deadline)
+
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[FlowLedger]:
         """Yield a ledger with a new client."""
@@ -29,8 +33,7 @@ class ClientConnector(NamedTuple):
             with self.create_blocking_client() as blocking_client:
                 yield _ClientLedger(cast(AsyncClient, _AwaitableClient(blocking_client)), self.ledger)
         else:
-            credentials = self.target.load_identity()
-            async with AsyncClient(self.addresses, credentials=credentials, timeout_s=self.target.deadline) as client:
+            async with self.create_client() as client:
                 yield _ClientLedger(client, self.ledger)
 
 

@@ -7,6 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple, Protocol
 
 from bench.harness.balances import ExpectedBalances, Ids, IntArray
@@ -83,10 +84,12 @@ class Session:
         self.is_stopped = True
 
     @contextmanager
-    def start_processes(self, connector: Connector, count: int) -> Iterator[list[LoadProcess]]:
+    def start_processes(
+        self, connector: Connector, count: int, run: Callable[[Job, Connection], None] = run_job
+    ) -> Iterator[list[LoadProcess]]:
         """Yield `count` connected load processes. On exit, collect their balance changes and end them."""
         jobs = [Job(connector, self._wallet, next(self._process_numbers), self._preloaded_at_ns) for _ in range(count)]
-        with start_load_processes(run_job, jobs) as processes:
+        with start_load_processes(run, jobs) as processes:
             for process in processes:
                 self._receive(process)
             yield processes
@@ -116,7 +119,12 @@ class Session:
         has_server_cpu = self._read_server_cpu_s is not None and len(loads) == 1
         return [
             summarize_tally(
-                self._collect(load), load.mix, load.rate, measured_s, server_s if has_server_cpu else None, caller_s
+                self.collect(load.processes),
+                load.mix,
+                load.rate,
+                measured_s,
+                server_s if has_server_cpu else None,
+                caller_s,
             )
             for load, caller_s in zip(loads, callers_s, strict=True)
         ]
@@ -147,9 +155,10 @@ class Session:
             await asyncio.gather(*map(flows.add_samples, range(self._wallet.sample_customers)))
             return flows.changes
 
-    def _collect(self, load: Load) -> Tally:
+    def collect(self, processes: Sequence[LoadProcess]) -> Tally:
+        """Wait until the processes have ended their turns, and return their combined counts."""
         tally = Tally()
-        for process in load.processes:
+        for process in processes:
             tally.add(self._receive(process))
         self._wrong_responses.update(tally.wrong_responses)
         return tally

@@ -24,8 +24,6 @@ HISTORY_DEFAULT: Final = 50_000
 HISTORY_MAX: Final = 100_000_000
 """Even a single customer can pay for this many purchases."""
 SHOPS: Final = 200
-SHOP_WEIGHTS: Final = tuple(1 / rank for rank in range(1, SHOPS + 1))
-"""The shops' popularity follows Zipf's law, so the first shop receives a sixth of all purchases."""
 CASH_DEPOSIT: Final = 10**12
 PROMO_DEPOSIT: Final = 50
 PRICE_MIN: Final = 100
@@ -67,10 +65,14 @@ class Wallet:
     With `has_keys`, the two accounts of each customer share a placement key.
     """
 
-    def __init__(self, run: str, customers: int, history: int, seed: int, *, has_keys: bool = False) -> None:
+    def __init__(
+        self, run: str, customers: int, history: int, seed: int, *, has_keys: bool = False, shop_count: int = SHOPS
+    ) -> None:
         self.run, self.customers, self.history, self.seed = run, customers, history, seed
         self.cash, self.promo = (self._name_accounts(kind, customers, has_keys=has_keys) for kind in ("cash", "promo"))
-        self.shops, self.empty = self._name_accounts("shop", SHOPS), self._name_accounts("empty", SHOPS)
+        self.shops, self.empty = self._name_accounts("shop", shop_count), self._name_accounts("empty", SHOPS)
+        self.shop_weights = [1 / rank for rank in range(1, shop_count + 1)]
+        """The shops' popularity follows Zipf's law, so the first of 200 shops receives a sixth of all purchases."""
         self.fees, self.bank = self.derive_id("fees"), self.derive_id("bank")
         self.accounts = [*self.cash, *self.promo, *self.shops, *self.empty, self.fees, self.bank]
         self.unlimited_accounts = {self.fees, self.bank}
@@ -126,9 +128,9 @@ class Wallet:
         for numbers in _split_range(0, self.deposit_count):
             amounts = np.where(numbers < self.customers, CASH_DEPOSIT, PROMO_DEPOSIT)
             yield numbers, np.full(len(numbers), len(self.accounts) - 1), numbers, amounts
-        rng, popularity = np.random.default_rng(self.seed), np.array(SHOP_WEIGHTS) / sum(SHOP_WEIGHTS)
+        rng, popularity = np.random.default_rng(self.seed), np.array(self.shop_weights) / sum(self.shop_weights)
         for numbers in _split_range(self.deposit_count, self.deposit_count + self.history):
-            shops = 2 * self.customers + rng.choice(SHOPS, len(numbers), p=popularity)
+            shops = 2 * self.customers + rng.choice(len(self.shops), len(numbers), p=popularity)
             yield numbers, rng.integers(0, self.customers, len(numbers)), shops, PRICE_MIN + numbers % PRICE_COUNT
 
     def _name_accounts(self, kind: str, count: int, *, has_keys: bool = False) -> list[UUID]:

@@ -95,6 +95,8 @@ class CallLimiter:
         self._calls_max = calls_max
         self.running = self.refused = 0
         """The number of calls in progress, and the total number rejected for overload."""
+        self.requests = 0
+        """The total number of accepted requests. The calls of one frame count as one request."""
 
     def enter(self) -> None:
         """Count a new call. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the limit is reached."""
@@ -109,6 +111,7 @@ class CallLimiter:
         if self.running + count > self._calls_max:
             return False
         self.running += count
+        self.requests += 1
         return True
 
     def leave(self) -> None:

@@ -20,6 +20,7 @@ from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import LedgerState
 from engine.replication.interface import Role
 from engine.replication.wal.disk import Disk
+from engine.rpc.grpc.server import CallLimiter
 from engine.rpc.process.capacities import build_capacity_metrics
 from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
 from engine.rpc.security.caller_limits import CallerRules
@@ -163,10 +164,11 @@ class NodeMetrics:
         disk: TimedDisk,
         rules: CallerRules,
         store_size: StoreSizeWatch,
+        calls: CallLimiter,
         mover: HistoryMover | None = None,
     ) -> None:
         self._replica, self._statements, self._tally, self._disk = replica, statements, tally, disk
-        self._rules, self._store_size, self._mover = rules, store_size, mover
+        self._rules, self._store_size, self._calls, self._mover = rules, store_size, calls, mover
         self._ages, self._transit = ReservationAges(), TransitAccountIndex()
 
     async def collect(self) -> Iterable[Metric]:
@@ -246,6 +248,8 @@ class NodeMetrics:
         yield info
         uptime_s, backed_up_ns = self._replica.uptime_ms() / 1000, self._replica.backed_up_ns
         yield gauge("uptime_seconds", "Time since this replica started.", uptime_s)
+        help_text = "Requests from clients, routers and other groups. A batch or a frame of reads counts once."
+        yield counter("requests", help_text, self._calls.requests)
         backup_s = _age_s(backed_up_ns) if backed_up_ns else uptime_s
         yield gauge(
             "backup_age_seconds", "Time since the latest backup's end, or since startup if none was reported.", backup_s

@@ -195,26 +195,34 @@ def test_an_interrupted_benchmark_leaves_no_process_and_no_folder(
     assert not list(tmp_path.iterdir())
 
 
-def test_scale_out_benchmark_measures_cpu_per_process_type_and_projects_the_speedup(tmp_path: Path) -> None:
-    load = ("--batch", 100, "--rate", 5000, "--duration", 1, "--warm-up", 0, "--accounts", 100, "--cross-share", 1)
-    done = run_bench("scale-out", "--shapes", "2x2", *load, *temporary_cluster(tmp_path), "--json")
+def test_scale_out_benchmark_at_a_fixed_rate_projects_from_the_cpu_time_of_each_role(tmp_path: Path) -> None:
+    load = "--batch 100 --rate 5000 --duration 1 --warm-up 0 --accounts 100 --shops 1 --cross-share 1 --json"
+    done = run_bench("scale-out", "--shapes", "2x2", *load.split(), *temporary_cluster(tmp_path))
     assert done.returncode == 0, done.stderr
-    one_group, two_groups = json.loads(done.stdout)["summary"]["rows"]
-    assert (one_group["groups"], one_group["cross_share"], one_group["projected_scale_out"]) == (1, 0, 1)
+    summary = json.loads(done.stdout)["summary"]
+    base, two_groups = summary["rows"]
+    assert (summary["method"], two_groups["scale_out"]) == ("projection", None)
+    assert (base["groups"], base["cross_share"], base["projected_scale_out"]) == (1, 0, 1)
     assert (two_groups["groups"], two_groups["cross_share"]) == (2, 1)
     assert min(two_groups[role] for role in ("routers_us", "leaders_us", "followers_us")) > 0
-    assert two_groups["projected_scale_out"] == round(2 * one_group["total_us"] / two_groups["total_us"], 2)
+    assert two_groups["projected_scale_out"] == round(base["busiest_machine_us"] / two_groups["busiest_machine_us"], 2)
 
 
-def test_scale_out_benchmark_plots_a_curve_for_a_mix_of_flows(tmp_path: Path) -> None:
-    load = "--mix app --concurrency 64 --duration 1 --warm-up 0 --accounts 50 --cross-share 0.5 --json"
-    page = tmp_path / "curve.html"
-    done = run_bench("scale-out", "--shapes", "2x1", *load.split(), *temporary_cluster(tmp_path), "--report", page)
+def test_scale_out_benchmark_measures_a_tuned_wallet_against_the_base_of_another_program(tmp_path: Path) -> None:
+    load = "--mix app --concurrency 16 --duration 2 --warm-up 0 --accounts 50 --shops 3 --split-shops 3 --json"
+    page, program, calls = tmp_path / "curve.html", tmp_path / "other-release", tmp_path / "calls"
+    program.write_text(f'#!/bin/sh\necho "$1" >> {calls}\nexec {sys.executable} -m cli "$@"\n')
+    program.chmod(0o700)
+    options = ("--shapes", "2x1", "--cross-share", 0.5, "--base", program, "--report", page)
+    done = run_bench("scale-out", *options, *load.split(), *temporary_cluster(tmp_path))
     assert done.returncode == 0, done.stderr
-    one_group, two_groups = json.loads(done.stdout)["summary"]["rows"]
-    assert (one_group["mix"], one_group["cross_share"], one_group["projected_scale_out"]) == ("app", 0, 1)
+    base, two_groups = json.loads(done.stdout)["summary"]["rows"]
+    assert calls.read_text() == "up\n"
+    assert (base["mix"], base["is_base"], base["cross_share"], base["projected_scale_out"]) == ("app", True, 0, 1)
     assert 0 < two_groups["cross_share"] < 1
-    assert "Nx1, app" in page.read_text()
+    assert two_groups["split_accounts"] == 4
+    assert min(two_groups["requests_per_1000"], two_groups["records_per_1000"]) > 0
+    assert "Nx1, app, tuned" in page.read_text()
 
 
 def test_payment_flow_benchmark_requires_confirmation_then_reports_results_per_flow(engine: Engine) -> None:

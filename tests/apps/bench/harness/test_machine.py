@@ -28,4 +28,4 @@ def test_cpu_steal_is_reported_as_a_share_of_total_cpu_time() -> None:
 
 def test_cpu_tick_parser_reads_steal_and_does_not_double_count_guest_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "read_text", lambda _: "cpu  1 2 3 4 5 6 7 8 9 10\ncpu0 0 0 0 0 0 0 0 0 0 0\n")
-    assert read_cpu_ticks() == CpuTicks(ticks=36, stolen=8)
+    assert read_cpu_ticks() == CpuTicks(ticks=36, stolen=8, idle=9)
