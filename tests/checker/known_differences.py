@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from chaos.generator.operations import Reading, Split, Totals, Update, legs_of
+from chaos.generator.operations import Split, Totals, Update, legs_of
 from postingengine import Flag
 from tests.checker.scenario import Command
 
@@ -62,20 +62,6 @@ def _balances_inside_chain(mismatch: Mismatch) -> bool:
     return is_balancing and not legs[-1].flags & Flag.REMAINDER
 
 
-def _reads_overtaken_transfer(mismatch: Mismatch) -> bool:
-    """Return whether a read overlaps a transfer that races with an update or a forced payment of its account."""
-    versions_and_names = [re.findall(r"\bv\d+|\w+:\w+", text) for text in (mismatch.response, mismatch.expected)]
-    if not isinstance(mismatch.command, Reading) or versions_and_names[0] != versions_and_names[1]:
-        return False
-    for transfer, other in mismatch.races:
-        names = {name for leg in legs_of(other) if leg.flags & Flag.FORCE for name in (leg.debit, leg.credit)}
-        if isinstance(other, Update) and not (other.closed or other.meta):
-            names.add(other.name)
-        if any(names & {leg.debit, leg.credit} for leg in legs_of(transfer)):
-            return True
-    return False
-
-
 def _list_concurrent_updates(mismatch: Mismatch) -> list[Update]:
     return [other for own, other in mismatch.races if own == mismatch.command and isinstance(other, Update)]
 
@@ -126,7 +112,6 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("each-bucket-overflows-by-itself", "POSTED", f"{_ACCOUNT}_OVERFLOW", _uses_split_account),
     KnownDifference("two-groups-need-a-balanced-amount", ".*BALANCING_IN_CHAIN", ".*", _balances_inside_chain),
     KnownDifference("totals-show-current-names", ".*", ".*", _totals_race_with_renaming),
-    KnownDifference("a-control-overtakes-prepared-transfers", ".*", ".*", _reads_overtaken_transfer),
     KnownDifference("a-new-maximum-refuses-several-sources", "refused", "POSTED.*", _payee_gets_maximum),
     KnownDifference(
         "one-call-at-a-time-starves-split-accounts",

@@ -10,6 +10,8 @@ import pytest
 
 from engine.core.formats.log_record import read_format_version
 from engine.core.outcomes import Outcome
+from engine.rpc.upgrade_gate.levels import LEVEL_10
+from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.posting_service_pb2 import (
@@ -208,7 +210,9 @@ def logged_versions(running: Cluster, group: int) -> set[int]:
 
 
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
-def test_velocity_limit_exempt_transfer_uses_log_format_7_on_each_of_its_groups(layout: Layout) -> None:
+def test_velocity_limit_exempt_transfer_uses_log_format_7_on_each_of_its_groups(layout: Layout, monkeypatch) -> None:
+    monkeypatch.setattr(UpgradeGate, "is_pinned_below", lambda _, level: level >= LEVEL_10)  # Its steps have format 21.
+
     async def story(running: Cluster, player: Player) -> None:
         await right(player, "account shop\naccount card most=5/5/-\npost card shop 1 id=t => POSTED")
         groups = {0} if layout is TOGETHER else {0, 1}

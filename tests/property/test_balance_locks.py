@@ -9,11 +9,12 @@ import pytest
 
 from engine.core.cross_group.model.steps import ModelStepResult
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
-from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.log_record import CONTROL_RULES, ISOLATION_RULES
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_responses import IN_DOUBT
+from engine.core.formats.log_record import CONTROL_RULES, ISOLATION_RULES, ROUTE_RULES
 from engine.core.formats.record_objects import Event, pack
-from engine.core.formats.records import Flag, Kind
+from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.kernel.arrays import BALANCE_LOCK_COUNT, LOCK_COLUMNS, SETTLING
 from engine.core.outcomes import Outcome
 from engine.storage.verify.verify import verify
@@ -64,6 +65,40 @@ class BalancingHistory(StepHistory):
         return legs, sides
 
 
+class OvertakingHistory(AdjustingControlHistory):
+    """Often updates an account that has prepared legs, or forces a payment on it."""
+
+    def _list_busy_accounts(self) -> list[bytes]:
+        return [account for account in HERE if any(self.model.in_doubt.get(account, ()))]
+
+    def unit(self) -> list[Event]:
+        if not (busy := self._list_busy_accounts()) or self.chance(4):
+            return super().unit()
+        name, event = self.random.choice(busy), Event(id=self.random.randbytes(16), ledger=1)
+        if self.chance(2):
+            debit, credit = self.random.sample(
+                [name, self.random.choice([other for other in HERE if other != name])], 2
+            )
+            amount, flags = self.random.choice((1, 5, 50)), self.random.choice((0, Flag.FORCE))
+            return [event._replace(kind=Kind.POST, debit=debit, credit=credit, amount=amount, flags=flags)]
+        account = self.model.accounts[name]
+        update = event._replace(kind=Kind.UPDATE_ACCOUNT, debit=name, timeout_or_version=account.version)
+        update = update._replace(amount=account.overdraft, flags=AccountFlag.FROZEN * self.chance(3))
+        return [self._add_controls(update, self.random.choice((None, None, 20)))]
+
+    def step(self) -> StepRecord:
+        if self.chance(3):
+            return super().step()
+        event = Event(kind=Kind.POST, id=self.random.randbytes(16), amount=self.random.choice((1, 5)), ledger=1)
+        direction, account = self.random.choice((1, -1)), self.random.choice(self._list_busy_accounts() + list(HERE))
+        debit, credit = (account, FAR_ACCOUNTS[0])[::direction]
+        legs = [event._replace(debit=debit, credit=credit, flags=Flag.FORCE * self.chance(3))]
+        plan = TransactionPlan((LegGroups(*(OURS, self.far[0])[::direction]),), self.far[0])
+        self.chains.append(build_transaction(pack(legs[0]), plan))
+        self.units.append(legs)
+        return build_steps([StepCommand(Step.RESERVE, OURS, self.chains[-1])], [0])
+
+
 HISTORY_TYPES = [
     type(f"Balancing{base.__name__}", (BalancingHistory, base), {})
     for base in (WithdrawalHistory, AdjustingControlHistory, StepHistory, Limited)
@@ -74,7 +109,10 @@ class LockTwins(StoredTwins):
     """Also compares the locks after each record of steps and after each restart."""
 
     def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int | None = None) -> ModelStepResult:
-        result = super().apply_steps(record, timestamp_ns, self._random.choice((CONTROL_RULES, *[ISOLATION_RULES] * 7)))
+        result = super().apply_steps(record, timestamp_ns, self._random.choice((CONTROL_RULES, *[self.rules] * 7)))
+        responses = self.responses.entries
+        reasons = responses["reason"][responses["flags"] & IN_DOUBT != 0]
+        self.events["step waits for prepared legs"] += Outcome.DEBIT_ACCOUNT_FROZEN in reasons
         is_single_decision = (record.steps["legs"] == 1) & (record.steps["step"] == Step.DECIDE)
         self.events["single transfer fenced"] += (
             Outcome.WITHDRAWN in self.responses.entries["reason"][is_single_decision]
@@ -96,13 +134,13 @@ class LockTwins(StoredTwins):
             assert tables.counters[BALANCE_LOCK_COUNT] == tables.locks[:, :SETTLING].sum()
 
 
-def play_history(seed: int) -> Counter[str]:
+def play_history(seed: int, history_type: type[StepHistory], rules: int) -> Counter[str]:
     """Play a history on a store that crashes and restarts, and then verify the store from its first block."""
     random = Random(seed)
     with scratch_folder() as scratch:
         twins = LockTwins(scratch / "data", ROOMY, copy(random))
         try:
-            run_step_history(random, RECORDS, HISTORY_TYPES[seed % len(HISTORY_TYPES)], ISOLATION_RULES, twins)
+            run_step_history(random, RECORDS, history_type, rules, twins)
             twins.restore()
             twins.machine.close()
         finally:
@@ -113,5 +151,11 @@ def play_history(seed: int) -> Counter[str]:
 
 @pytest.mark.long
 def test_model_kernel_and_store_agree_on_locks_and_withdrawn_single_transfers() -> None:
-    events = sum(map(play_history, range(20)), Counter[str]())
+    events = sum((play_history(seed, HISTORY_TYPES[seed % 4], ISOLATION_RULES) for seed in range(20)), Counter[str]())
     assert [situation for situation in SITUATIONS if not events[situation]] == []
+
+
+@pytest.mark.long
+def test_model_kernel_and_store_agree_on_controls_that_wait_for_prepared_legs() -> None:
+    events = sum((play_history(seed, OvertakingHistory, ROUTE_RULES) for seed in range(8)), Counter[str]())
+    assert events["step waits for prepared legs"]

@@ -76,7 +76,9 @@ The format version also selects the rules, so that a record has the same outcome
 20. Used only for combined records, whose parts keep their own versions (`engine.core.formats.combined_record`).
 21. Used only in a group that does not own all slots. The group stores nothing for a transfer or an account command
     unless it is on the request's route (`engine.core.kernel.routes`). A BUCKET row can give a bucket its rank.
-    A cutover that pins split accounts has this version too (`engine.core.pinned_accounts`).
+    A cutover that pins split accounts has this version too (`engine.core.pinned_accounts`). So do all
+    records of ordinary steps, because controls wait for prepared legs
+    (`engine.core.cross_group.kernel.prepared_legs`).
 """
 
 import struct

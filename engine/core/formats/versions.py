@@ -39,13 +39,18 @@ BLOCKED_ABORT: Final = 1 << 17
 """An ABORT step reports that an account in another group is blocked."""
 ISOLATED_STEP: Final = 1 << 20
 """A step takes locks (`engine.core.cross_group.balance_locks`), or withdraws a single transfer."""
+STEPS: Final = 1 << 23
+"""The record has ordinary steps of any kind."""
 
 # Features of the group.
+CONTROLS_WAIT: Final = 1 << 24
+"""Every replica can make controls wait for prepared legs (`engine.core.cross_group.kernel.prepared_legs`)."""
 BUCKETS: Final = 1 << 15
 """The group has a bucket of a split account."""
 
 VERSION_TABLE: Final = (
     (log_record.ROUTE_RULES, ROUTE_CHECK),
+    (log_record.ROUTE_RULES, STEPS | CONTROLS_WAIT),
     (log_record.ISOLATION_RULES, TAGGED_SETTINGS),
     (log_record.ISOLATION_RULES, BUCKET_BLOCK),
     (log_record.ISOLATION_RULES, SETS_CONTROLS),

@@ -54,6 +54,7 @@ from engine.core.kernel.arrays import (
     MARK_RULES,
     MEASURED_STEP_RULES,
     NOW,
+    ROUTE_RULES,
     RULES_VERSION,
     SETTLING,
     LedgerTables,
@@ -457,11 +458,11 @@ def check_velocity_in_full(
         low, high = subtract(low, high, counted_low, counted_high)
         if _exceeds_period_limit(tables, velocity_row, MONTH_LIMIT_WORD, MONTH_USAGE, low, high, ZERO, ZERO):
             return (reason + ONE + ONE) | _check_period_in_doubt(
-                tables, account_row, side, MONTH_LIMIT_WORD, MONTH_USAGE, low, high
+                tables, work, account_row, side, MONTH_LIMIT_WORD, MONTH_USAGE, low, high
             )
         if _exceeds_period_limit(tables, velocity_row, DAY_LIMIT_WORD, DAY_USAGE, low, high, ZERO, ZERO):
             return (reason + ONE) | _check_period_in_doubt(
-                tables, account_row, side, DAY_LIMIT_WORD, DAY_USAGE, low, high
+                tables, work, account_row, side, DAY_LIMIT_WORD, DAY_USAGE, low, high
             )
     return ACCEPTED
 
@@ -496,12 +497,13 @@ def _exceeds_period_limit(
 
 @outlined
 def _check_period_in_doubt(
-    tables: LedgerTables, account_row: I64, side: I64, limit: I64, period: I64, low: U64, high: U64
+    tables: LedgerTables, work: WorkArrays, account_row: I64, side: I64, limit: I64, period: I64, low: U64, high: U64
 ) -> U64:
     """Check whether an amount would fit a daily or monthly velocity limit if all undecided cross-group amounts were
     refunded.
 
-    Returns `IN_DOUBT_BIT` if it would, and 0 otherwise.
+    Returns `IN_DOUBT_BIT` if it would, and 0 otherwise. From version 21 on, the amounts that are prepared on the
+    opposite side count too, because they may be reversals.
     """
     velocity_row = find_velocity_row(tables.accounts, account_row, side)
     if tables.locks[account_row, SETTLING + side] != 0:
@@ -515,6 +517,9 @@ def _check_period_in_doubt(
         tables.velocity_rows[velocity_row, UNDECIDED_USAGE],
         tables.velocity_rows[velocity_row, UNDECIDED_USAGE + 1],
     )
+    if work.counts[RULES_VERSION] >= ROUTE_RULES:
+        prepared = tables.in_doubt[account_row]
+        refund_low, refund_high = add(refund_low, refund_high, prepared[2 - 2 * side], prepared[3 - 2 * side])
     return (
         ZERO
         if _exceeds_period_limit(tables, velocity_row, limit, period, low, high, refund_low, refund_high)

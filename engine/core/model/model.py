@@ -19,6 +19,7 @@ from engine.core.cross_group.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
 from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, ROUTE_RULES, TENTATIVE_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
+from engine.core.model.prepared_legs import check_waits, defer_stop_refusal, is_control
 from engine.core.model.routes import Route, RouteRules
 from engine.core.model.rules import InDoubt, Underfunded, is_internal_account
 from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
@@ -334,8 +335,9 @@ class Model(RouteRules):
                 unpaid_amount = wanted_amount - amount
             else:
                 refusal = Outcome.CHAIN_FAILED if has_failed else self.check_transfer(event)
-            if refusal is None and self.locks:
-                refusal = self.check_locks(event, self.amount_to_move(event) if amount is None else amount)
+            refusal = defer_stop_refusal(self, event, refusal)
+            if refusal is None and (self.locks or is_control(self, event)):
+                refusal = check_waits(self, event, self.amount_to_move(event) if amount is None else amount)
             if self._is_tentative and isinstance(refusal, Outcome):
                 refusal = InDoubt(refusal)
             if isinstance(refusal, Underfunded | InDoubt):

@@ -30,7 +30,7 @@ from engine.core.accounts.velocity_limits import (
     sets_controls,
 )
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
-from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, ISOLATION_RULES, MARK_RULES
+from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, ISOLATION_RULES, MARK_RULES, ROUTE_RULES
 from engine.core.formats.record_objects import Event
 from engine.core.formats.records import (
     AMOUNT_ALL,
@@ -716,6 +716,8 @@ class LedgerRules:
                 spent_amount = period.spent_at(self.time)
                 if limit != NO_LIMIT and amount > max(0, limit - spent_amount):
                     returnable = self._add_settling(account_id, *self._sum_overdue(account_id))[side]
+                    if self.rules >= ROUTE_RULES:  # The amounts on the opposite side may be reversals.
+                        returnable += self.in_doubt.get(account_id, UndecidedAmounts())[1 - side]
                     decided_usage = max(0, spent_amount - (velocity_limit.undecided + returnable) % _U128)
                     return reason if amount > max(0, limit - decided_usage) else InDoubt(reason)
         return None

@@ -52,6 +52,7 @@ from engine.service.api.post_requests import (
 )
 from engine.service.api.reads import build_read_queues
 from engine.service.api.single_posts import SinglePostHandler
+from engine.service.cross_group.controls import mask_stopped
 from engine.service.limit_days import ensure_day_ends_logged, ensure_default_zone_logged, resolve_zone_numbers
 from engine.service.reading.account_sums import AccountSumReader
 from engine.service.reading.atomic_reads import find_undecided
@@ -83,7 +84,8 @@ from postingengine.v1.types_pb2 import GroupLogIndex
 # Within one group, that holds as soon as the update is applied. But a cross-group transfer may have been prepared
 # earlier and be decided later. A freeze is therefore logged immediately, which blocks new transfers, and answered after
 # the open ones have finished. Its timestamp is no earlier than any transfer on the account. An update that
-# sets a block or a limit waits in the same way, but keeps the timestamp of its journal row.
+# sets a block or a limit waits in the same way, but keeps the timestamp of its journal row. So does any other update of
+# a frozen or blocked account, even if it is refused, because its outcome shows the account's version.
 
 FREEZE_TIMES_MAX: Final = 4096
 """Maximum number of account freezes whose completion time is remembered for retries.
@@ -137,8 +139,17 @@ class FreezeWaiter:
         is_freeze_or_close = (rows.view(RECORD_DTYPE).reshape(-1)["flags"] & _FROZEN_OR_CLOSED) != 0
         restricts_transfers = is_freeze_or_close.copy()
         restricts_transfers[find_limit_commands(rows)] = True
-        items = np.flatnonzero(restricts_transfers & (answered.results["outcome"] == Outcome.ACCOUNT_UPDATED))
-        if not len(items):
+        outcomes, ledger_state = answered.results["outcome"], self._replica.machine.ledger_state
+        is_updated = outcomes == Outcome.ACCOUNT_UPDATED
+        is_freeze_or_close &= is_updated
+        must_wait = restricts_transfers & is_updated
+        if ledger_state.open_transaction_count:
+            accounts = rows[:, DEBIT : DEBIT + 2]
+            is_stopped = await self._replica.applier.run(
+                lambda: mask_stopped(ledger_state, ledger_state.find_accounts(accounts))
+            )
+            must_wait |= is_stopped & (is_updated | (outcomes == Outcome.ACCOUNT_VERSION_DIFFERS))
+        if not len(items := np.flatnonzero(must_wait)):
             return answered
         results, faults = answered.results.copy(), list(answered.faults)
         earlier_by_update = await self._find_earlier_transactions(

@@ -29,11 +29,13 @@ from engine.rpc.messages.page_tokens import (
     token_arguments,
 )
 from engine.rpc.wire.accounts import placed_elsewhere_fault
+from engine.service.cross_group.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import parse_integer_cursor, to_monotonic
 from engine.service.reading.statements import StatementReader, account_not_found_fault, require_account_id
 from engine.service.replica import Replica
 from engine.storage.apply.tagged_settings import read_tagged_settings
+from engine.storage.cross_group.open_transactions import OpenReferences
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.row_callers import read_row_callers
 from engine.storage.views.index.account_updates import UpdatesNotIndexed
@@ -42,7 +44,7 @@ from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesRequest, ListAccountChangesResponse
-from postingengine.v1.types_pb2 import ReadPoint
+from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 CHANGES_PER_PAGE_MAX: Final = 1000
 REDACTED_TEXT: Final = "(redacted)"
@@ -66,6 +68,8 @@ class _CurrentAccount(NamedTuple):
     """The end of the journal, before which lie exactly `version` - 1 updates of the account."""
     has_unsaved_names: bool
     read_at: ReadPoint
+    stopped_transactions: OpenReferences
+    """The account's open transactions if it is frozen or blocked."""
 
 
 async def list_account_changes(
@@ -77,9 +81,7 @@ async def list_account_changes(
     (start,) = parse_integer_cursor(read_token(request.page_token, arguments), 1) if request.page_token else (None,)
     if start is not None and start < FIRST_VERSION:
         raise invalid_token_error()
-    current = await replica.read(request.consistency, deadline_s, partial(_read_account, replica, account))
-    if not isinstance(current, _CurrentAccount):
-        raise current
+    current = await _read_settled_account(replica, account, request.consistency, deadline_s)
     if request.newest_first:
         remaining = range(min(start or current.version, current.version), 0, -1)
     else:
@@ -95,6 +97,18 @@ async def list_account_changes(
     return response
 
 
+async def _read_settled_account(
+    replica: Replica, account: bytes, consistency: Consistency, deadline_s: float
+) -> _CurrentAccount:
+    """Return an account's state after any freeze or block in that state has taken effect. Raises `CallFailed`."""
+    current = await replica.read(consistency, deadline_s, partial(_read_account, replica, account))
+    if not isinstance(current, _CurrentAccount):
+        raise current
+    if not consistency.HasField("stale"):
+        await replica.transaction_waiter.require_finished(current.stopped_transactions, deadline_s)
+    return current
+
+
 def _read_account(replica: Replica, account: bytes) -> _CurrentAccount | CallFailed:
     """Return an account's state, or the error if this group is not its home. Runs on the apply thread."""
     ledger_state, ids = replica.machine.ledger_state, ids_to_words([account])
@@ -105,7 +119,8 @@ def _read_account(replica: Replica, account: bytes) -> _CurrentAccount | CallFai
     (state,) = ledger_state.account_rows()[row].view(ACCOUNT_DTYPE)
     has_unsaved_names = replica.machine.store.account_metadata.has_unsaved
     positions = int(state["position"]), ledger_state.next_position
-    return _CurrentAccount(row, int(state["version"]), *positions, has_unsaved_names, replica.read_point())
+    stopped = find_stopped_transactions(replica.machine, np.array([row]))
+    return _CurrentAccount(row, int(state["version"]), *positions, has_unsaved_names, replica.read_point(), stopped)
 
 
 def _read_changes(

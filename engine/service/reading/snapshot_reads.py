@@ -11,6 +11,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
+from itertools import compress
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -25,6 +26,7 @@ from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.messages.message_codec import ids_to_words
 from engine.rpc.wire.accounts import AccountSnapshot
+from engine.service.cross_group.controls import mask_stopped
 from engine.service.reading.accounts import (
     build_accounts_response,
     read_accounts,
@@ -130,6 +132,8 @@ async def accounts_at(
     next_ns = min((change.stored_ns for changes in later_changes.values() for change in changes), default=moment_ns)
     if point.as_of < moment_ns or next_ns > moment_ns + NEXT_BOOKING_GAP_NS_MAX:
         raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _CLOCKS_APART)._replace(group=group))
+    if await _has_overtaking_stop(replica, later_changes, deadline_s):
+        raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _ACCOUNTS_UPDATED)._replace(group=group))
     for account, row_index in zip(request.ids, snapshot.row_indexes.tolist(), strict=True):
         for change in (
             candidate
@@ -141,6 +145,38 @@ async def accounts_at(
             _undo_change(snapshot, row_index, change, change.delta)
     point.as_of = moment_ns
     return await build_accounts_response(replica, snapshot, deadline_s)
+
+
+async def _has_overtaking_stop(
+    replica: Replica, later_changes: dict[bytes, list[AccountChange]], deadline_s: float
+) -> bool:
+    """Return whether a frozen or blocked account was updated after one of its later changes was prepared.
+
+    The update takes effect after that change, so a snapshot must not show the update without it.
+    """
+    decided_ids = {
+        account: ids
+        for account, changes in later_changes.items()
+        if (ids := [change.event.id for change in changes if change.event.step in (Step.COMMIT, Step.HOLD)])
+    }
+
+    def find_first_prepares() -> dict[bytes, int]:
+        ledger_state, loader = replica.machine.ledger_state, replica.machine.loader
+        is_stopped = mask_stopped(ledger_state, ledger_state.find_accounts(ids_to_words([*decided_ids])))
+        times_ns = dict[bytes, int]()
+        for account, ids in compress(decided_ids.items(), is_stopped):
+            positions = np.unique(loader.find_positions(ids_to_words(ids))).astype(np.uint64)
+            times_ns[account] = int(loader.stored_rows_at(positions[:1]).rows[0, TIMESTAMP])
+        return times_ns
+
+    if not decided_ids or not (prepared_ns := await replica.read(CURRENT_STATE, deadline_s, find_first_prepares)):
+        return False
+    changes_since = await find_changes_after(replica, prepared_ns, min(prepared_ns.values()), deadline_s)
+    return any(
+        change.event.kind == Kind.UPDATE_ACCOUNT and change.stored_ns > prepared_ns[account]
+        for account, changes in changes_since.items()
+        for change in changes
+    )
 
 
 async def read_latest_snapshot(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> bytes:

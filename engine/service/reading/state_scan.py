@@ -1,10 +1,11 @@
 """Finds the rows of the account table that may pass a filter by status and balance.
 
 The scan runs on the apply thread, because a chain that is rolled back changes balances briefly. It returns candidates,
-whose accounts the search then reads and filters exactly. Two kinds of account are candidates whatever their balance:
+whose accounts the search then reads and filters exactly. Two kinds of account are candidates without matching:
 
-- A split account, because other groups have a part of its balance.
-- An account with an open cross-group transaction, because its coordinator may have acknowledged that transaction.
+- A split account with any balance, because other groups have a part of its balance.
+- An account with an open cross-group transaction, because its coordinator may have acknowledged that transaction, and
+  because a freeze takes effect only after it.
 """
 
 from typing import Final
@@ -19,7 +20,7 @@ from engine.core.accounts.controls import (
     STATUS_WORD,
     find_controlled_accounts,
 )
-from engine.core.formats.records import ACCOUNT_DTYPE, CREDITS_POSTED, DEBITS_POSTED, AccountFlag
+from engine.core.formats.records import ACCOUNT_DTYPE, CREDITS_POSTED, DEBITS_POSTED, AccountFlag, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.ledger_state import LedgerState
 from engine.rpc.reads.state_filter import BALANCE_MAX, BALANCE_MIN, StateFilter
@@ -36,8 +37,15 @@ def match_states(ledger_state: LedgerState, part: slice, wanted: StateFilter) ->
     rows = ledger_state.account_rows()[part]
     flags = rows.reshape(-1).view(ACCOUNT_DTYPE)["flags"].copy()
     is_match = _match_statuses(ledger_state, part, flags, wanted.statuses)
-    if not wanted.is_overdrawn and (wanted.balance_min, wanted.balance_max) == (BALANCE_MIN, BALANCE_MAX):
-        return is_match
+    if wanted.is_overdrawn or (wanted.balance_min, wanted.balance_max) != (BALANCE_MIN, BALANCE_MAX):
+        is_match &= _match_balances(rows, flags, wanted)
+    if ledger_state.open_transaction_count:
+        for table in (ledger_state.tables.in_doubt, ledger_state.tables.locks):
+            is_match[table[part].nonzero()[0]] = True
+    return is_match
+
+
+def _match_balances(rows: Words, flags: npt.NDArray[np.uint16], wanted: StateFilter) -> Mask:
     debits, credits_ = rows[:, DEBITS_POSTED : DEBITS_POSTED + 2], rows[:, CREDITS_POSTED : CREDITS_POSTED + 2]
     low = credits_[:, 0] - debits[:, 0]
     high = (credits_[:, 1] - debits[:, 1] - (credits_[:, 0] < debits[:, 0])).view(np.int64)
@@ -52,9 +60,7 @@ def match_states(ledger_state: LedgerState, part: slice, wanted: StateFilter) ->
         limits_credits = flags & int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) != 0
         has_balance &= (limits_debits & (high < 0)) | (limits_credits & is_at_least(1))
     has_balance |= flags & int(AccountFlag.BUCKET) != 0
-    if ledger_state.open_transaction_count:
-        has_balance[ledger_state.tables.in_doubt[part].nonzero()[0]] = True
-    return is_match & has_balance
+    return has_balance
 
 
 def _match_statuses(

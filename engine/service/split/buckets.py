@@ -156,8 +156,9 @@ async def make_buckets(
 ) -> Submission:
     """Create or update this group's buckets of split accounts, by logging and applying BUCKET records.
 
-    The call then waits for the open cross-group transactions on frozen or blocked buckets. The group's time first
-    advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record gets a result.
+    The call then waits for the open cross-group transactions on paused, frozen or blocked buckets. The group's time
+    first advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record gets a
+    result.
     """
     words = _parse_bucket_rows(packed)
     if not_before_ns > replica.now_ns():
@@ -171,7 +172,7 @@ async def make_buckets(
     submission = await (_pause if is_pause.any() else Replica.post)(replica, words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
-    frozen_ids = words[(flags & _STOP_FLAGS != 0) & ~is_pause, DEBIT:CREDIT]
+    frozen_ids = words[(flags & _STOP_FLAGS != 0) | is_pause, DEBIT:CREDIT]
     if len(frozen_ids):
         machine = replica.machine
         open_transactions = await replica.applier.run(

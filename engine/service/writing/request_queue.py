@@ -47,11 +47,15 @@ class QueueContext:
         )
         self.has_buckets: Callable[[], bool] = lambda: False
         """Returns whether the group has a bucket of a split account."""
+        self.allows_level_10: Callable[[], bool] = lambda: False
+        """Returns whether the next record may use the formats of level 10."""
 
     def choose_version(self, features: int) -> int:
         """Return the format version for the next record, given the features of its contents."""
         if features & _BUCKET_FEATURES and self.has_buckets():
             features |= versions.BUCKETS
+        if features & versions.STEPS and self.allows_level_10():
+            features |= versions.CONTROLS_WAIT
         return versions.choose_version(features)
 
 

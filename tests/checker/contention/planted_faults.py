@@ -17,7 +17,9 @@ _choose_version = QueueContext.choose_version
 
 
 def _choose_version_without_locks(context: QueueContext, features: int) -> int:
-    return _choose_version(context, features & ~versions.ISOLATED_STEP if features & versions.PREPARE else features)
+    return _choose_version(
+        context, features & ~(versions.ISOLATED_STEP | versions.STEPS) if features & versions.PREPARE else features
+    )
 
 
 async def _post_and_label(replica, commands, caller, deadline_s):

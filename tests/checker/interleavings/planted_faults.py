@@ -21,7 +21,7 @@ from engine.core.formats.log_record import (
     encode_single_step,
 )
 from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
-from engine.core.formats.versions import ISOLATED_STEP, VERSION_TABLE
+from engine.core.formats.versions import CONTROLS_WAIT, ISOLATED_STEP, VERSION_TABLE
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.split.recall.needs import Need
 from engine.service.split.recall.peers import Reading
@@ -29,7 +29,7 @@ from engine.service.split.recall.rounds import Rounds
 from router.posting.batch_results import BatchResults
 
 _STEP_QUEUE: Final = "engine.service.cross_group.writing.step_queue"
-_VERSIONS_WITHOUT_LOCKS: Final = [row for row in VERSION_TABLE if not row[1] & ISOLATED_STEP]
+_VERSIONS_WITHOUT_LOCKS: Final = [row for row in VERSION_TABLE if not row[1] & (ISOLATED_STEP | CONTROLS_WAIT)]
 """A step that takes locks would get the newest format version, which includes the fixes of all older versions."""
 
 

@@ -10,12 +10,24 @@ from engine.core.accounts.velocity_limits import NO_LIMIT_CODE
 from engine.core.compiler.jit import helper, outlined
 from engine.core.cross_group.balance_locks import CREDIT_BOUNDS, DEBIT_BOUNDS, UNLIMITED_AMOUNT_MIN
 from engine.core.cross_group.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.cross_group.kernel.prepared_legs import check_control, defer_stop_refusal
 from engine.core.formats.records import AMOUNT, FLAGS_WORD, LAST_WORD, OVERDRAFT, VARIABLE_FLAGS
 from engine.core.kernel.accounts import ACCEPTED, SHARE
-from engine.core.kernel.arrays import BALANCE_LOCK_COUNT, CEILING, FLOOR, GROUP, SETTLING, LedgerTables, WorkArrays
+from engine.core.kernel.arrays import (
+    BALANCE_LOCK_COUNT,
+    CEILING,
+    FLOOR,
+    GROUP,
+    ROUTE_RULES,
+    RULES_VERSION,
+    SETTLING,
+    LedgerTables,
+    WorkArrays,
+)
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
     FLAG_BALANCING_DEBIT,
+    FLAG_FORCE,
     KIND_ADJUST,
     OUTCOME_CREDIT_ACCOUNT_OVERFLOW,
     OUTCOME_DEBIT_ACCOUNT_OVERFLOW,
@@ -85,10 +97,18 @@ def _count_balance_lock(tables: LedgerTables, account_row: I64, column: int, cha
 
 @helper
 def check_locks(tables: LedgerTables, work: WorkArrays, record_index: I64, refusal: U64, low: U64, high: U64) -> U64:
-    """Return a request's `refusal`, or a provisional one if the request is accepted but must wait for a lock.
+    """Return a request's `refusal`, or a provisional one if the request must wait for an undecided transaction.
 
-    (low, high) is the amount that the request would move.
+    (low, high) is the amount that the request would move. This also applies the rules for controls
+    (`engine.core.cross_group.kernel.prepared_legs`).
     """
+    if refusal != ACCEPTED:
+        is_recent = work.counts[RULES_VERSION] >= ROUTE_RULES
+        return defer_stop_refusal(tables, work, record_index, refusal) if is_recent else refusal
+    last_word = work.batch[record_index, LAST_WORD]
+    is_control = extract_flag_bits(last_word) & FLAG_FORCE != ZERO or extract_kind(last_word) == UPDATE_ACCOUNT
+    if is_control and work.counts[RULES_VERSION] >= ROUTE_RULES:
+        refusal = check_control(tables, work, record_index, low, high)
     if tables.counters[BALANCE_LOCK_COUNT] == ZERO or refusal != ACCEPTED:
         return refusal
     return _find_conflict(tables, work, record_index, low, high)

@@ -61,6 +61,7 @@ from engine.core.formats.log_record import (
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import AMOUNT, DEPENDENT_KINDS, Flag, Kind, as_words
 from engine.core.model.model import Model
+from engine.core.model.prepared_legs import check_waits, defer_stop_refusal, is_control
 from engine.core.model.rules import InDoubt, Refusal, Underfunded
 from engine.core.model.state import RecordedChain as StoredChain
 from engine.core.model.state import StoredRecord
@@ -531,6 +532,9 @@ class StepModel(VariableLegRules, Model):
                 refusal, amount, bound_reason = self._check_one_leg(decoded_step, leg, wanted_amount)
                 if is_variable(leg.event):
                     unpaid_amount = wanted_amount - (0 if leg.is_bounded else amount)
+                may_wait = decoded_step.step is not Step.ABORT and self.group in leg.side
+                if may_wait and refusal is not None:
+                    refusal = defer_stop_refusal(self, leg.event, refusal)
                 is_single_prepare = not is_coordinator and len(decoded_step.legs) == 1
                 if isinstance(refusal, Outcome) and is_single_prepare and self.has_outdated_route(leg):
                     refusal = InDoubt(Outcome.ACCOUNT_IS_SPLIT)
@@ -549,8 +553,8 @@ class StepModel(VariableLegRules, Model):
                 if returned_amount is None and is_coordinator:
                     return LegValidation(Outcome.CHAIN_ABORTED, leg.number)
                 wait = InDoubt(Outcome.AMOUNT_EXCEEDS_RESERVATION) if returned_amount is None else None
-                if self.locks and decoded_step.step is not Step.ABORT and self.group in leg.side:
-                    wait = wait or self.check_locks(self._localize(leg, amount), amount)
+                if may_wait and (self.locks or is_control(self, leg.event)):
+                    wait = wait or check_waits(self, self._localize(leg, amount), amount)
                 if wait is not None:
                     return ReportedState(None, IN_DOUBT, reason=wait.reason, leg=leg.number)
                 amounts.append(amount)

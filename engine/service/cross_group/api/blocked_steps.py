@@ -14,7 +14,12 @@ from engine.core.formats.records import FOLLOWED, Words
 from engine.rpc.groups.outages import DOWN_GROUP_BASE
 from engine.service.cross_group.recovery.deadlocks import BlockerReport, write_blocker_report
 from engine.service.cross_group.writing.in_doubt import accounts_in_doubt
-from engine.service.cross_group.writing.prepare_gate import Mask, find_briefly_locked, mask_variable_rows
+from engine.service.cross_group.writing.prepare_gate import (
+    Mask,
+    find_briefly_locked,
+    mask_variable_rows,
+    mask_waiting_controls,
+)
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 from engine.storage.apply.state_machine import StateMachine
@@ -38,6 +43,7 @@ async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: 
         return
     account_pairs = accounts_in_doubt(record, entries, indexes)
     is_prepared = _mask_prepared_elsewhere(record, replica.identity.group)[indexes] | caller.is_recovery_worker
+    is_control = mask_waiting_controls(entries["reason"][indexes])
 
     def find_blockers() -> tuple[list[OpenTransaction], OpenReferences, set[bytes]]:
         accounts, queries = account_pairs.reshape(-1, 2), machine.open_queries
@@ -45,19 +51,21 @@ async def handle_blocked_steps(replica: Replica, record: StepRecord, responses: 
         return (
             queries.describe_oldest_open(queries.find_overdue_on(rows[rows >= 0], now_ns), BLOCKERS_MAX),
             queries.find_transactions_on(rows[is_prepared.repeat(2)]),
-            find_briefly_locked(machine, accounts, now_ns),
+            find_briefly_locked(machine, accounts, now_ns, is_control.repeat(2)),
         )
 
     transactions, blockers, locked_accounts = await replica.applier.run(find_blockers)
     is_balancing = np.logical_or.reduceat(mask_variable_rows(record.rows), record.steps["first_row"])[indexes]
     for number in np.flatnonzero(is_prepared | bool(locked_accounts)).tolist():
         accounts = {account_pairs[number, :2].tobytes(), account_pairs[number, 2:].tobytes()}
+        meets_lock = not accounts.isdisjoint(locked_accounts)
         replica.prepare_gate.add_waiter(
             record.steps["chain_id"][indexes[number]].tobytes(),
             accounts,
-            meets_lock=not accounts.isdisjoint(locked_accounts),
+            meets_lock=meets_lock,
             is_prepared=bool(is_prepared[number]),
             is_balancing=bool(is_balancing[number]),
+            awaits_all=meets_lock and bool(is_control[number]),
         )
     if len(due_blockers := replica.deadlocks.select_for_recovery(blockers)):
         transactions += await replica.applier.run(lambda: machine.open_queries.describe_open(due_blockers))

@@ -36,7 +36,7 @@ from engine.service.api.lookups import is_probably_stored
 from engine.service.api.post_requests import PostRequest, finish_post, serve_post
 from engine.service.api.redirects import needs_prediction
 from engine.service.cross_group.api.id_claims import starts_caller_transfers
-from engine.service.cross_group.api.runs import handle_runs, read_valid_runs
+from engine.service.cross_group.api.runs import handle_runs, mask_skipped_rows, read_valid_runs
 from engine.service.cross_group.api.step_validation import read_valid_steps
 from engine.service.cross_group.api.transaction_steps import handle_steps, has_obstacle, resolve_step_flags
 from engine.service.cross_group.writing.run_queue import RunSubmission
@@ -162,8 +162,9 @@ class StepsPart(Part):
         group, done = replica.identity.group, Completion()
         submission: StepSubmission | RunSubmission
         if is_run_payload(payload):
-            submission = RunSubmission(*read_valid_runs(rows, payload, group), caller, deadline_s, done)
-            is_held = replica.prepare_gate.has_waiters
+            request, settled_count = read_valid_runs(rows, payload, group)
+            submission = RunSubmission(request, settled_count, caller, deadline_s, done)
+            is_held = replica.prepare_gate.has_waiters or mask_skipped_rows(replica, request) is not None
         else:
             packed_rows = bytes(rows)
             single_step = None if caller.attempt > 1 else parse_single_step(packed_rows, payload, group, _VALIDATOR)

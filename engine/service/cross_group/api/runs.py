@@ -12,6 +12,7 @@ from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.step_record import StepsDecodeError
 from engine.core.formats.records import RECORD_BYTES, as_words
 from engine.rpc.faults import CallFailed, Reason, invalid
+from engine.service.cross_group.controls import mask_forced_on_limits
 from engine.service.cross_group.writing.prepare_gate import Mask
 from engine.service.cross_group.writing.run_queue import REQUEST_BYTES_MAX, RunSubmission
 from engine.service.replica import Replica
@@ -25,7 +26,7 @@ async def handle_runs(
 
     `deadline_s` is in event loop time. Raises `CallFailed`.
     """
-    is_held = _mask_held_prepares(replica, request)
+    is_held = mask_skipped_rows(replica, request)
     if is_held is not None:
         request = request.select_rows(~is_held)
         caller = replace(caller, row_identities=tuple(compress(caller.row_identities, ~is_held)))
@@ -39,12 +40,15 @@ async def handle_runs(
     return results, submission.log_index
 
 
-def _mask_held_prepares(replica: Replica, request: RunRequest) -> Mask | None:
-    """Return which transfers to skip because waiting requests go first, or None if there are none."""
-    if not replica.prepare_gate.has_waiters:
-        return None
-    is_held: Mask = replica.prepare_gate.mask_held_rows(request.rows) & (request.sides[:, 0] == replica.identity.group)
-    return is_held if is_held.any() else None
+def mask_skipped_rows(replica: Replica, request: RunRequest) -> Mask | None:
+    """Return which transfers to skip because they need the rules of ordinary steps or because waiting requests go
+    first, or None if there are none.
+    """
+    is_held = mask_forced_on_limits(replica.machine.ledger_state, request.rows)
+    if replica.prepare_gate.has_waiters:
+        is_gated = replica.prepare_gate.mask_held_rows(request.rows) & (request.sides[:, 0] == replica.identity.group)
+        is_held = is_gated if is_held is None else is_held | is_gated
+    return is_held if is_held is not None and is_held.any() else None
 
 
 def read_valid_runs(rows: bytes | memoryview, payload: bytes, group: int) -> tuple[RunRequest, int]:

@@ -34,7 +34,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, after_unknown, unavaila
 from engine.rpc.groups.outages import build_blocked_fault, has_blocked_wait_ended
 from engine.rpc.messages.batch import SHARED_BATCH_GRACE_S, SHARED_BATCH_WAIT_S
 from engine.rpc.messages.texts import Texts
-from engine.service.cross_group.writing.prepare_gate import PrepareGate, find_briefly_locked
+from engine.service.cross_group.writing.prepare_gate import PrepareGate, find_briefly_locked, mask_waiting_controls
 from engine.service.cross_group.writing.transaction_waiters import TransactionWaiter
 from engine.service.split.marked_queue import MarkedSubmission
 from engine.service.split.recall.recalls import EXTENSION_S, Recalls
@@ -72,6 +72,7 @@ CACHE_TTL_S_MAX: Final = 3.0
 block.
 """
 _CREDIT_SIDE_OUTCOMES: Final = (
+    Outcome.CREDIT_ACCOUNT_FROZEN,
     Outcome.CREDIT_LIMIT_EXCEEDED,
     Outcome.CREDIT_ACCOUNT_OVERFLOW,
     Outcome.CREDIT_DAY_MAX_EXCEEDED,
@@ -217,8 +218,7 @@ class InDoubtResolver:
             log = partial(self._post_again, blocked_words, submission.caller, max(deadline_s, submission.deadline_s))
             try:
                 if wait is None or not _has_underfunded_row(submission):
-                    accounts = _limited_accounts(blocked_words, submission.results[rows])
-                    if not await self._wait_for_change(accounts, submission, rows, since_s, deadline_s):
+                    if not await self._wait_for_change(blocked_words, submission, rows, since_s, deadline_s):
                         return
                     retry: Submission | None = await log(b"")
                 else:
@@ -253,16 +253,20 @@ class InDoubtResolver:
         return MarkedSubmission(np.ascontiguousarray(rows), caller, marks, now_ns=self._now_ns(), deadline_s=deadline_s)
 
     async def _wait_for_change(
-        self, accounts: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
+        self, words: Words, submission: Submission, rows: npt.NDArray[np.int64], since_s: float, deadline_s: float
     ) -> bool:
-        """Wait until a cross-group transaction on these accounts finishes or a retry is due, and return True.
+        """Wait until a cross-group transaction that blocks these transfers finishes or a retry is due, and return True.
 
         At the deadline, or earlier in an outage, give the blocked transfers a fault and return False.
         """
-        blockers, locked_accounts = await self._applier.run(
-            lambda: (self._find_blockers(accounts), find_briefly_locked(self._machine, accounts, self._now_ns()))
+        accounts, reasons = _limited_accounts(words, submission.results[rows])
+        is_control = mask_waiting_controls(reasons)
+        find_locked = partial(find_briefly_locked, self._machine, accounts, self._now_ns(), is_control)
+        blockers, locked_accounts = await self._applier.run(lambda: (self._find_blockers(accounts), find_locked()))
+        meets_lock = bool(locked_accounts)
+        self._gate.add_waiter(
+            id(submission), locked_accounts, meets_lock=meets_lock, awaits_all=meets_lock and bool(is_control.any())
         )
-        self._gate.add_waiter(id(submission), locked_accounts, meets_lock=bool(locked_accounts))
         still_open, now_s = blockers, asyncio.get_running_loop().time
         retry_at_s = now_s() + max(RETRY_DELAY_S_MIN, now_s() - since_s)
         while (
@@ -307,19 +311,18 @@ def _has_underfunded_row(submission: Submission) -> bool:
     return bool((submission.results["flags"] & ResultFlag.SHORT).any())
 
 
-def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> Words:
-    """Return the ids of the accounts whose limit checks are waiting for undecided cross-group transactions.
+def _limited_accounts(words: Words, results: npt.NDArray[np.void]) -> tuple[Words, npt.NDArray[np.uint64]]:
+    """Return the ids of the accounts whose checks are waiting for undecided cross-group transactions, and the reasons.
 
-    The result has one id per blocked transfer or linked chain, shape (blocked, 2). `words` holds the rows of the
+    There is one id per blocked transfer or linked chain, shape (blocked, 2). `words` holds the rows of the
     blocked transfers, with complete chains. In `results`, the `position` field holds the index of the blocked leg and
     the `timestamp` field holds the reason. A transfer without a reason only waits for an earlier transfer, and is
     skipped.
     """
     starts = chain_starts(words)
     starts = starts[results["timestamp"][starts] != 0]
-    return _limited_account_per_leg(
-        words[starts + results["position"][starts].astype(np.int64)], results["timestamp"][starts]
-    )
+    legs, reasons = words[starts + results["position"][starts].astype(np.int64)], results["timestamp"][starts]
+    return _limited_account_per_leg(legs, reasons), reasons
 
 
 def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Words:
@@ -340,9 +343,7 @@ def _limited_account_per_leg(legs: Words, reasons: npt.NDArray[np.uint64]) -> Wo
 
 def _build_undecided_fault(blockers: OpenReferences) -> Fault:
     groups = " and ".join(str(group) for group in sorted(set(blockers[:, 2].tolist())))
-    message = (
-        f"whether the account's limit allows this request depends on a transfer that group {groups} has not decided yet"
-    )
+    message = f"the outcome of this request depends on a transfer that group {groups} has not decided yet"
     return unavailable(Reason.GROUP_UNREACHABLE, f"{message}; retry with the same ids")
 
 

@@ -1,10 +1,12 @@
 """Holds back new prepares on an account, so that the requests which already wait for that account get their turn.
 
 A request that is in doubt has no place in any queue: it is simply retried. A stream of new prepares could therefore
-keep it in doubt until its deadline. The leader prevents that in two cases:
+keep it in doubt until its deadline. The leader prevents that in three cases:
 
 - While a request waits for a locked account (`engine.core.cross_group.balance_locks`), prepares that would lock it are
   held back.
+- While a control waits for an account's prepared legs (`engine.core.cross_group.kernel.prepared_legs`), all prepares on
+  the account are.
 - After a transaction has stepped back (`engine.service.cross_group.recovery.deadlocks`), all prepares on the account
   are.
 
@@ -33,6 +35,7 @@ from engine.core.formats.records import (
     extract_flags,
     extract_kinds,
 )
+from engine.core.outcomes import Outcome
 from engine.storage.apply.state_machine import StateMachine
 
 Mask = npt.NDArray[np.bool_]
@@ -42,6 +45,7 @@ TURN_NS: Final = 500_000_000
 WAITER_TTL_NS: Final = 10_000_000_000
 """How long a step of a prepared transaction counts as waiting without a retry. It covers slow networks."""
 WAITERS_MAX: Final = 1024
+_CONTROL_REASONS: Final = (Outcome.DEBIT_ACCOUNT_FROZEN, Outcome.CREDIT_ACCOUNT_FROZEN)
 _SETTLING_KINDS: Final = (Kind.COMMIT, Kind.RELEASE, Kind.ADJUST)
 
 
@@ -75,18 +79,21 @@ class PrepareGate:
         meets_lock: bool,
         is_prepared: bool = False,
         is_balancing: bool = False,
+        awaits_all: bool = False,
     ) -> None:
         """Note a request that is in doubt on `accounts`. The key of a step is its transaction's id.
 
-        `is_prepared` means that another group may have prepared the step's transaction.
+        `is_prepared` means that another group may have prepared the step's transaction. `awaits_all` means that the
+        request is a control, which needs the accounts to have no prepared legs.
         """
         now_ns = self._clock_ns()
         if now_ns >= self._expires_ns:
             self._waiters.clear()
         earlier = self._waiters.pop(key, None)
-        if (meets_lock or is_prepared) and len(self._waiters) < WAITERS_MAX:
+        if (meets_lock or is_prepared or awaits_all) and len(self._waiters) < WAITERS_MAX:
             expires_ns = now_ns + (WAITER_TTL_NS if is_prepared else TURN_NS)
-            turns_ns = (now_ns + TURN_NS if meets_lock else 0), (earlier.holds_all_until_ns if earlier else 0)
+            holds_all_until_ns = max(earlier.holds_all_until_ns if earlier else 0, awaits_all * (now_ns + TURN_NS))
+            turns_ns = (now_ns + TURN_NS if meets_lock else 0), holds_all_until_ns
             self._waiters[key] = _Waiter(accounts, is_prepared, is_balancing and not is_prepared, expires_ns, *turns_ns)
             self._expires_ns = max(self._expires_ns, expires_ns)
 
@@ -152,13 +159,18 @@ def mask_variable_rows(rows: Words) -> Mask:
     return is_variable
 
 
-def find_briefly_locked(machine: StateMachine, accounts: Words, now_ns: int) -> set[bytes]:
-    """Return the locked ones among the account ids, shape (n, 2). Call this on the apply thread.
+def mask_waiting_controls(reasons: npt.NDArray[np.uint64]) -> Mask:
+    """Return which reasons of in-doubt results mean that a control waits for all prepared legs of its account."""
+    return is_one_of(reasons, _CONTROL_REASONS)
+
+
+def find_briefly_locked(machine: StateMachine, accounts: Words, now_ns: int, is_controlled: Mask) -> set[bytes]:
+    """Return the account ids, of shape (n, 2), that are locked or `is_controlled`. Call this on the apply thread.
 
     An account with a slow open transaction is left out, because an unavailable group must not delay other prepares.
     """
     rows = machine.ledger_state.find_accounts(accounts)
-    is_locked = (rows >= 0) & machine.ledger_state.tables.locks[rows].any(axis=1)
+    is_locked = (rows >= 0) & (is_controlled | machine.ledger_state.tables.locks[rows].any(axis=1))
     until_ns = np.full(np.count_nonzero(is_locked), max(0, now_ns - TURN_NS), np.uint64)
     _, is_slow = machine.open_queries.match_prepared_until(rows[is_locked], until_ns)
     return {account.tobytes() for account in accounts[is_locked][~is_slow]}

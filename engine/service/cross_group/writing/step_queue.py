@@ -267,7 +267,8 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         context, first = self._context, parts[0].submission
         if len(parts) == 1 and isinstance(step := first.steps, SingleStep):
             sender = parts[0].caller_ranges[0][0], first.caller.attempt, first.first_seen_ns
-            timestamp_ns, version = context.clock_ns(step.remote_time_ns), context.choose_version(first.scan.features)
+            timestamp_ns = context.clock_ns(step.remote_time_ns)
+            version = context.choose_version(first.scan.features | versions.STEPS)
             return encode_single_step(step.row, step.payload, sender, timestamp_ns, version, context.duplicates.take())
         record, table = (
             parts[0].record if len(parts) == 1 else join_steps([part.record for part in parts]),
@@ -284,7 +285,7 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
             timestamp_ns=timestamp_ns,
             callers=table.entries,
             extra=encode_steps(StepRecord(record.rows, record.steps, record.sides, record.amounts, compact=True)),
-            version=context.choose_version(scan.features | versions.MARKS * bool(first.marks)),
+            version=context.choose_version(scan.features | versions.STEPS | versions.MARKS * bool(first.marks)),
             duplicates=context.duplicates.take(),
             marks=first.marks,
         )

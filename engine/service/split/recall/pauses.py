@@ -8,7 +8,7 @@ account.
 
 1. The home's leader marks the account as *being updated*, in memory.
 2. It has every other group log a BUCKET record that pauses its bucket. A paused bucket stores no outcome for a
-   transfer, which therefore waits in its leader.
+   transfer, which therefore waits in its leader. The group responds after the bucket's prepared legs have ended.
 3. The home logs the update, and forgets the mark of step 1.
 4. The router copies the account's new version to the buckets, which ends their pauses.
 
