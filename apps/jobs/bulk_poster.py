@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from apps.jobs.transfers import IDS_PER_READ_MAX, as_ids, derive_retry_id
-from engine.core.formats.records import ID, REFERENCE, Words
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_SHIFT, ID, LAST_WORD, REFERENCE, Flag, Words
 from postingengine import AsyncClient, Fault
 from postingengine.ids import ID_BYTES
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, REPLAYED, TOOK_EFFECT_MAX
@@ -29,6 +29,7 @@ BATCHES_PER_S_MIN: Final = 10
 At a low rate limit, batches are made smaller to reach this number.
 """
 UNDECIDED_MESSAGE: Final = "a cross-group transfer with this id and other fields is in progress, and may still be paid"
+_FORCE_BIT: Final = np.uint64(Flag.FORCE) << FLAGS_SHIFT
 _RESULT_DTYPE: Final = np.dtype(
     [("position", "<u8"), ("timestamp", "<u8"), ("outcome", "<u2"), ("flags", "<u2"), ("group", "<u4")]
 )
@@ -182,7 +183,32 @@ class _BulkPoster:
             await self._post_batch(batch)
             progress(len(batch))
 
+    async def _respect_blocks(self, indexes: RowIndexes) -> None:
+        """Remove FORCE from the transfers that it would take past a block, so that the engine refuses them.
+
+        A job uses FORCE only to pass balance limits. A stored transfer keeps the flag, so that it is replayed.
+        """
+        forced = indexes[self._rows[indexes, LAST_WORD] & _FORCE_BIT != 0].tolist()
+        if not forced:
+            return
+        sides = [[self._rows[index, word : word + 2].tobytes() for word in (DEBIT, CREDIT)] for index in forced]
+        ids, timeout_s = list({id for pair in sides for id in pair}), self._pace.timeout_s
+        states = [state for state in await self._client.accounts(ids, timeout_s=timeout_s) if state]
+        debit_blocks = {bytes(state.id) for state in states if state.debit_block}
+        credit_blocks = {bytes(state.id) for state in states if state.credit_block}
+        blocked = [
+            index
+            for index, (debit, credit) in zip(forced, sides, strict=True)
+            if debit in debit_blocks or credit in credit_blocks
+        ]
+        if blocked:
+            stored_transfers = await self._client.transfers(map(self._get_row_id, blocked), timeout_s=timeout_s)
+            for index, stored in zip(blocked, stored_transfers, strict=True):
+                if stored is None or not stored.transfer.flags & Flag.FORCE:
+                    self._rows[index, LAST_WORD] &= ~_FORCE_BIT
+
     async def _post_batch(self, indexes: RowIndexes) -> None:
+        await self._respect_blocks(indexes)
         rows = self._rows[indexes]
         response = await self._client.post_batch(self._pack_with_texts(rows), timeout_s=self._pace.timeout_s)
         for position, fault in response.faults.items():

@@ -25,10 +25,11 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: JobOptions
     Credits all accounts of a --code with the interest earned through --day. Run `job run interest` first, which sets
     the terms and accrues the total.
 
-    Each account gets the whole cents of everything it has ever earned, minus what it received before. Fractions carry
-    over to the next run, so the interest that an overdrawn account owes is rounded up and corrected later. An account
-    that was overdrawn, or that received too much because a payment was backdated, is debited even beyond its balance
-    limit and despite a block. The credit itself earns interest from the day after --day.
+    Each account gets the whole cents of everything it has earned since the terms began, minus what it has received
+    since then. Fractions carry over to the next run, so the interest that an overdrawn account owes is rounded up and
+    corrected later. An account that was overdrawn, or that received too much because a payment was backdated, is
+    debited even beyond its balance limit, unless its debits are blocked. The credit itself earns interest from the day
+    after --day.
 
     Payment, day and month limits neither refuse nor count the interest. Without the role `force`, or during an upgrade,
     the job prints a warning and these limits apply.

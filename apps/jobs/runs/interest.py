@@ -25,18 +25,29 @@ from apps.jobs.products import (
     encode_note,
     resolve_new_terms,
 )
+from apps.jobs.runs.client import with_client
 from apps.jobs.runs.exemption import apply_limit_exemption
 from apps.jobs.runs.runner import JobPostings
-from apps.jobs.statements.monthly_statement import format_interest_description
-from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_amounts, as_ids, build_transfer_rows, derive_retry_id
-from engine.core.business_days import DAY_NS
+from apps.jobs.statements.monthly_statement import PAGE_ENTRIES, format_interest_description
+from apps.jobs.transfers import (
+    IDS_PER_READ_MAX,
+    Job,
+    as_amounts,
+    as_ids,
+    build_transfer_rows,
+    derive_retry_id,
+    read_all,
+)
+from engine.core.business_days import DAY_NS, ClosedDay
 from engine.core.formats.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST_WORD, RECORD_WORDS, Flag, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, Reason
 from operations.common.account_reads import fetch_account_ledger
 from operations.common.connection import Server, underlying_fault
 from operations.common.transfer_display import explain_unknown_reversed_amount
+from operations.common.values import format_timestamp, id_text
 from operations.files.errors import MatchingError
+from postingengine import AsyncClient
 from postingengine.amounts import signed, unsigned
 from postingengine.results import CONFLICT_MAX, CONFLICT_MIN, TOOK_EFFECT_MAX
 from postingengine.texts import with_texts
@@ -58,6 +69,8 @@ A router waits for the decision itself, but a node does not.
 """
 INTEREST: Final = "interest"
 CAPITALISE: Final = "capitalise"
+_VALUE_DATE_LEAD_NS: Final = 31 * DAY_NS
+"""The longest time by which an earlier system is assumed to book interest before its value date."""
 _NO_ROWS: Final = np.empty((0, RECORD_WORDS), np.uint64)
 
 
@@ -344,11 +357,35 @@ def prepare_accruals(
     if note is not None:
         if not product.terms_notes:
             _require_accounts(server, product, note)
+            with_client(server, lambda client: _require_no_later_credits(client, product, note))
         product = append_note(server, product, note)
     postings = build_accruals(
         server, product, [closed_day for closed_day in days if closed_day <= last_day], previous_accruals
     )
     return product, apply_limit_exemption(server, postings)
+
+
+async def _require_no_later_credits(client: AsyncClient, product: InterestProduct, note: TermsNote) -> None:
+    """Raise `MatchingError` if the accrual account has already paid the product's accounts after the terms' first day.
+
+    `capitalise` would count such a payment as its own, although an earlier system may have made it for earlier days.
+    """
+    second_day_ns = ClosedDay(note.since.toordinal(), 0).date_ns + DAY_NS
+    entries = client.statement(
+        bytes.fromhex(note.accrued), from_time=second_day_ns - _VALUE_DATE_LEAD_NS, page_entries=PAGE_ENTRIES
+    )
+    dates_ns = {
+        bytes(entry.counter_account): entry.effective_at
+        async for entry in entries
+        if entry.amount and entry.effective_at >= second_day_ns
+    }
+    for state in await read_all(client.accounts, sorted(dates_ns, key=dates_ns.__getitem__, reverse=True)):
+        if state and state.code == product.code:
+            raise MatchingError(
+                f"the --to account has a transfer with {id_text(state.id)} dated "
+                f"{format_timestamp(dates_ns[bytes(state.id)])[:10]}, which `capitalise` would count as interest for "
+                f"the days since {note.since}: pass a new account as --to, or start with --since on that date or later"
+            )
 
 
 def _require_accounts(server: Server, product: InterestProduct, note: TermsNote) -> None:

@@ -39,8 +39,8 @@ type SumEntriesRequest struct {
 	// the response has one sum per date instead.
 	Weights []uint64 `protobuf:"varint,5,rep,packed,name=weights,proto3" json:"weights,omitempty"`
 	// The account that pays interest. 16 bytes, or empty. Transfers between it and the summed accounts count from their
-	// exact date, even if that is not a business day. With `weights`, they are also summed separately, without weights
-	// and regardless of when they were booked.
+	// exact date, even if that is not a business day. With `weights`, those dated after `first_date` are also summed
+	// separately, without weights and regardless of when they were booked.
 	PaidBy []byte `protobuf:"bytes,6,opt,name=paid_by,json=paidBy,proto3" json:"paid_by,omitempty"`
 	// Without `weights`: a closed day before `date`. Entries booked after it are summed separately per booking day. If
 	// empty, sums are not separated by booking day.

@@ -96,7 +96,7 @@ class EntrySums(NamedTuple):
     paid: Words
     """The net amount that each account received from the interest-paying account, however late it was booked.
 
-    It is not weighted.
+    It is not weighted. It omits entries dated on or before the first date, because those pay for earlier days.
     """
     held: Words = np.empty((0, SUM_WORDS), np.uint64)
     """Each account's plain sum of the same entries that `weighed` sums with interest weights.
@@ -400,7 +400,7 @@ def _add_movements(
             fits = _add_to_both_sides(weighted_sums, cell, debit, credit, *_multiply_amount(low, high, weights[column]))
             if len(unweighted_sums):
                 fits = _add_to_both_sides(unweighted_sums, 0, debit, credit, low, high, ZERO) and fits
-        if is_paid:
+        if is_paid and column > 0:
             fits = _add_to_both_sides(paid, 0, debit, credit, low, high, ZERO) and fits
         if not fits:
             return _TOO_LARGE

@@ -100,7 +100,7 @@ async def test_time_weighted_balance_sums_match_the_entries_and_ignore_later_tra
             if one.date <= until:
                 weight = weights[max(0, (one.date - first).days)] if one.booked <= until else 0
                 weighed, paid = wanted[one.account]
-                from_others = one.amount if one.counter == others[0] else 0
+                from_others = one.amount if one.counter == others[0] and one.date > first else 0
                 wanted[one.account] = weighed + weight * one.amount, paid + from_others
         told = await ask(cluster, **asked, page_size=2)
         assert by_account(told.accounts) == wanted
