@@ -89,6 +89,7 @@ nav:
       - reference/clients.md
       - reference/ids.md
       - reference/import.md
+      - reference/csv-files.md
       - reference/limits.md
       - reference/edge-cases.md
       - reference/cross-group-differences.md

@@ -1,7 +1,9 @@
 """Defines `posting-engine import history`, which builds a new cluster from another system's exported books."""
 
 import gc
+import re
 from collections.abc import Callable
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from stat import S_ISREG
@@ -9,19 +11,23 @@ from typing import Any, Final, TypeVar
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
+import msgspec
 from click.core import ParameterSource
 
 from engine.formatting import escape_for_terminal
 from operations.common.cluster_file import ClusterShape, parse_ledgers
 from operations.common.output import json_option, print_json, print_line
 from operations.files.amounts import DECIMAL_SEPARATORS
+from operations.files.csv_tables import CsvDialect
 from operations.files.dates import DATE_ORDERS
 from operations.local_cluster.kernels import compile_with_progress
 from operations.options.common import groups_option, ledger_option, port_option, replicas_option, routers_option
+from operations.options.tables import null_option, quotes_option
 
 Command = TypeVar("Command", bound=Callable[..., None])
 COLLECTED_ALLOCATIONS: Final = 20_000
 """The garbage collector's threshold. It exceeds the objects of a chunk of rows, so that those are never scanned."""
+_EXAMPLE_TIME: Final = datetime(2024, 11, 23, 15, 4, 5, tzinfo=UTC)
 
 
 def _require_regular_files(_: click.Context, __: click.Parameter, paths: tuple[Path, ...]) -> tuple[Path, ...]:
@@ -49,8 +55,18 @@ def _parse_zone(_: click.Context, __: click.Parameter, name: str | None) -> Zone
 
 
 def _check_dates(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
-    if text is not None and text not in DATE_ORDERS and "%" not in text:
-        raise click.BadParameter(f"{text!r} is not a date format: pass dmy, mdy, or a pattern such as %y%m%d")
+    if text is None or text in DATE_ORDERS:
+        return text
+    try:
+        parsed = datetime.strptime(_EXAMPLE_TIME.strftime(text), text)
+    except (ValueError, re.error):
+        parsed = datetime.min
+    has_wrong_hour = ("%p" in text and "%I" not in text) or ("%I" in text and "%p" not in text)
+    if parsed.date() != _EXAMPLE_TIME.date() or has_wrong_hour:
+        raise click.BadParameter(
+            f"{text!r} is not a date format: pass dmy, mdy, ymd, or a pattern with a year, month and day such as "
+            "%y%m%d. Hours are %H, or %I with %p"
+        )
     return text
 
 
@@ -66,8 +82,9 @@ def _report(message: str) -> None:
     required=True,
     help="Folder for the cluster. It must be new, or hold an import that was never started.",
 )
-@_files_option("--accounts", "accounts: id, and optionally ledger, name, opened_at, limit and overdraft")
+@_files_option("--accounts", "accounts: id, and optionally ledger, name, opened_at, limit, overdraft and status")
 @_files_option("--transfers", "transfers, oldest first: id, booked_at, debit, credit and amount")
+@_files_option("--entries", "journal entries, one line per account: entry, booked_at, account, debit and credit")
 @_files_option("--holds", "open reservations, with the columns of transfers and optionally expires_at")
 @_files_option("--balances", "the old system's final balances, which must match: account and balance")
 @click.option("--mapping", type=click.Path(dir_okay=False, path_type=Path), help="TOML file that maps other columns.")
@@ -75,11 +92,28 @@ def _report(message: str) -> None:
     "--zone", callback=_parse_zone, help="Zone of times without an offset.  [default: as in the previous run, or UTC]"
 )
 @click.option(
-    "--dates", callback=_check_dates, help="Format of ambiguous dates: dmy, mdy, or a pattern such as %y%m%d."
+    "--dates", callback=_check_dates, help="Format of ambiguous dates: dmy, mdy, ymd, or a pattern such as %y%m%d."
 )
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a file is ambiguous.")
 @click.option("--encoding", help="Encoding of CSV files that are not UTF-8, such as cp1252.")
-@click.option("--sort", is_flag=True, help="Sort the transfers by time. Rows with equal times keep their order.")
+@quotes_option
+@null_option
+@click.option("--sort", is_flag=True, help="Sort the transfers by time. Rows with equal times keep their --order.")
+@click.option(
+    "--order",
+    type=click.Choice(("oldest-first", "newest-first")),
+    help="Direction of the files of transfers and entries.  [default: oldest-first]",
+)
+@click.option(
+    "--mirrored",
+    type=click.Choice(("merge", "keep")),
+    help="Book a payment that is in both accounts' statements once (merge), or book both rows (keep).",
+)
+@click.option(
+    "--allow-overdrafts",
+    is_flag=True,
+    help="Force the rows that exceed a balance limit. The limits then no longer reveal missing or misordered rows.",
+)
 @click.option("--dry-run", is_flag=True, help="Check the files, and import nothing.")
 @click.option("--unique-ids", is_flag=True, help="Set unique_ids, so that no group accepts a reused or imported id.")
 @ledger_option
@@ -95,16 +129,18 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     at the end of the imported history. All files are checked first, and nothing is imported if a row is bad or a
     balance differs. After an interruption, run the same command again.
 
-    Further runs can add files until the cluster's first start, and skip the rows that are already imported. The
-    manual's page "Import files" lists all columns.
+    The report accounts for every line. An ambiguous value stops the import, and the error names the deciding option.
+
+    Further runs can add files until the cluster's first start. They skip the rows that are already imported, and apply
+    changes to accounts. The manual's page "Import files" lists all columns.
     """
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
-    from operations.history_import.cells import FileFormats
-    from operations.history_import.check import ImportFiles
     from operations.history_import.importer import open_import
     from operations.history_import.mapping import FileKind, read_layouts
     from operations.history_import.problems import BadRows
+    from operations.history_import.reading import ImportFiles
+    from operations.history_import.tables import FileFormats
 
     click.get_current_context().call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(COLLECTED_ALLOCATIONS)
@@ -116,8 +152,17 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     )
     if not any(paths.values()):
         raise click.UsageError("there is nothing to import: pass --accounts FILE and --transfers FILE")
+    options["dialect"] = CsvDialect(options["quotes"], options["nulls"])
     formats = FileFormats._make(options[name] for name in FileFormats._fields)
-    files = ImportFiles(paths, read_layouts(options["mapping"]), formats, sort)
+    files = ImportFiles(
+        paths,
+        read_layouts(options["mapping"]),
+        formats,
+        sort,
+        options["order"],
+        options["mirrored"],
+        options["allow_overdrafts"],
+    )
     shape = ClusterShape(
         options["groups"], options["replicas"], options["routers"], options["port"], unique_ids=options["unique_ids"]
     )
@@ -136,16 +181,22 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
         "accounts": "accounts",
         "transfers": "transfers",
         "holds": "holds",
+        "changed_accounts": "changed accounts",
         "repeated_rows": "rows skipped as already imported",
+        "mirrored_rows": "rows skipped as the other side of a payment",
+        "forced_rows": "rows forced beyond a balance limit",
         "postponed_rows": "accounts and holds moved to the end of the earlier import",
         "compared_balances": "matching balances",
+        "unchecked_accounts": "accounts whose balance was not checked",
     }
     counts = {name: getattr(summary, name) for name in labels}
     if as_json:
-        print_json(counts)
+        print_json(counts | msgspec.to_builtins(importer.report))
         return
     for name in filter(counts.get, labels):
         print_line(f"{labels[name]}: {counts[name]}")
+    for line in importer.report.format_lines():
+        print_line(line)
     print_line(
         "The files are valid. Nothing was imported."
         if dry_run

@@ -17,17 +17,20 @@ from operations.files.amounts import (
     AccountCurrency,
     AmountParser,
 )
+from operations.files.cell_kinds import SUBTOTAL_LABEL, TOTAL_LABEL
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
+    DETECTED_DIALECT,
+    CsvDialect,
     HeaderRow,
     SplitAmountDetector,
     list_header_candidates,
-    read_data_rows,
     require_heading_currency,
 )
 from operations.files.decoding import FileText, get_last_character
 from operations.files.errors import MatchingError
 from operations.files.formulas import unescape_formulas, unescape_start
+from operations.files.table_reader import TableReader, TableRules
 from postingengine.amounts import whole_units
 from postingengine.ids import NO_ID
 from postingengine.texts import with_texts
@@ -56,13 +59,6 @@ TITLE_PATTERN: Final = re.compile(
 TITLE_CHARACTERS_MAX: Final = 64
 DATE: Final = re.compile(r"[0-9]+[./-][0-9]+.*")
 """Matches a date. In German files, the column `Valuta` holds value dates rather than a currency."""
-TOTAL_LABEL: Final = re.compile(
-    r"(?:grand )?(?:totale?|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計)"
-    r"(?: général| general| geral| generale)? ?:?",
-    re.IGNORECASE,
-)
-SUBTOTAL_LABEL: Final = re.compile(rf"(?:sub-? ?|zwischen|sous-)?{TOTAL_LABEL.pattern}s?(?!\w)", re.IGNORECASE)
-"""Matches the start of a cell that labels a total or a subtotal."""
 INVISIBLE_CHARACTERS: Final = "\u200b\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2060\ufeff \t"
 """Invisible characters that get copied from a web page along with an account or an amount."""
 FULL_WIDTH_TO_ASCII: Final = {code + 0xFEE0: code for code in range(0x21, 0x7F)}
@@ -81,6 +77,9 @@ UNSERVED_FILE_TITLES: Final = ("reason",)
 
 They are ignored without a warning.
 """
+TABLE_RULES: Final = TableRules(
+    allows_short_last_row=True, allows_repeated_header=True, text_titles=("reference", "description")
+)
 LINES_MAX: Final = 1_000_000
 DUPLICATES_SHOWN_MAX: Final = 10
 
@@ -166,6 +165,7 @@ def read_payroll(
     default_description: str = "",
     *,
     repeated: bool = False,
+    dialect: CsvDialect = DETECTED_DIALECT,
 ) -> Payroll:
     """Parse a payroll file. Raise `MatchingError` with the line number and the reason if it is invalid.
 
@@ -173,7 +173,7 @@ def read_payroll(
     - `default_description`: the description for lines without one.
     - `repeated`: whether several lines may have the same account, amount and reference.
     """
-    header, titles = _find_header(text, account_currency)
+    header, titles = _find_header(text, account_currency, dialect)
     lines = CompressedList(_read_lines(text, header, titles))
     total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
@@ -204,10 +204,10 @@ def read_payroll(
     return Payroll(lines, accounts, amounts, references, texts, refused_ids, parser.decimal, ignored_titles, total_line)
 
 
-def _find_header(text: FileText, account_currency: AccountCurrency) -> tuple[HeaderRow, list[str]]:
+def _find_header(text: FileText, account_currency: AccountCurrency, dialect: CsvDialect) -> tuple[HeaderRow, list[str]]:
     """Find the header row, which may follow a heading. Return the row and its titles in canonical form."""
     missing_title = REQUIRED_TITLES[0]
-    for header in list_header_candidates(text):
+    for header in list_header_candidates(text, dialect):
         titles = _canonicalize_titles(header)
         missing_titles = [required_title for required_title in REQUIRED_TITLES if required_title not in titles]
         if not missing_titles:
@@ -310,32 +310,26 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
         key: title for key, title in zip(keys, titles, strict=True) if title not in (*TITLES, *UNSERVED_FILE_TITLES)
     }
     sides = {key: "" for key, title in ignored_titles.items() if SIDE_TITLE.fullmatch(title)}
-    for row in read_data_rows(text, header, keys, str.strip, allow_short_last_row=True):
+    for row in TableReader(text, header, keys, TABLE_RULES).read_rows(str.strip):
         if row.line_number > LINES_MAX:
             raise MatchingError(f"the file has more than {LINES_MAX} lines: divide it, and give each part a --name")
         cells = {title: cell for title in TITLES if (cell := _clean_cell(title, row.cell(title)))}
-        if any(
-            cells.get(required_title) != header.cells[titles.index(required_title)]
-            for required_title in REQUIRED_TITLES
-        ):
-            if split_detector:
-                split_detector.observe(row)
-            for key, title in ignored_titles.items():
-                cell = row.cell(key)
-                if key in sides:
-                    sides[key] = sides[key] or cell
-                if cell.lower() in DO_NOT_PAY_VALUES or cell not in ("", sides.get(key, cell)):
-                    message = (
-                        f"line {row.line_number} has {cell!r} under {title!r}, which suggests that the line must not "
-                        "be paid, but the payroll ignores that column"
-                    )
-                    raise MatchingError(
-                        f"{message}: remove the line, or remove that column if all lines are to be paid"
-                    )
-            says_sum = cells.get("account", "").isdecimal() and any(map(SUBTOTAL_LABEL.match, row.cells))
-            yield PayrollLine(
-                row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum
-            )
+        if split_detector:
+            split_detector.observe(row)
+        for key, title in ignored_titles.items():
+            cell = row.cell(key)
+            if key in sides:
+                sides[key] = sides[key] or cell
+            if cell.lower() in DO_NOT_PAY_VALUES or cell not in ("", sides.get(key, cell)):
+                message = (
+                    f"line {row.line_number} has {cell!r} under {title!r}, which suggests that the line must not "
+                    "be paid, but the payroll ignores that column"
+                )
+                raise MatchingError(f"{message}: remove the line, or remove that column if all lines are to be paid")
+        says_sum = cells.get("account", "").isdecimal() and any(map(SUBTOTAL_LABEL.match, row.cells))
+        yield PayrollLine(
+            row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum
+        )
     if split_detector:
         split_detector.require_no_split_amount()
 

@@ -10,7 +10,9 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from operations.files.amounts import CURRENCIES, CURRENCIES_BY_SYMBOL
-from operations.files.csv_tables import DAY, CsvRow
+from operations.files.cell_kinds import FAILED_STATUS
+from operations.files.csv_tables import CsvRow
+from operations.files.dates import looks_like_date
 
 _RARE_CURRENCIES: Final = """
 AFN ALL AMD ANG AOA AWG AZN BAM BDT BOB BTN BWP BYN CDF CNH CRC CUP CVE DOP DZD ERN ETB GEL GHS GMD GTQ HNL HRK HTG IRR
@@ -36,14 +38,10 @@ _CURRENCIES_BY_CELL: Final[dict[str, Collection[str]]] = {
     "₹": {"INR"},
 }
 _AMOUNT: Final = re.compile(r"[^0-9]{0,6}[0-9][0-9.,'’\s]*[^0-9]{0,6}")
-_FAILURE_STEMS: Final = (
-    "revert|declin|fail|cancel|reject|denied|void|storn|abgelehnt|fehlgeschl|annul|refus|rejet|rechaz|rifiut"
-)
-FAILED_STATUS: Final = re.compile(_FAILURE_STEMS, re.IGNORECASE)
-"""Matches the values of a status column that mean that the payment failed."""
 _STATUS: Final = re.compile(
-    rf"ok|done|paid|(?:{_FAILURE_STEMS}|complet|succe|booked|posted|settled|cleared|approved|processed|executed|pending"
-    r"|gebucht|ausgeführt|abgeschlossen|erfolgreich|exécuté|effectué|terminé|comptabilisé|eseguit|realizad|voltooid)\w*",
+    rf"ok|done|paid|(?:{FAILED_STATUS.pattern}|complet|succe|booked|posted|settled|cleared|approved|processed|executed"
+    r"|pending|gebucht|ausgeführt|abgeschlossen|erfolgreich|exécuté|effectué|terminé|comptabilisé|eseguit"
+    r"|realizad|voltooid)\w*",
     re.IGNORECASE,
 )
 
@@ -56,7 +54,7 @@ def has_currencies(cells: Iterable[str]) -> bool:
 def has_amounts(cells: Iterable[str]) -> bool:
     """Return whether most of a column's filled cells could be amounts, such as a running balance."""
     return _is_majority(
-        [bool(_AMOUNT.fullmatch(cell)) and (cell.isdecimal() or not DAY.fullmatch(cell)) for cell in cells if cell]
+        [bool(_AMOUNT.fullmatch(cell)) and (cell.isdecimal() or not looks_like_date(cell)) for cell in cells if cell]
     )
 
 

@@ -15,7 +15,6 @@ from typing import Any, Final, NamedTuple
 from apps.matching import paypal
 from apps.matching.balances import BalanceStep, count_consistent_steps, derive_day_balances
 from apps.matching.column_contents import (
-    FAILED_STATUS,
     choose_currency_column,
     has_amounts,
     has_currencies,
@@ -30,23 +29,26 @@ from operations.files.amounts import (
     AccountCurrency,
     AmountParser,
 )
+from operations.files.cell_kinds import FAILED_STATUS, STATUS_TITLE
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
+    DETECTED_DIALECT,
     HEADER_ROWS_MAX,
     MAPPING_BYTES_MAX,
     MAPPING_LINE_BYTES_MAX,
     SIGN_BY_SIDE,
+    CsvDialect,
     CsvRow,
     HeaderRow,
     SplitAmountDetector,
     list_header_candidates,
-    read_data_rows,
     require_heading_currency,
 )
 from operations.files.dates import detect_date_order, parse_day
 from operations.files.decoding import FileText
 from operations.files.errors import MatchingError
 from operations.files.input_files import InputFileError, read_input_file, require_short_lines
+from operations.files.table_reader import TableReader, TableRules
 
 # A mapping is a TOML file that says what each CSV column means. Each supported provider has a built-in mapping.
 
@@ -262,7 +264,6 @@ PENDING_LABELS: Final = frozenset(
     {"umsatz vorgemerkt", "vorgemerkt", "pending", "en attente", "pendiente", "in afwachting"}
 )
 """Labels of a row that is not booked yet, and that will reappear with another date or text."""
-STATUS_TITLE: Final = re.compile(r"(?:(?:transaction|payment|buchungs) ?)?(?:status|state|statut|état|estado|stato)")
 ACCOUNT_TITLE: Final = re.compile(
     r"(?:iban |own |my |bank |source )?(?:account|(?:auftrags)?konto|rekening|compte|cuenta|conto)"
     r"(?:[ _]?(?:number|no\.?|id|name|iban))?|iban/bban"
@@ -280,7 +281,8 @@ class FormatHints(NamedTuple):
     decimal: str | None = None
     """The decimal separator, `.` or `,`, or None to detect it."""
     day_order: str | None = None
-    """The date order, `dmy` or `mdy`, or None to detect it."""
+    """One of `DATE_ORDERS`, or None to detect the order."""
+    dialect: CsvDialect = DETECTED_DIALECT
 
 
 class _FileFormats(NamedTuple):
@@ -323,7 +325,7 @@ def read_settlement(
     If the file covers several accounts, only the account `number` gets lines. Raise `MatchingError` if the file is
     invalid.
     """
-    mapping, all_rows = _read_table(text, mappings, account_currency)
+    mapping, all_rows = _read_table(text, mappings, account_currency, hints.dialect)
     title = mapping.column.get("account")
     if title is None:
         yield from _build_statements(all_rows, mapping, account_currency, hints)
@@ -579,11 +581,11 @@ def _read_balance_column(
 
 
 def _read_table(
-    text: FileText, mappings: Sequence[ColumnMapping], account_currency: AccountCurrency
+    text: FileText, mappings: Sequence[ColumnMapping], account_currency: AccountCurrency, dialect: CsvDialect
 ) -> tuple[ColumnMapping, CompressedList[CsvRow]]:
     """Find the CSV header row and the column mapping whose titles match it. Return that mapping and the data rows."""
     nearest_miss = _NearMiss(sys.maxsize, "", [])
-    headers = list(list_header_candidates(text))
+    headers = list(list_header_candidates(text, dialect))
     for header in headers:
         titles = [cell.lower() for cell in header.cells]
         for mapping in (candidate.resolve_titles(titles) for candidate in mappings):
@@ -675,9 +677,7 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
     ]
     kept_titles = {*(item.lower() for item in needed_titles), *(item.next_title for item in detectors)}
     labels = BALANCE_LABELS | PENDING_LABELS if mapping.is_plain else frozenset()
-    rows = CompressedList(
-        read_data_rows(text, header, titles, only=kept_titles, date_title=mapping.column["date"].lower(), labels=labels)
-    )
+    rows = CompressedList(TableReader(text, header, titles, TableRules(), kept_titles).read_rows(labels=labels))
     for detector in detectors:
         for row in rows:
             detector.observe(row)
@@ -839,16 +839,10 @@ def _detect_formats(
     date_title = mapping.column["date"]
     try:
         parser = AmountParser(amounts, account_currency.currency.upper(), account_currency.scale, hints.decimal)
-        order = hints.day_order or detect_date_order(row.cell(date_title) for row in rows)
+        dates = ((row.line_number, row.cell(date_title)) for row in rows)
+        order = hints.day_order or detect_date_order(dates, is_recent=True)
     except ValueError as error:
         raise MatchingError(str(error)) from error
-    if order is None:
-        ambiguous_row = next(row for row in rows if detect_date_order([row.cell(date_title)]) is None)
-        reason = (
-            f"line {ambiguous_row.line_number}: {ambiguous_row.cell(date_title)!r} could begin with the day or "
-            "the month"
-        )
-        raise MatchingError(f"{reason}: pass --dates dmy or --dates mdy")
     formats, title = _FileFormats(parser, order, 1), mapping.column.get("debit", "")
     is_signed = (
         title and "batch" not in mapping.column and all(_parse_amount_cell(row, title, formats) <= 0 for row in rows)

@@ -1,26 +1,31 @@
-"""Parses the date formats used in CSV files, and detects whether the day or the month comes first."""
+"""Parses the dates and times of CSV files, and detects the order of day, month and year."""
 
 import re
 from collections.abc import Iterable
-from datetime import date
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
 from functools import lru_cache
 from typing import Final
 
-DATE_ORDERS: Final = ("dmy", "mdy")
+DATE_ORDERS: Final = ("dmy", "mdy", "ymd")
 DATE_CACHE_SIZE: Final = 1000
 """Size of the cache of parsed dates. Most rows of a file share a few dates."""
-_ISO: Final = re.compile(r"([0-9]{4})([-/.]?)([0-9]{1,2})\2([0-9]{1,2})(?:[ T].*|Z|[+-][0-9]{2}:[0-9]{2})?", re.ASCII)
-"""Matches a year-first date, which in XML may have a time zone."""
-_YEAR_LAST: Final = re.compile(r"([0-9]{1,2})([-/.])([0-9]{1,2})\2([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
+_REST: Final = r"(?P<rest>(?:[ ,T:Z]|[+-][0-9]{2}:).*)?"
+_YEAR_FIRST: Final = re.compile(r"([0-9]{4})([-/.]|(?=[0-9]{4}))([0-9]{1,2})\2([0-9]{1,2})" + _REST, re.ASCII)
+_NUMERIC: Final = re.compile(r"([0-9]{1,2})([-/.])([0-9]{1,2})\2([0-9]{4}|[0-9]{1,2})" + _REST, re.ASCII)
 _DOTTED: Final = re.compile(r"([0-9]{1,4})(?:\. ?|年)([0-9]{1,2})(?:\. ?|月)([0-9]{1,4})[.日]?", re.ASCII)
 """Matches dates such as `13. 1. 2027` and `2027.01.13.`."""
-_DAY_THEN_MONTH_NAME: Final = re.compile(
-    r"([0-9]{1,2})[- .]+([A-Za-z]{3,9})[- .,]+([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII
+_DAY_THEN_MONTH_NAME: Final = re.compile(r"([0-9]{1,2})[- ./]*([A-Za-z]{3,9})[- .,/]*([0-9]{4}|[0-9]{2})" + _REST)
+_MONTH_FIRST: Final = re.compile(r"([A-Za-z]{3,9})[- .]+([0-9]{1,2}),? +([0-9]{4})" + _REST, re.ASCII)
+_TIME_OF_DAY: Final = re.compile(
+    r"[ ,T:]+(?P<hour>[0-9]{1,2})(?:(?P<mark>[:.])(?P<minute>[0-9]{2})(?:(?P=mark)(?P<second>[0-9]{2})"
+    r"(?:[.,](?P<fraction>[0-9]+))?)?)? ?(?P<half>[AP]M)? ?(?:(?P<utc>Z|UTC|GMT)|(?P<offset>[+-][0-9:]{2,8}))?",
+    re.ASCII,
 )
-_MONTH_FIRST: Final = re.compile(r"([A-Za-z]{3,9})[- .]+([0-9]{1,2}),? +([0-9]{4})(?:[ ,T].*)?", re.ASCII)
 _MONTH_NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-_MONTHS: Final = len(_MONTH_NAMES)
-_CENTURY: Final = 2000
+_FIRST_SHORT_YEAR: Final = 1969
+"""The earliest year that two digits can mean, as in POSIX."""
+_FUTURE_MAX: Final = timedelta(days=366)
 
 
 @lru_cache(DATE_CACHE_SIZE)
@@ -29,20 +34,59 @@ def parse_day(text: str, order: str = "dmy") -> date:
 
     Raise `ValueError` with a message for the user if it is invalid.
     """
-    bare = _normalize_dotted(text)
-    if iso := _ISO.fullmatch(bare):
-        year, month, day = int(iso[1]), int(iso[3]), int(iso[4])
-    elif year_last := _YEAR_LAST.fullmatch(bare):
-        first_field, second_field, year = int(year_last[1]), int(year_last[3]), _parse_year(year_last[4])
-        is_month_first = order == "mdy" and year_last[2] != "."
-        month, day = (first_field, second_field) if is_month_first else (second_field, first_field)
-    elif month_name := _DAY_THEN_MONTH_NAME.fullmatch(bare) or _MONTH_FIRST.fullmatch(bare):
-        day_text, name = (month_name[1], month_name[2]) if month_name[1].isdigit() else (month_name[2], month_name[1])
-        month, day, year = _parse_month(name, text), int(day_text), _parse_year(month_name[3])
-    else:
-        raise ValueError(f"{text!r} is not a date: expected a date such as 2026-12-17")
+    return _split_day(text, order)[0]
+
+
+def parse_time(text: str, order: str) -> datetime:
+    """Parse a date with an optional time of day and UTC offset. Raises `ValueError` if any part is not understood."""
+    day, rest = _split_day(" ".join(text.split()), order)
+    if not rest:
+        return datetime.combine(day, time.min)
+    match = _TIME_OF_DAY.fullmatch(rest.upper())
+    if match is None or (match["half"] and not 1 <= int(match["hour"]) <= 12):
+        raise ValueError(
+            f"{text!r} has an unknown time of day or zone: write it as in 14:30:00+02:00, or pass a pattern as --dates"
+        )
+    hour = int(match["hour"]) % 12 + 12 * (match["half"] == "PM") if match["half"] else int(match["hour"])
+    clock = f"{hour:02}:{match['minute'] or '00'}:{match['second'] or '00'}.{match['fraction'] or '0'}"
     try:
-        return date(year, month, day)
+        return datetime.combine(day, time.fromisoformat(clock + ("Z" if match["utc"] else match["offset"] or "")))
+    except ValueError as error:
+        raise ValueError(f"{text!r} is not a time: {error}") from error
+
+
+def looks_like_date(text: str) -> bool:
+    """Return whether a text has the form of a date in any known spelling."""
+    bare = _normalize_dotted(text)
+    if bare.isdecimal():
+        return len(bare) == len("yyyymmdd") and bare.startswith(("19", "20"))
+    return any(form.fullmatch(bare) for form in (_YEAR_FIRST, _NUMERIC, _DAY_THEN_MONTH_NAME, _MONTH_FIRST))
+
+
+def has_ambiguous_order(text: str) -> bool:
+    """Return whether a date consists of numbers without a leading four-digit year, so that its order matters."""
+    return _NUMERIC.fullmatch(_normalize_dotted(text)) is not None
+
+
+def _split_day(text: str, order: str) -> tuple[date, str]:
+    """Return the date at the start of a text, and the remaining text."""
+    bare = _normalize_dotted(text)
+    year, month, day = "", 0, ""
+    if match := _YEAR_FIRST.fullmatch(bare):
+        year, month, day = match[1], int(match[3]), match[4]
+    elif match := _NUMERIC.fullmatch(bare):
+        fields = dict(zip(order, match.group(1, 3, 4), strict=True))
+        year, month, day = fields["y"], int(fields["m"]), fields["d"]
+    elif match := _DAY_THEN_MONTH_NAME.fullmatch(bare):
+        day, year = match.group(3, 1) if order == "ymd" else match.group(1, 3)
+        month = _parse_month(match[2], text)
+    elif match := _MONTH_FIRST.fullmatch(bare):
+        month, day, year = _parse_month(match[1], text), match[2], match[3]
+    if match is None or len(year) < 2 or len(day) > 2:
+        raise ValueError(f"{text!r} is not a date: expected a date such as 2026-12-17")
+    full_year = _FIRST_SHORT_YEAR + (int(year) - _FIRST_SHORT_YEAR) % 100 if len(year) == 2 else int(year)
+    try:
+        return date(full_year, month, int(day)), match["rest"] or ""
     except ValueError as error:
         raise ValueError(f"{text!r} is not a date: {error}") from error
 
@@ -50,10 +94,6 @@ def parse_day(text: str, order: str = "dmy") -> date:
 def _normalize_dotted(text: str) -> str:
     dotted_match = _DOTTED.match(text := text.strip())
     return ".".join(dotted_match.groups()) + text[dotted_match.end() :] if dotted_match else text
-
-
-def _parse_year(text: str) -> int:
-    return int(text) + (_CENTURY if len(text) == 2 else 0)
 
 
 def _parse_month(name: str, text: str) -> int:
@@ -65,27 +105,60 @@ def _parse_month(name: str, text: str) -> int:
     return _MONTH_NAMES.index(name[:3].lower()) + 1
 
 
-def detect_date_order(texts: Iterable[str]) -> str | None:
-    """Return "dmy" or "mdy" for the dates of one file, or None if they fit both orders.
+def detect_date_order(cells: Iterable[tuple[int, str]], *, is_recent: bool = False) -> str:
+    """Return the one of `DATE_ORDERS` that fits all dates of a column, given as pairs of line number and text.
 
-    A date with dots always has the day first. Raise `ValueError` if two dates need different orders.
+    Raise `ValueError` with the line and its readings if no order fits, or if several do and give different dates. A
+    date with dots never starts with the month. If the file `is_recent`, as a bank statement is, a two-digit year comes
+    first only if that brings the dates closer to today.
     """
-    example_by_order: dict[str, str] = {}
-    is_ambiguous = False
-    for text in texts:
-        year_last = _YEAR_LAST.fullmatch(_normalize_dotted(text))
-        if year_last is None or year_last[2] == ".":
+    today, orders, seen = datetime.now(UTC).date(), list(DATE_ORDERS), set[str]()
+    examples, distances = dict[tuple[str, str], str](), dict.fromkeys(DATE_ORDERS, timedelta())
+    narrowing = ""
+    for line, text in cells:
+        match = _NUMERIC.fullmatch(bare := _normalize_dotted(text))
+        if match is None or (day_text := bare[: match.end(4)]) in seen:
             continue
-        first_field, second_field = int(year_last[1]), int(year_last[3])
-        if first_field > _MONTHS:
-            example_by_order.setdefault("dmy", text)
-        elif second_field > _MONTHS:
-            example_by_order.setdefault("mdy", text)
-        else:
-            is_ambiguous |= first_field != second_field
-    if len(example_by_order) > 1:
-        raise ValueError(
-            f"{example_by_order['dmy']!r} and {example_by_order['mdy']!r} put the day and the month in different "
-            "orders: use one date format"
-        )
-    return next(iter(example_by_order), None if is_ambiguous else "dmy")
+        seen.add(day_text)
+        readings = _list_readings(day_text, today, is_recent=is_recent)
+        if not (fitting := [order for order in orders if order in readings]) and readings:
+            raise ValueError(
+                f"{narrowing} and {text!r} (line {line}) put the day and the month in different orders: use one date "
+                "format"
+            )
+        if readings and fitting != orders:
+            orders, narrowing = fitting, f"{text!r} (line {line})"
+        for order in fitting:
+            distances[order] = max(distances[order], abs(readings[order] - today))
+            for other in fitting:
+                if readings[order] != readings[other] and (order, other) not in examples:
+                    examples[order, other] = (
+                        f"line {line}: {text!r} could begin with the {_name_first_field(order)} or the "
+                        f"{_name_first_field(other)}: pass --dates {order} for {readings[order]}, or --dates {other} "
+                        f"for {readings[other]}"
+                    )
+    if (
+        is_recent
+        and orders[1:]
+        and orders[-1] == "ymd"
+        and distances["ymd"] >= min(map(distances.__getitem__, orders[:-1]))
+    ):
+        orders.pop()
+    if example := next((examples[orders[0], other] for other in orders if (orders[0], other) in examples), None):
+        raise ValueError(example)
+    return orders[0]
+
+
+def _list_readings(text: str, today: date, *, is_recent: bool) -> dict[str, date]:
+    """Return the date that a numeric date without a time means in each plausible order."""
+    readings = dict[str, date]()
+    for order in (("dmy",) if is_recent else ("dmy", "ymd")) if "." in text else DATE_ORDERS:
+        with suppress(ValueError):
+            readings[order] = parse_day(text, order)
+    if len(readings) > 1 and readings.get("ymd", today) > today + _FUTURE_MAX:
+        del readings["ymd"]
+    return readings
+
+
+def _name_first_field(order: str) -> str:
+    return {"d": "day", "m": "month", "y": "year"}[order[0]]

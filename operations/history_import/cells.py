@@ -1,12 +1,10 @@
-"""Parses the ids, amounts and times of an exported file. A bad cell raises `ValueError` with a message for the user."""
+"""Parses the ids and amounts of an exported file. A bad cell raises `ValueError` with a message for the user."""
 
 import re
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime, time, timedelta
 from itertools import repeat
-from operator import floordiv, itemgetter, sub
-from typing import Final, NamedTuple
-from zoneinfo import ZoneInfo
+from typing import Final, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -14,10 +12,10 @@ import numpy.typing as npt
 from engine.core.settings import Ledger
 from operations.common.values import parse_id
 from operations.files.amounts import AmountParser
-from operations.files.dates import detect_date_order, parse_day
+from operations.files.cell_kinds import SUBTOTAL_LABEL
 from operations.files.errors import MatchingError
-from operations.history_import.mapping import Column
-from operations.history_import.tables import Table
+from operations.history_import.mapping import ID_FIELDS, Column, FileKind, Source
+from operations.history_import.tables import Chunk, FileFormats, Table
 from postingengine.ids import ID_BYTES, NAME_PREFIX, NAMED_PREFIXES, parse_named_id
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|[0-9a-fA-F]{32}")
@@ -25,35 +23,11 @@ _LITERAL_ID: Final = re.compile(f"[0-9]+|{_UUID.pattern}")
 _FORMATTED_NUMBER: Final = re.compile(
     r"[0-9]{1,3}([.,'’\s][0-9]{3})+([.,]0+)?|[0-9]+[.,]0+|[0-9]([.,][0-9]+)?[eE]\+[0-9]+|['=]\"?[0-9]+\"?"
 )
-_TIME_OF_DAY: Final = re.compile(
-    r"(.*?)[\sT,]+([0-9]{1,2})(:[0-9]{2}(?::[0-9]{2}(?:[.,][0-9]+)?)?)\s?([AP]M)?\s?(Z|UTC|GMT|[+-][0-9:]+)?",
-    re.IGNORECASE,
-)
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
-_YEARS: Final = range(1971, 2262)
+_DAMAGED_NUMBER: Final = re.compile(r"[0-9]+[.,]0+|[0-9]([.,][0-9]+)?[eE]\+[0-9]+")
+_TOTAL_ID: Final = re.compile(rf"{SUBTOTAL_LABEL.pattern}(?:$|[\s(])", re.IGNORECASE)
 _AMOUNT_DIGITS_MAX: Final = 38
 _INT64_DIGITS: Final = 18
-_ISO_SEPARATORS: Final = itemgetter(slice(4, 14, 3))
-
-
-class FileFormats(NamedTuple):
-    """The user's choices for formats that a file may leave ambiguous. None means that the format is detected."""
-
-    encoding: str | None = None
-    decimal: str | None = None
-    dates: str | None = None
-    """The order `dmy` or `mdy`, or a pattern for `datetime.strptime`."""
-    zone: ZoneInfo | None = None
-    """The zone of dates, and of times without an offset. None means the previous run's zone, or UTC."""
-
-
-class FileOrder(NamedTuple):
-    """The facts that place a file's transfers in time, apart from their cells."""
-
-    is_ascending: bool
-    earlier_files_end_ns: int
-    """The latest time of the earlier runs, and of this run's earlier files of transfers."""
+T = TypeVar("T")
 
 
 def is_decimal_id(text: str) -> bool:
@@ -98,9 +72,19 @@ class AmountColumn:
         self._is_minor = f"{field}_minor" in table.layout.sources
         self._table, self.field = table, f"{field}_minor" if self._is_minor else field
         self._decimal = "." if table.has_typed_numbers(self.field) else formats.decimal
+        self._exact_bound = table.find_exact_bound(self.field)
 
     def parse(self, text: str, ledger: Ledger) -> int:
         """Return a signed amount in minor units. Raises `MatchingError` if the decimal separator is ambiguous."""
+        amount = self._parse(text, ledger)
+        if self._exact_bound and abs(amount) >= self._exact_bound:
+            raise ValueError(
+                f"the {self.field} {text} is a floating-point number with too few digits to identify one amount: "
+                "export that column from its source as decimals, integers or text"
+            )
+        return amount
+
+    def _parse(self, text: str, ledger: Ledger) -> int:
         if self._decimal is None and ("." in text or "," in text):
             self._decimal = self._detect_decimal(text)
         scale, decimal = 0 if self._is_minor else ledger.scale, self._decimal or "."
@@ -125,7 +109,7 @@ class AmountColumn:
             return None
         digits = np.fromstring(" ".join(cells).replace(decimal, ""), np.int64, sep=" ")
         amounts: list[int] = (digits * 10**missing_zeros).tolist()
-        return amounts
+        return None if self._exact_bound and max(map(abs, amounts)) >= self._exact_bound else amounts
 
     def _detect_decimal(self, text: str) -> str:
         with suppress(ValueError):
@@ -136,88 +120,40 @@ class AmountColumn:
             raise MatchingError(str(error)) from error
 
 
-class TimeColumn:
-    """Parses one column of dates or times to nanoseconds UTC, with the precision of a microsecond."""
+def choose_values(choices: Mapping[str, T], cells: Column, field: str) -> list[T]:
+    """Return the choice that each cell names in any case."""
+    try:
+        return list(map(choices.__getitem__, map(str.lower, cells)))
+    except KeyError as error:
+        raise ValueError(
+            f"{field} is {error}: write one of {', '.join(filter(None, choices))}, or translate it with --mapping"
+        ) from error
 
-    def __init__(self, table: Table, field: str, formats: FileFormats, date_offset_ns: int = 0) -> None:
-        """Parse `field`. `date_offset_ns` is added to a date without a time."""
-        self._table, self._field, self._zone, self._dates = table, field, formats.zone or UTC, formats.dates
-        self._date_offset_ns, self._last_ns = date_offset_ns, 0
 
-    def parse(self, cells: Column) -> npt.NDArray[np.int64]:
-        """Return the times, with 0 for an empty cell. Raises `MatchingError` if the order of dates is ambiguous."""
-        if set(map(_ISO_SEPARATORS, cells)) <= {"-- :", "--T:"}:
-            with suppress(ValueError, TypeError):  # The code below handles mixed formats, and explains bad cells.
-                if int(min(cells)[:4]) in _YEARS and int(max(cells)[:4]) in _YEARS:
-                    return self._parse_iso_times(cells)
-        times = {cell: self._parse(cell) if cell else 0 for cell in set(cells)}
-        return np.fromiter(map(times.__getitem__, cells), np.int64, len(cells))
+def _list_id_columns(chunk: Chunk) -> Iterator[tuple[Source, str]]:
+    """Yield the source and the title of each column from which an id is taken or composed."""
+    for field, source in chunk.layout.sources.items():
+        is_amount = chunk.layout.kind is FileKind.ENTRIES and field in ("debit", "credit")
+        if field in ID_FIELDS and not is_amount and source.values is None:
+            yield from ((source, title) for title in source.titles)
 
-    def _parse_iso_times(self, cells: Column) -> npt.NDArray[np.int64]:
-        """Parse times without running Python code per cell. Raises `TypeError` if only some have an offset."""
-        times = list(map(datetime.fromisoformat, cells))
-        durations = map(sub, times, repeat(_EPOCH if times[0].tzinfo else _EPOCH.replace(tzinfo=None)))
-        if not times[0].tzinfo:
-            durations = map(sub, durations, map(self._zone.utcoffset, times))
-        return np.fromiter(map(floordiv, durations, repeat(_MICROSECOND)), np.int64, len(times)) * 1000
 
-    def parse_bookings(self, cells: Column, order: FileOrder) -> npt.NDArray[np.int64]:
-        """Parse the file's next times, and use their order to place the local times of an hour that occurs twice."""
-        times = self.parse(cells)
-        if not order.is_ascending:
-            self._require_unambiguous(cells, times, "put the oldest row first and omit --sort")
-            return times
-        if not self._last_ns and times[0] < order.earlier_files_end_ns:
-            self._require_unambiguous(cells[:1], times[:1], "let the file start before that hour")
-        if (np.diff(times, prepend=self._last_ns) < 0).any():
-            for index, time_ns in enumerate(times.tolist()):
-                if 0 < time_ns < self._last_ns <= (second_ns := self._parse(cells[index], fold=1)):
-                    times[index] = second_ns
-                self._last_ns = times.item(index)
-        self._last_ns = times.item(-1)
-        return times
+def require_no_total(chunk: Chunk) -> None:
+    """Refuse a row that has a label such as "Total" in place of an id."""
+    for _, title in _list_id_columns(chunk):
+        if label := next(filter(_TOTAL_ID.match, chunk.columns[title]), None):
+            raise ValueError(
+                f"{label!r} could be an id or the label of a total row: remove the row, or write "
+                f'skip.{title} = ["{label}"] under [{chunk.layout.kind}] in --mapping; if it is an id, '
+                f"write name:{label}"
+            )
 
-    def _require_unambiguous(self, cells: Column, times: npt.NDArray[np.int64], advice: str) -> None:
-        if self._zone.utcoffset(None) is not None:  # The zone's offset never changes.
-            return
-        for cell, time_ns in dict(zip(cells, times.tolist(), strict=True)).items():
-            is_date = time_ns % 10**9 == self._date_offset_ns and ":" not in cell
-            if cell and not is_date and self._parse(cell, fold=1) != time_ns:
-                raise ValueError(
-                    f"{self._field} {cell!r} is ambiguous, because the clocks of {self._zone} changed in that hour: "
-                    f"add its UTC offset, or {advice}"
-                )
 
-    def _parse(self, text: str, fold: int = 0) -> int:
-        try:
-            parsed = datetime.fromisoformat(text) if text[4:8:3] == "--" else None
-        except ValueError:
-            parsed = None
-        parsed = parsed or self._parse_local_format(text)
-        if parsed.year not in _YEARS:
-            raise ValueError(f"{self._field} {text!r} is not within the years {_YEARS[0]} to {_YEARS[-1]}: correct it")
-        time_of_day = parsed.time().replace(fold=1) if fold else parsed.time()
-        time_ns = (datetime.combine(parsed, time_of_day, parsed.tzinfo or self._zone) - _EPOCH) // _MICROSECOND * 1000
-        return time_ns + self._date_offset_ns if ":" not in text and time_of_day == time.min else time_ns
-
-    def _parse_local_format(self, text: str) -> datetime:
-        if self._dates and "%" in self._dates:
-            return datetime.strptime(text, self._dates)
-        day, time_of_day = text, time.min
-        if match := _TIME_OF_DAY.fullmatch(text.upper()):
-            day, hours, minutes, half, offset = match.groups("")
-            hour = int(hours) % 12 + 12 * (half == "PM") if half else int(hours)
-            time_of_day = time.fromisoformat(f"{hour:02}{minutes}{'Z' if offset.isalpha() else offset}")
-        if len(re.findall("[0-9]+", day)) > len("ymd") or (day.isdecimal() and len(day) != len("yyyymmdd")):
-            raise ValueError(f"{self._field} {text!r} has an unknown format: pass a pattern such as --dates %y%m%d")
-        self._dates = self._dates or self._detect_order()
-        return datetime.combine(parse_day(day, self._dates), time_of_day)
-
-    def _detect_order(self) -> str:
-        try:
-            order = detect_date_order(text for _, text in self._table.read_column(self._field))
-        except ValueError as error:
-            raise MatchingError(str(error)) from error
-        if order is None:
-            raise MatchingError(f"{self._field} could have the day or the month first: pass --dates dmy or --dates mdy")
-        return order
+def require_unformatted_ids(chunk: Chunk) -> None:
+    """Refuse a number such as 1.2E+11 in the template of an id, where it would become part of a valid name."""
+    for title in {title for source, title in _list_id_columns(chunk) if source.is_template}:
+        text = "".join(cells := chunk.columns[title])
+        if any(mark in text for mark in ".,+") and (cell := next(filter(_DAMAGED_NUMBER.fullmatch, cells), None)):
+            raise ValueError(
+                f"{cell!r} under {title!r} looks like a number that a spreadsheet formatted: export plain digits"
+            )

@@ -1,36 +1,34 @@
 """Checks the files of one run, and saves them as a batch that can be written to the cluster without further checks."""
 
-import time
 from array import array
-from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import compress, islice
-from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple, TypeVar
+from typing import Final
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX, LOG_RECORD_BYTES_TARGET
-from engine.core.formats.records import LEDGER, RECORD_WORDS, TIMESTAMP, Kind, Words, as_records, as_words
+from engine.core.formats.records import LEDGER, RECORD_WORDS, TIMESTAMP, Flag, Kind, Words, as_records, as_words
 from engine.core.formats.texts import decode_texts, encode_texts
+from engine.core.outcomes import Outcome
 from engine.core.settings import Settings
 from engine.storage.journal.imported_blocks import assign_booking_times, locate_rows
 from operations.common.output import report_progress
 from operations.common.values import format_amount, format_timestamp
-from operations.files.errors import MatchingError
-from operations.files.input_files import InputFileError
-from operations.history_import.cells import FileFormats, FileOrder
-from operations.history_import.mapping import FileKind, Layout
+from operations.history_import.accounts import AccountChanges
+from operations.history_import.mapping import FileKind
+from operations.history_import.mirrors import MirrorFinder
 from operations.history_import.originals import OriginalTable, list_reversed_ids
+from operations.history_import.overdrafts import OverdraftFinder
 from operations.history_import.problems import Problems, format_location
+from operations.history_import.reading import HISTORY_KINDS, NEWEST_FIRST, FileReader, ImportFiles
 from operations.history_import.rehearsal import Rehearsal
 from operations.history_import.repeats import EARLIER_RUN, RepeatFinder
+from operations.history_import.report import ImportReport, LedgerTotals
 from operations.history_import.row_texts import RowTextSpool
-from operations.history_import.rows import NS_PER_S, AccountDirectory, EncodedRows, RowEncoder
+from operations.history_import.rows import NS_PER_S, AccountDirectory, EncodedRows
 from operations.history_import.spool import (
     BUFFERED_ITEMS_MAX,
     PARTITIONS,
@@ -39,24 +37,21 @@ from operations.history_import.spool import (
     read_sections,
     write_sections,
 )
-from operations.history_import.tables import Chunk, Table
 
-T = TypeVar("T")
 CHUNK_ROWS: Final = BATCH_TRANSFERS_MAX
 UNDATED_OPENING_NS: Final = 86_400 * NS_PER_S
 """The opening time of undated accounts if the first run has no date at all. It precedes every valid booking time."""
+UNCHECKED_ACCOUNTS_SHOWN_MAX: Final = 5
 _TIME_WORDS: Final = slice(TIMESTAMP, LEDGER + 1)
+_OUTCOME_NAMES: Final = (
+    "imported",
+    "imported beyond a balance limit",
+    "changed since an earlier run",
+    "already imported",
+    "skipped as the other side of a payment",
+)
+_IMPORTED, _FORCED, _CHANGED, _REPEATED, _MIRRORED = range(len(_OUTCOME_NAMES))
 RowNumbers = npt.NDArray[np.int64]
-
-
-class ImportFiles(NamedTuple):
-    """The input of one run."""
-
-    paths: Mapping[FileKind, Sequence[Path]]
-    layouts: Mapping[FileKind, Layout]
-    formats: FileFormats = FileFormats()
-    sorts: bool = False
-    """Whether a file of transfers may be out of time order."""
 
 
 class BatchSummary(msgspec.Struct):
@@ -65,11 +60,17 @@ class BatchSummary(msgspec.Struct):
     accounts: int = 0
     transfers: int = 0
     holds: int = 0
+    changed_accounts: int = 0
     repeated_rows: int = 0
     """The number of rows that were skipped, because an earlier run imported them."""
+    mirrored_rows: int = 0
+    """The number of rows that were skipped, because they are the other side of an imported payment."""
+    forced_rows: int = 0
     postponed_rows: int = 0
     """The number of accounts and holds that were booked late, because an earlier run imported later rows."""
     compared_balances: int = 0
+    unchecked_accounts: int = 0
+    """The number of accounts that the files of balances omit, if there are such files."""
     merged_rows: int = 0
     """The number of rows of earlier runs in this batch. If there are any, the batch replaces all earlier batches."""
     start_ns: int = 0
@@ -81,68 +82,222 @@ class BatchSummary(msgspec.Struct):
 
     @property
     def row_count(self) -> int:
-        """The number of new rows."""
-        return self.accounts + self.transfers + self.holds
+        """The number of the files' rows that change the cluster."""
+        return self.accounts + self.transfers + self.holds + self.changed_accounts
+
+
+class LimitsBelowUse(Exception):
+    """Raised if overdrafts are allowed, but some accounts exceed their new limits, which no update can then set."""
+
+    def __init__(self, accounts: Collection[bytes]) -> None:
+        self.accounts = accounts
 
 
 class BatchCheck:
-    """The check of one run's files. It needs about 40 bytes of memory per row, and keeps the rest on disk."""
+    """The check of one run's files. It needs about 40 bytes of memory per row, and keeps the rest on disk.
+
+    Rows are numbered in the order of their arrival: the rows of the files, then any rows of earlier runs that are
+    written again, and then the account updates.
+    """
 
     def __init__(
         self, files: ImportFiles, settings: Settings, batches: Sequence[BatchFiles], report: Callable[[str], None]
     ) -> None:
         """Prepare to fill the last of `batches`. `report` receives notes for the user."""
-        *self._earlier_batches, self._batch = batches
-        self._files, self._settings, self._report = files, settings, report
-        self._problems, self._summary = Problems(), BatchSummary()
-        self._directory, self._reversed_ids, self._latest_ns = AccountDirectory(settings), bytearray(), 0
-        self._repeats, self._unsorted = (
-            RepeatFinder(self._batch, self._earlier_batches),
-            self._batch.folder / "unsorted",
-        )
+        *earlier_batches, self._batch = batches
+        self._files, self._settings, self._report, self._earlier_batches = files, settings, report, earlier_batches
+        self._problems, self._summary, self._directory = Problems(), BatchSummary(), AccountDirectory(settings)
+        self._reader = FileReader(files, self._directory, self._problems, report)
+        self._sources, self._accounts = self._reader.sources, AccountChanges(earlier_batches)
+        self._repeats, self._mirrors = RepeatFinder(self._batch, earlier_batches), MirrorFinder(earlier_batches)
+        self._overdrafts = OverdraftFinder() if files.allows_overdrafts else None
+        self._totals, self._reversed_ids, self._unsorted = LedgerTotals(), bytearray(), self._batch.folder / "unsorted"
         groups = {slot_range.group for slot_range in settings.slots}
         self._texts = {
             group: Partitions(self._batch.locate_texts(group), BUFFERED_ITEMS_MAX // len(groups)) for group in groups
         }
         self._row_texts = RowTextSpool(self._batch.folder / "unsorted-texts")
-        self._times, self._lines = array("q"), array("I")
-        self._paths, self._first_numbers = list[Path](), list[int]()
+        self._times, self._links, self._outcomes = array("q"), bytearray(), np.empty(0, np.uint8)
+        self._accounts_below_use, self._is_tightened = set[bytes](), False
+        self.report = ImportReport()
 
-    def run(self, summaries: Sequence[BatchSummary]) -> BatchSummary:
-        """Write the new batch, given the summaries of the earlier batches. Raises `BadRows`."""
-        previous, summary = summaries[-1] if summaries else BatchSummary(), self._summary
+    def run(self, summaries: Sequence[BatchSummary], tightened_accounts: Collection[bytes] = ()) -> BatchSummary:
+        """Write the new batch, given the summaries of the earlier batches. Raises `BadRows` or `LimitsBelowUse`.
+
+        The `tightened_accounts` get their new limits from their creation on.
+        """
+        previous, self._is_tightened = summaries[-1] if summaries else BatchSummary(), bool(tightened_accounts)
         first_batch = max((index for index, earlier in enumerate(summaries) if earlier.merged_rows), default=0)
-        batches, self._latest_ns = self._earlier_batches[first_batch:], previous.latest_ns
+        batches, self._reader.latest_ns = self._earlier_batches[first_batch:], previous.latest_ns
         self._scan_batches(batches)
         first_transfer = self._read_files(FileKind.ACCOUNTS)
         self._problems.require_none("the transfers")  # A missing account would make all of its transfers bad too.
-        first_hold = self._read_files(FileKind.TRANSFERS)
+        first_hold = self._read_files(*HISTORY_KINDS)
         self._read_files(FileKind.HOLDS)
-        is_new, transfers = self._repeats.select_new_rows(self._report_conflict), slice(first_transfer, first_hold)
+        is_new = self._select_new_rows(first_transfer, first_hold)
         self._problems.require_none("the ledger rules and the balances")
         rehearsal = Rehearsal(self._settings, OriginalTable(self._reversed_ids, self._batch.folder / "originals"))
+        used_accounts = self._select_used(self._accounts.list_restricted(), is_new)
+        is_late = (np.frombuffer(self._times, np.int64) < previous.latest_ns) & is_new
+        is_late[:first_transfer] = is_late[first_hold:] = False
+        rewritten = next(iter(tightened_accounts), None) or self._accounts.find_rewritten(used_accounts)
+        if rewritten or is_late.any():
+            self._report(
+                f"{self._locate_account(rewritten)} has a change that no account update can make"
+                ", so all rows are written again"
+                if rewritten
+                else f"{self._locate(int(is_late.argmax()))} precedes the end of the imported history at "
+                f"{format_timestamp(previous.latest_ns)}, so all rows are written again"
+            )
+            order, previous = self._merge(batches, is_new, first_transfer, tightened_accounts), BatchSummary()
+            used_accounts = []
+        else:
+            order = self._sort_rows()
+            order = order if is_new.all() else order[is_new[order]]
+            for rows in (as_words(data) for batch in batches for data in read_sections(batch.rows)):
+                rehearsal.apply(rows)
+                if self._overdrafts:
+                    self._overdrafts.force(rows.copy())
+        opening = self._add_rows(self._accounts.build_opening_updates(used_accounts))
+        closing = self._add_rows(self._accounts.build_closing_updates())
+        self._write_batch(
+            np.concatenate((opening, order, closing)) if len(closing) + len(opening) else order, previous, rehearsal
+        )
+        self._problems.require_none("the balances" if self._files.paths.get(FileKind.BALANCES) else "")
+        if self._accounts_below_use:
+            raise LimitsBelowUse(self._accounts_below_use)
+        self._compare_balances(rehearsal)
+        self._problems.require_none()
+        totals = self._totals.format(self._directory.ledgers_by_number)
+        self.report = ImportReport(self._sources.build_reports(self._outcomes, _OUTCOME_NAMES), totals)
+        write_sections(self._batch.report, [msgspec.json.encode(self.report)])
+        return self._summary
+
+    def _scan_batches(self, batches: Sequence[BatchFiles]) -> None:
+        """Collect the accounts and the reversed ids of earlier runs."""
+        ledgers = self._directory.ledgers_by_number
+        for batch in batches:
+            self._directory.padded_numbers |= msgspec.msgpack.decode(b"".join(read_sections(batch.padded_numbers)))
+            names = batch.read_names()
+            for rows, texts in _read_original_rows(batch):
+                self._reversed_ids += list_reversed_ids(rows)
+                if len(accounts := as_records(rows)[as_records(rows)["kind"] == Kind.CREATE_ACCOUNT]):
+                    self._directory.ledgers |= {
+                        id: ledgers[number] for id, number in accounts[["id", "ledger"]].tolist()
+                    }
+                    self._accounts.add_earlier(rows, msgspec.msgpack.decode(texts), names)
+
+    def _read_files(self, *kinds: FileKind) -> int:
+        """Read all files of some kinds, and return the number of rows so far."""
+        for kind in kinds:
+            for first_number, layout, encoded in self._reader.read_rows(kind):
+                self._add_rows(encoded)
+                self._repeats.add(encoded.rows, are_accounts=kind is FileKind.ACCOUNTS)
+                self._reversed_ids += list_reversed_ids(encoded.rows)
+                if kind is FileKind.ACCOUNTS:
+                    self._accounts.add(encoded, layout.sources, first_number)
+                if encoded.are_debits is not None:
+                    self._mirrors.add(encoded.rows, encoded.are_debits, first_number)
+            self._reader.require_used_mapping(
+                kind, is_optional=kind is FileKind.ACCOUNTS and bool(self._earlier_batches)
+            )
+        return len(self._times)
+
+    def _add_rows(self, encoded: EncodedRows) -> RowNumbers:
+        """Store rows with their texts, and return their numbers."""
+        first_number, fields = len(self._times), as_records(encoded.rows)
+        with self._unsorted.open("ab") as output:
+            output.write(encoded.rows.tobytes())
+        self._times.frombytes(fields["timestamp"].tobytes())
+        self._links += ((fields["flags"] & Flag.LINKED != 0) & (fields["kind"] < Kind.CREATE_ACCOUNT)).tobytes()
+        self._row_texts.add(encoded.row_texts)
+        self._store_texts(encoded)
+        return np.arange(first_number, len(self._times))
+
+    def _store_texts(self, encoded: EncodedRows) -> None:
+        if not (encoded.texts and len(encoded.rows)):
+            return
+        debit_groups, credit_groups = locate_rows(encoded.rows, self._settings)
+        # Every group of a chain stores all of its legs.
+        is_linked = as_records(encoded.rows)["flags"] & Flag.LINKED != 0
+        is_linked &= as_records(encoded.rows)["kind"] < Kind.CREATE_ACCOUNT
+        is_leg = is_linked | np.append(self._links[-len(is_linked) - 1 :][:1] == b"\1", is_linked[:-1])
+        for group, texts in self._texts.items():
+            is_needed = ((debit_groups == group) | (credit_groups == group) | is_leg).tolist()
+            for column in encoded.texts:
+                texts.add(filter(None, set(compress(column, is_needed))))
+
+    def _select_new_rows(self, first_transfer: int, first_hold: int) -> npt.NDArray[np.bool_]:
+        """Return which rows are neither imported already nor the other side of a payment, and count the outcomes."""
+        pairs, mirrored = self._mirrors.resolve(self._batch, merges=self._files.mirrored != "keep")
+        for number, other in pairs[:1] if self._files.mirrored is None else ():
+            self._problems.add(
+                self._locate(number),
+                f"this row and {'a row of an earlier run' if other == EARLIER_RUN else self._locate(other)} could be "
+                "one payment in the statements of both its accounts, or two payments: pass --mirrored merge to book "
+                f"each such pair once, or --mirrored keep to book both rows (pairs found: {len(pairs)})",
+            )
+        is_new, summary = self._repeats.select_new_rows(self._report_conflict, mirrored), self._summary
+        for number in np.flatnonzero(np.frombuffer(self._links, np.bool_)[:-1] & (is_new[:-1] != is_new[1:])).tolist():
+            if not len(self._problems):
+                self._problems.add(
+                    self._locate(number), "an earlier run imported a part of this chain: correct its ids"
+                )
+        self._outcomes = np.where(is_new, np.uint8(_IMPORTED), np.uint8(_REPEATED))
+        self._outcomes[mirrored], self._outcomes[self._accounts.changed_numbers] = _MIRRORED, _CHANGED
         summary.accounts, summary.transfers, summary.holds = (
             int(part.sum()) for part in np.split(is_new, [first_transfer, first_hold])
         )
-        summary.repeated_rows = len(is_new) - summary.row_count
-        is_late = (np.frombuffer(self._times, np.int64)[transfers] < previous.latest_ns) & is_new[transfers]
-        if is_late.any():
-            self._report(
-                f"{self._locate(first_transfer + int(is_late.argmax()))} precedes the end of the imported history at "
-                f"{format_timestamp(previous.latest_ns)}, so all rows are written again"
-            )
-            order, previous = self._merge(batches, is_new, first_transfer), BatchSummary()
-        else:
-            order = np.argsort(np.frombuffer(self._times, np.int64), kind="stable")
-            order = order[is_new[order]] if summary.repeated_rows else order
-            for data in (data for batch in batches for data in read_sections(batch.rows)):
-                rehearsal.apply(as_words(data))
-        self._write_batch(order, previous, rehearsal)
-        self._problems.require_none("the balances" if self._files.paths.get(FileKind.BALANCES) else "")
-        for path in self._files.paths.get(FileKind.BALANCES, ()):
-            self._compare_balances(path, rehearsal)
-        self._problems.require_none()
-        return summary
+        summary.changed_accounts, summary.mirrored_rows = len(self._accounts.changed_numbers), len(mirrored)
+        summary.repeated_rows = len(is_new) - summary.row_count - len(mirrored)
+        return is_new
+
+    def _select_used(self, accounts: Sequence[bytes], is_new: npt.NDArray[np.bool_]) -> list[bytes]:
+        """Return those accounts that a new transfer or hold uses."""
+        unused = set(accounts)
+        for _, rows in self._gather(np.flatnonzero(is_new)) if accounts else ():
+            unused.difference_update(as_records(rows)["debit"].tolist(), as_records(rows)["credit"].tolist())
+        return [account for account in accounts if account not in unused]
+
+    def _sort_rows(self, *tie_breakers: npt.NDArray[np.bool_]) -> RowNumbers:
+        """Return the numbers of all rows by time, then by the `tie_breakers` from last to first, then by file order."""
+        keys = [*tie_breakers, np.frombuffer(self._times, np.int64)]
+        if self._files.order == NEWEST_FIRST:
+            positions = np.cumsum(np.append(False, ~np.frombuffer(self._links, np.bool_)[:-1]))  # Equal within a chain.
+            for file in (file for file in self._sources.files if file.kind in HISTORY_KINDS and file.numbers):
+                part = positions[file.numbers.start : file.numbers.stop]
+                part[:] = part[0] + part[-1] - part
+            keys.insert(0, positions[: len(self._times)])
+        order: RowNumbers = np.lexsort(keys) if keys[1:] else np.argsort(keys[0], kind="stable")
+        return order
+
+    def _merge(
+        self,
+        batches: Sequence[BatchFiles],
+        is_new: npt.NDArray[np.bool_],
+        first_transfer: int,
+        tightened_accounts: Collection[bytes],
+    ) -> RowNumbers:
+        """Add the contents of earlier batches to this batch, and return the booking order of all rows."""
+        are_transfers = [np.arange(len(is_new)) >= first_transfer]
+        creations = dict(self._accounts.recreate(tightened_accounts))
+        for batch in batches:
+            for rows, section in _read_original_rows(batch):
+                fields, row_texts = as_records(rows), msgspec.msgpack.decode(section)
+                for index in np.flatnonzero(fields["kind"] == Kind.CREATE_ACCOUNT).tolist():
+                    if creation := creations.get(fields["id"][index].tobytes()):
+                        rows[index], row_texts[index] = creation.rows[0], creation.row_texts[0]
+                        self._store_texts(creation)
+                is_kept = fields["kind"] != Kind.UPDATE_ACCOUNT
+                self._add_rows(EncodedRows(rows[is_kept], [], list(compress(row_texts, is_kept.tolist()))))
+                are_transfers.append(fields["kind"][is_kept] != Kind.CREATE_ACCOUNT)
+            for group, texts in self._texts.items():
+                for payload in read_sections(batch.locate_texts(group)):
+                    texts.add(encode_texts([pair]) for pair in decode_texts(payload))
+        self._summary.merged_rows = len(self._times) - len(is_new)
+        is_new = np.pad(is_new, (0, self._summary.merged_rows))
+        order = self._sort_rows(is_new, np.concatenate(are_transfers))
+        return order[is_new[order] | (order >= len(self._outcomes))]
 
     def _write_batch(self, order: RowNumbers, previous: BatchSummary, rehearsal: Rehearsal) -> None:
         times, summary = np.frombuffer(self._times, np.int64), self._summary
@@ -158,126 +313,37 @@ class BatchCheck:
         summary.free_ns = summary.start_ns + 1 + text_blocks
         write_sections(self._batch.rows, self._book_rows(order, previous.latest_ns, rehearsal))
         write_sections(self._batch.original_times, (rows[:, _TIME_WORDS].tobytes() for _, rows in self._gather(order)))
-        write_sections(self._batch.row_texts, map(self._row_texts.encode_section, _split_into_chunks(order)))
-        write_sections(self._batch.names, [msgspec.msgpack.encode(self._directory.names)])
+        write_sections(self._batch.row_texts, map(self._row_texts.encode_section, self._split_into_chunks(order)))
         write_sections(self._batch.padded_numbers, [msgspec.msgpack.encode(self._directory.padded_numbers)])
+        self._accounts.save(self._batch)
         self._unsorted.unlink()
         self._row_texts.path.unlink()
 
-    def _scan_batches(self, batches: Sequence[BatchFiles]) -> None:
-        """Collect the accounts and the reversed ids of earlier runs."""
-        ledgers = self._directory.ledgers_by_number
-        for batch in batches:
-            self._directory.padded_numbers |= msgspec.msgpack.decode(b"".join(read_sections(batch.padded_numbers)))
-            for rows in map(as_words, read_sections(batch.rows)):
-                self._reversed_ids += list_reversed_ids(rows)
-                accounts = as_records(rows)[as_records(rows)["kind"] == Kind.CREATE_ACCOUNT]
-                self._directory.ledgers |= {id: ledgers[number] for id, number in accounts[["id", "ledger"]].tolist()}
-
-    def _merge(self, batches: Sequence[BatchFiles], is_new: npt.NDArray[np.bool_], first_transfer: int) -> RowNumbers:
-        """Add the contents of earlier batches to this batch, and return the booking order of all rows."""
-        are_transfers = [np.arange(len(is_new)) >= first_transfer]
-        with self._unsorted.open("ab") as output:
-            for batch in batches:
-                for data, times in zip(read_sections(batch.rows), read_sections(batch.original_times), strict=True):
-                    rows = as_words(bytearray(data))
-                    rows[:, _TIME_WORDS] = np.frombuffer(times, np.uint64).reshape(-1, 2)
-                    output.write(rows.tobytes())
-                    self._times.frombytes(rows[:, TIMESTAMP].tobytes())
-                    are_transfers.append(as_records(rows)["kind"] != Kind.CREATE_ACCOUNT)
-                for section in read_sections(batch.row_texts):
-                    self._row_texts.add(msgspec.msgpack.decode(section))
-                self._directory.names = batch.read_names() | self._directory.names
-                for group, texts in self._texts.items():
-                    for payload in read_sections(batch.locate_texts(group)):
-                        texts.add(encode_texts([pair]) for pair in decode_texts(payload))
-        self._summary.merged_rows = len(self._times) - len(is_new)
-        is_new = np.pad(is_new, (0, self._summary.merged_rows))
-        order: RowNumbers = np.lexsort((is_new, np.concatenate(are_transfers), np.frombuffer(self._times, np.int64)))
-        return order[is_new[order] | (order >= len(self._lines))]
-
-    def _read_files(self, kind: FileKind) -> int:
-        """Read all files of one kind, and return the number of rows so far."""
-        with self._unsorted.open("ab") as output:
-            for path in self._files.paths.get(kind, ()):
-                self._read_file(path, kind, output)
-        return len(self._lines)
+    def _split_into_chunks(self, order: RowNumbers) -> Iterator[RowNumbers]:
+        """Yield consecutive parts of some row numbers, without dividing a chain."""
+        start = 0
+        while start < len(order):
+            end = min(start + CHUNK_ROWS, len(order))
+            while end > start and self._links[order.item(end - 1)]:
+                end -= 1
+            while end == start or self._links[order.item(end - 1)]:  # The chain is longer than a part.
+                end += 1
+            yield order[start:end]
+            start = end
 
     def _gather(self, order: RowNumbers) -> Iterator[tuple[RowNumbers, Words]]:
         """Yield chunks of row numbers with their rows. Each maps the file again, so that no pages stay resident."""
-        for numbers in _split_into_chunks(order):
+        for numbers in self._split_into_chunks(order):
             yield numbers, np.array(np.memmap(self._unsorted, np.uint64, "r").reshape(-1, RECORD_WORDS)[numbers])
 
-    @contextmanager
-    def _report_malformed(self, path: Path) -> Iterator[None]:
-        try:
-            yield
-        except (MatchingError, InputFileError) as error:
-            self._problems.add(str(path), f"{error} (the rest of this file was not checked)")
-
-    def _open(self, path: Path, kind: FileKind) -> tuple[Table, RowEncoder]:
-        table = Table(path, self._files.layouts[kind], self._files.formats.encoding)
-        if table.ignored_columns:
-            self._report(f"{path}: ignoring the columns {', '.join(table.ignored_columns)}")
-        order = FileOrder(not self._files.sorts, self._latest_ns)
-        return table, RowEncoder(table, self._files.formats, self._directory, order, time.time_ns())
-
-    def _read_file(self, path: Path, kind: FileKind, output: BinaryIO) -> None:
-        self._paths.append(path)
-        self._first_numbers.append(len(self._times))
-        is_account, must_ascend = kind is FileKind.ACCOUNTS, kind is FileKind.TRANSFERS and not self._files.sorts
-        with self._report_malformed(path), report_progress(f"Reading {kind}", None, "rows") as advance:
-            table, encoder = self._open(path, kind)
-            encode, previous_ns = encoder.encode_accounts if is_account else encoder.encode_transfers, 0
-            for lines, encoded in self._parse_chunks(
-                path, table.read_chunks(partial(self._problems.add, str(path))), encode
-            ):
-                times = encoded.rows[:, TIMESTAMP].astype(np.int64)
-                for index in np.flatnonzero(np.diff(times, prepend=previous_ns) < 0).tolist() if must_ascend else ():
-                    message = "the row is booked before the previous row: put the oldest row first, or pass --sort"
-                    self._problems.add(format_location(path, lines[index]), message)
-                previous_ns = times[-1]
-                if kind is FileKind.TRANSFERS:
-                    self._latest_ns = int(times.max(initial=self._latest_ns))
-                    self._reversed_ids += list_reversed_ids(encoded.rows)
-                output.write(encoded.rows.data)
-                self._repeats.add(encoded.rows, are_accounts=is_account)
-                self._store_texts(encoded)
-                self._times.frombytes(times.tobytes())
-                self._lines.extend(lines)
-                advance(len(lines))
-
-    def _parse_chunks(
-        self, path: Path, chunks: Iterable[Chunk], parse: Callable[[Chunk], T]
-    ) -> Iterator[tuple[Sequence[int], T]]:
-        """Yield the line numbers and the parsed form of all good rows. A chunk is halved until a bad row is alone."""
-        for chunk in chunks:
-            try:
-                parsed = parse(chunk)
-            except ValueError as error:
-                if len(chunk.lines) == 1:
-                    self._problems.add(format_location(path, chunk.lines[0]), str(error))
-                    continue
-                middle = chunk.lines[len(chunk.lines) // 2]
-                halves = (
-                    chunk.select([(line < middle) == is_first for line in chunk.lines]) for is_first in (True, False)
-                )
-                yield from self._parse_chunks(path, halves, parse)
-            else:
-                yield chunk.lines, parsed
-
-    def _store_texts(self, encoded: EncodedRows) -> None:
-        self._row_texts.add(encoded.row_texts)
-        debit_groups, credit_groups = locate_rows(encoded.rows, self._settings)
-        for group, texts in self._texts.items():
-            is_needed = ((debit_groups == group) | (credit_groups == group)).tolist()
-            for column in encoded.texts:
-                texts.add(filter(None, set(compress(column, is_needed))))
-
     def _locate(self, number: int) -> str:
-        if number >= len(self._lines):
+        if number >= len(self._sources.lines):
             return f"the row that an earlier run booked at {format_timestamp(self._times[number])}"
-        return format_location(self._paths[bisect_right(self._first_numbers, number) - 1], self._lines[number])
+        return self._sources.locate(number)
+
+    def _locate_account(self, account: bytes) -> str:
+        number = self._accounts.numbers.get(account)
+        return f"the account {self._directory.describe(account)}" if number is None else self._locate(number)
 
     def _report_conflict(self, number: int, previous_number: int) -> None:
         self._problems.add(
@@ -296,13 +362,24 @@ class BatchCheck:
             for numbers, rows in self._gather(order):
                 self._postpone_late_rows(rows, imported_ns)
                 summary.free_ns = assign_booking_times(rows, self._settings, summary.free_ns)
-                for index, message in rehearsal.apply(rows):
-                    self._problems.add(self._locate(numbers[index]), message)
+                if self._overdrafts:
+                    forced = numbers[self._overdrafts.force(rows)]
+                    summary.forced_rows += len(forced)
+                    self._outcomes[forced[forced < len(self._outcomes)]] = _FORCED
+                for index, outcome, message in rehearsal.apply(rows):
+                    account, kind = as_records(rows)[["debit", "kind"]][index].tolist()
+                    if self._overdrafts and outcome == Outcome.LIMIT_BELOW_USE and not self._is_tightened:
+                        self._accounts_below_use.add(account)
+                    elif kind == Kind.UPDATE_ACCOUNT:
+                        self._problems.add(self._locate_account(account), message)
+                    else:
+                        self._problems.add(self._locate(numbers.item(index)), message)
+                self._totals.add(rows[numbers < len(self._outcomes)] if summary.merged_rows else rows)
                 yield rows.tobytes()
                 advance(len(rows))
         if len(order) and rehearsal.first_expiry_ns < summary.free_ns:
             self._problems.add(
-                self._locate(order[-1]),
+                self._locate(int(order[np.frombuffer(self._times, np.int64)[order].argmax()])),
                 f"an imported hold expires at {format_timestamp(rehearsal.first_expiry_ns)}, before this row: "
                 "start again in a new folder, and import the holds only in the last run",
             )
@@ -315,25 +392,42 @@ class BatchCheck:
         is_late &= fields["timeout_s"] > 0
         fields["timeout_s"][is_late] -= (imported_ns - fields["timestamp"][is_late]) // NS_PER_S
 
-    def _compare_balances(self, path: Path, rehearsal: Rehearsal) -> None:
-        with self._report_malformed(path):
-            table, encoder = self._open(path, FileKind.BALANCES)
-            for lines, (accounts, balances) in self._parse_chunks(
-                path, table.read_chunks(partial(self._problems.add, str(path))), encoder.read_amounts
-            ):
-                self._summary.compared_balances += len(lines)
-                for line, account_id, expected in zip(lines, accounts["id"].tolist(), balances, strict=True):
-                    if (actual := rehearsal.read_balance(account_id)) != expected:
-                        scale = self._directory.ledgers[account_id].scale
-                        self._problems.add(
-                            format_location(path, line),
-                            f"the balance is {format_amount(expected, scale)}, but the account's credits minus debits "
-                            f"are {format_amount(actual, scale)}: check the sign, and look for missing transfers",
-                        )
+    def _compare_balances(self, rehearsal: Rehearsal) -> None:
+        if not self._files.paths.get(FileKind.BALANCES):
+            return
+        unchecked = dict(self._directory.ledgers)
+        for path, lines, accounts, balances in self._reader.read_balances():
+            self._summary.compared_balances += len(lines)
+            for line, account_id, expected in zip(lines, accounts["id"].tolist(), balances, strict=True):
+                unchecked.pop(account_id, None)
+                if (actual := rehearsal.read_balance(account_id)) != expected:
+                    scale = self._directory.ledgers[account_id].scale
+                    self._problems.add(
+                        format_location(path, line),
+                        f"the balance is {format_amount(expected, scale)}, but the account's credits minus debits "
+                        f"are {format_amount(actual, scale)}: check the sign, and look for missing transfers",
+                    )
+        self._reader.require_used_mapping(FileKind.BALANCES)
+        self._summary.unchecked_accounts = len(unchecked)
+        if not len(self._problems) and (funded := list(filter(rehearsal.read_balance, unchecked))):
+            examples = ", ".join(
+                f"{self._directory.describe(id)} has {format_amount(rehearsal.read_balance(id), unchecked[id].scale)}"
+                for id in funded[:UNCHECKED_ACCOUNTS_SHOWN_MAX]
+            )
+            self._report(
+                f"warning: {len(funded)} of the {len(self._directory.ledgers)} accounts have a balance that was not "
+                f"checked, because --balances does not list them: {examples}"
+            )
 
 
-def _split_into_chunks(order: RowNumbers) -> Iterator[RowNumbers]:
-    return (order[start : start + CHUNK_ROWS] for start in range(0, len(order), CHUNK_ROWS))
+def _read_original_rows(batch: BatchFiles) -> Iterator[tuple[Words, bytes]]:
+    """Yield the rows of a batch with the times that their files gave them, and the encoded list of their texts."""
+    for data, times, texts in zip(
+        *map(read_sections, (batch.rows, batch.original_times, batch.row_texts)), strict=True
+    ):
+        rows = as_words(bytearray(data))
+        rows[:, _TIME_WORDS] = np.frombuffer(times, np.uint64).reshape(-1, 2)
+        yield rows, texts
 
 
 def _sort_texts(texts: Partitions, advance: Callable[[int], None]) -> Iterator[bytes]:

@@ -15,7 +15,7 @@ is half written, the next run writes the second half of group 1.
 import fcntl
 import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -37,9 +37,11 @@ from engine.storage.folder import DataFolder, FolderIdentity, open_folder
 from engine.storage.journal.journal import JournalHead
 from operations.common.cluster_file import FILE_NAME, ClusterShape, new_cluster_text
 from operations.files.input_files import CHUNK_BYTES
-from operations.history_import.check import BatchCheck, BatchSummary, ImportFiles
+from operations.history_import.check import BatchCheck, BatchSummary, LimitsBelowUse
+from operations.history_import.reading import ImportFiles
 from operations.history_import.replicas import GroupWriter
-from operations.history_import.spool import BatchFiles
+from operations.history_import.report import ImportReport
+from operations.history_import.spool import BatchFiles, read_sections
 
 WORK_FOLDER: Final = ".import"
 STATE_FILE: Final = "state.json"
@@ -131,6 +133,8 @@ class HistoryImport:
             for group, replicas in state.replicas.items()
         }
         """The data folders by group and replica."""
+        self.report = ImportReport()
+        """The details of the last run."""
 
     def run(self, files: ImportFiles, *, is_dry_run: bool = False) -> BatchSummary:
         """Finish an interrupted run, and then check and import `files`. Raises `BadRows`."""
@@ -150,12 +154,15 @@ class HistoryImport:
             self._report("Continuing the interrupted import.")
             self._write_last_batch()
             if digest == state.input_digest:
+                if exists(path := self._locate_batch(len(state.batches) - 1).report):
+                    self.report = msgspec.json.decode(b"".join(read_sections(path)), type=ImportReport)
                 return state.batches[-1]
         batches = [self._locate_batch(number) for number in range(len(state.batches) + 1)]
-        shutil.rmtree(batches[-1].folder, ignore_errors=True)
-        batches[-1].folder.mkdir()
         try:
-            summary = BatchCheck(files, state.settings, batches, self._report).run(state.batches)
+            try:
+                summary = self._check(files, batches)
+            except LimitsBelowUse as error:
+                summary = self._check(files, batches, error.accounts)
             require(
                 bool(summary.row_count or state.batches), ExitCode.USAGE, "the files have no rows: export them again"
             )
@@ -172,6 +179,16 @@ class HistoryImport:
         finally:
             if len(state.batches) < len(batches):
                 shutil.rmtree(batches[-1].folder)
+        return summary
+
+    def _check(
+        self, files: ImportFiles, batches: Sequence[BatchFiles], tightened: Collection[bytes] = ()
+    ) -> BatchSummary:
+        shutil.rmtree(batches[-1].folder, ignore_errors=True)
+        batches[-1].folder.mkdir()
+        check = BatchCheck(files, self._state.settings, batches, self._report)
+        summary = check.run(self._state.batches, tightened)
+        self.report = check.report
         return summary
 
     def _write_last_batch(self) -> None:

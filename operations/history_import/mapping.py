@@ -6,10 +6,12 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
+from zoneinfo import available_timezones
 
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
+from operations.files.cell_kinds import NULL_MARKER
 from operations.files.csv_tables import MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX
 from operations.files.input_files import InputFileError, read_input_file, require_short_lines
 
@@ -21,6 +23,7 @@ class FileKind(StrEnum):
 
     ACCOUNTS = "accounts"
     TRANSFERS = "transfers"
+    ENTRIES = "entries"
     HOLDS = "holds"
     BALANCES = "balances"
 
@@ -31,9 +34,12 @@ _PAYMENT_FIELDS: Final = (
     *("booked_at", "debit", "credit", "account", "counterparty", "side"),
     *("amount", "amount_minor", "value_date", "force"),
 )
+STATE_FIELDS: Final = ("status", "debit_block", "credit_block")
+ID_FIELDS: Final = frozenset({"id", "entry", "debit", "credit", "account", "counterparty", "reverses"})
 FIELDS: Final = {
-    FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "opened_at", "limit", "overdraft"),
-    FileKind.TRANSFERS: (*_PAYMENT_FIELDS, "reverses"),
+    FileKind.ACCOUNTS: (*_SHARED_FIELDS, "name", "opened_at", "limit", "overdraft", *STATE_FIELDS),
+    FileKind.TRANSFERS: (*_PAYMENT_FIELDS, "reverses", "linked"),
+    FileKind.ENTRIES: ("entry", *(field for field in _PAYMENT_FIELDS if field not in ("id", "counterparty"))),
     FileKind.HOLDS: (*_PAYMENT_FIELDS, "expires_at"),
     FileKind.BALANCES: ("account", "balance", "balance_minor"),
 }
@@ -49,6 +55,13 @@ class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     values: dict[str, str | int] | None = None
     """The replacement for each possible cell."""
     value: str | int = ""
+    zone: str = ""
+    """The time zone of this field's times without an offset, if it differs from that of the other fields."""
+
+    @property
+    def is_template(self) -> bool:
+        """Whether the field is composed of cells and fixed text."""
+        return _PLACEHOLDER.search(self.column) is not None
 
     @property
     def titles(self) -> list[str]:
@@ -59,12 +72,14 @@ class Source(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the field of each row, given the columns by title. Raises `ValueError` for an unknown cell."""
         inputs = [columns[title] for title in self.titles]
         cells = inputs[0] if inputs else [str(self.value)] * row_count
-        if _PLACEHOLDER.search(self.column):
+        if self.is_template:
             template = _PLACEHOLDER.sub("%s", self.column.replace("%", "%%"))
             cells = [(template % parts).strip() if any(parts) else "" for parts in zip(*inputs, strict=True)]
         if self.values is None:
             return cells
         replacements = {cell.lower(): str(value) for cell, value in self.values.items()}
+        if (null_value := replacements.get(NULL_MARKER.lower())) is not None:
+            replacements.setdefault("", null_value)
         try:
             return [replacements[cell.lower()] for cell in cells]
         except KeyError as error:
@@ -76,8 +91,10 @@ class Layout(NamedTuple):
 
     kind: FileKind
     sources: Mapping[str, Source]
-    skipped: Mapping[str, frozenset[str]]
+    skipped: Mapping[str, frozenset[str]] = {}
     """For each normalized title, the lower-case cells that exclude a row from the import."""
+    kept: Mapping[str, frozenset[str]] = {}
+    """For each normalized title, the lower-case statuses such as "reverted" that are imported nevertheless."""
 
     @property
     def titles(self) -> set[str]:
@@ -90,7 +107,7 @@ class Layout(NamedTuple):
         The mapping does not apply to a file that has none of its columns but all required default titles.
         """
         if self.titles and self.titles.isdisjoint(titles):
-            default = Layout(self.kind, {}, {}).complete(titles)
+            default = Layout(self.kind, {}).complete(titles)
             if not default.find_missing(titles):
                 return default
         defaults = {title: Source(title) for title in titles if title.startswith(METADATA_PREFIX)}
@@ -106,6 +123,9 @@ class Layout(NamedTuple):
         if self.kind in (FileKind.TRANSFERS, FileKind.HOLDS):
             sides = ("account", "counterparty") if self.is_one_sided else ("debit", "credit")
             required = ["id", "booked_at", *sides, "amount"]
+        if self.kind is FileKind.ENTRIES:
+            has_two_columns = {"debit", "credit"} <= self.sources.keys()
+            required = ["entry", "booked_at", "account", "debit" if has_two_columns else "amount"]
         unmapped = [field for field in required if self.sources.keys().isdisjoint((field, f"{field}_minor"))]
         return [*sorted(self.titles.difference(titles)), *unmapped]
 
@@ -125,7 +145,7 @@ def normalize_title(title: str) -> str:
 
 def read_layouts(path: Path | None) -> dict[FileKind, Layout]:
     """Load a TOML mapping with one table per kind of file. Raises `EngineStopped` if it is invalid."""
-    layouts = {kind: Layout(kind, {}, {}) for kind in FileKind}
+    layouts = {kind: Layout(kind, {}) for kind in FileKind}
     if path is None:
         return layouts
     try:
@@ -141,14 +161,25 @@ def read_layouts(path: Path | None) -> dict[FileKind, Layout]:
 
 
 def _parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
-    skipped = msgspec.convert(table.pop("skip", {}), dict[str, list[str]])
+    skipped, kept = (_parse_cell_lists(table.pop(key, {})) for key in ("skip", "keep"))
     metadata = msgspec.convert(table.pop("metadata", {}), dict[str, str | Source])
     if unknown_fields := table.keys() - FIELDS[kind]:
         raise ValueError(f"[{kind}] has no field {min(unknown_fields)!r}, only {', '.join(FIELDS[kind])}")
     sources = msgspec.convert(table, dict[str, str | Source])
     sources |= {METADATA_PREFIX + key: source for key, source in metadata.items()}
+    for zone in (source.zone for source in sources.values() if isinstance(source, Source) and source.zone):
+        if zone not in available_timezones():
+            raise ValueError(f"{zone!r} is not a time zone such as UTC or Europe/Berlin")
     return Layout(
         kind,
         {field: Source(source) if isinstance(source, str) else source for field, source in sources.items()},
-        {normalize_title(title): frozenset(map(str.lower, cells)) for title, cells in skipped.items()},
+        skipped,
+        kept,
     )
+
+
+def _parse_cell_lists(table: object) -> dict[str, frozenset[str]]:
+    return {
+        normalize_title(title): frozenset("" if cell == NULL_MARKER else cell.lower() for cell in cells)
+        for title, cells in msgspec.convert(table, dict[str, list[str]]).items()
+    }

@@ -7,7 +7,17 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch_io import PreloadedRows, build_empty_preload, build_local_fields
-from engine.core.formats.records import AMOUNT, FOLLOWED, ID, RECORD_WORDS, Kind, Words, as_records, copy_word_pairs
+from engine.core.formats.records import (
+    AMOUNT,
+    FOLLOWED,
+    ID,
+    RECORD_WORDS,
+    Flag,
+    Kind,
+    Words,
+    as_records,
+    copy_word_pairs,
+)
 from engine.core.outcomes import Outcome
 
 _ORIGINAL: Final = np.dtype([("row", "<u8", RECORD_WORDS), ("position", "<u8"), ("reversed", "<u8", 2)])
@@ -61,6 +71,12 @@ class OriginalTable:
         for index, (low, high) in zip(indexes.tolist(), rows[reversals, AMOUNT : AMOUNT + 2].tolist(), strict=True):
             carry, totals[index, 0] = divmod(totals.item(index, 0) + low, 1 << 64)
             totals[index, 1] += high + carry
+
+    def find_reversed_legs(self, rows: Words) -> npt.NDArray[np.int64]:
+        """Return the indexes of the recorded rows, shape (n, 16), that reverse a leg of a chain."""
+        reversals, indexes = self._find(rows, FOLLOWED)
+        originals = as_records(self._originals["row"][indexes].copy())
+        return reversals[np.flatnonzero((originals["flags"] & Flag.LINKED != 0) | (originals["leg"] != 0))]
 
     def _find(self, rows: Words, word: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
         """Return the indexes of the rows that have an original's id at `word`, and the indexes of those originals."""

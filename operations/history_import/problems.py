@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.history_import.tables import is_parquet
+from operations.history_import.parquet import is_parquet
 
 PROBLEMS_MAX: Final = 50
 """The check stops after this many problems, because a wrong mapping makes every row bad."""
@@ -34,9 +34,14 @@ class Problems:
     def __init__(self) -> None:
         self._messages: list[str] = []
 
+    def __len__(self) -> int:
+        """Return the number of problems."""
+        return len(self._messages)
+
     def add(self, location: str, message: str) -> None:
         """Record a problem. Raises `BadRows` after `PROBLEMS_MAX` problems."""
-        self._messages.append(f"{location}: {message}")
+        if (text := f"{location}: {message}") not in self._messages:  # The transfers of an entry share a line.
+            self._messages.append(text)
         if len(self._messages) == PROBLEMS_MAX:
             self.require_none("the remaining rows")
 

@@ -35,13 +35,18 @@ class RepeatFinder:
         self._partitions.add(entries.view(f"V{entries.itemsize}").tolist())
         self._count += len(rows)
 
-    def select_new_rows(self, report_conflict: Callable[[int, int], None]) -> npt.NDArray[np.bool_]:
+    def select_new_rows(
+        self, report_conflict: Callable[[int, int], None], omitted: npt.NDArray[np.int64]
+    ) -> npt.NDArray[np.bool_]:
         """Save the new ids, and return which rows have one.
 
         `report_conflict` receives the numbers of a row and of the previous row with its id, unless an earlier run
-        imported the same row.
+        imported the same row or the same account. The rows whose numbers are `omitted` are never new.
         """
         is_new, conflicts = np.zeros(self._count, np.bool_), list[tuple[int, int]]()
+
+        is_included = np.ones(self._count + 1, np.bool_)  # The last element is for `EARLIER_RUN`.
+        is_included[omitted] = False
 
         def compare_partitions() -> Iterator[bytes]:
             earlier_ids = [read_sections(batch.ids) for batch in self._earlier_batches]
@@ -50,10 +55,14 @@ class RepeatFinder:
                     yield b""
                     continue
                 entries = np.frombuffer(b"".join(sections), _ENTRY_DTYPE)
+                entries = entries[is_included[entries["number"]]] if len(omitted) else entries
                 entries = entries[np.lexsort((entries["number"], entries["key"]))]
                 repeats = np.flatnonzero(entries["key"][1:] == entries["key"][:-1]) + 1
                 later, previous = entries[repeats], entries[repeats - 1]
-                is_conflict = (previous["number"] != EARLIER_RUN) | (previous["digest"] != later["digest"])
+                is_transfer = later.view(np.uint8)[1 :: _ENTRY_DTYPE.itemsize] == 0
+                is_conflict = (previous["number"] != EARLIER_RUN) | is_transfer & (
+                    previous["digest"] != later["digest"]
+                )
                 pairs = zip(
                     later["number"][is_conflict].tolist(), previous["number"][is_conflict].tolist(), strict=True
                 )

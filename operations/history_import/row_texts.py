@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import TIMESTAMP, Words, as_words
+from engine.core.formats.records import REFERENCE, TIMESTAMP, Words, as_words
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import Store
 from operations.history_import.spool import BatchFiles, read_sections
@@ -47,10 +47,14 @@ class BatchTexts(StoredTexts):
         super().__init__(store.environment, store.folder)
         self._sections = zip(read_sections(batch.rows), read_sections(batch.row_texts), strict=True)
         self._times_ns, self._values = np.empty(0, np.uint64), list[bytes]()
+        self._keys = np.empty(0, np.uint64)
         self._next_section = next(self._sections, None)
 
     def read_row_values(self, rows: Words) -> dict[int, bytes]:
-        """Read from the batch while the rows ascend. A journal row belongs to the last booking up to its time."""
+        """Read from the batch while the rows ascend.
+
+        A journal row belongs to the last booking up to its time, unless it completes a chain between groups.
+        """
         times_ns, values = rows[:, TIMESTAMP], list[bytes]()
         while len(values) < len(rows):
             end = len(rows)
@@ -59,9 +63,15 @@ class BatchTexts(StoredTexts):
             indexes = self._times_ns.searchsorted(times_ns[len(values) : end], "right") - 1
             if (indexes < 0).any():
                 return super().read_row_values(rows)
+            part, start = rows[len(values) : end], len(values)
             values += map(self._values.__getitem__, indexes.tolist())
+            if len(others := np.flatnonzero(self._keys[indexes] != part[:, REFERENCE])):
+                stored = super().read_row_values(part[others])
+                for number, index in enumerate(others.tolist()):
+                    values[start + index] = stored.get(number, b"")
             if self._next_section is not None and end < len(rows):
                 self._times_ns = as_words(self._next_section[0])[:, TIMESTAMP].copy()
+                self._keys = as_words(self._next_section[0])[:, REFERENCE].copy()
                 self._values = msgspec.msgpack.decode(self._next_section[1])
                 self._next_section = next(self._sections, None)
         return dict(compress(enumerate(values), values))

@@ -13,19 +13,23 @@ from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import AMOUNT, AMOUNT_ALL, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_records
 from engine.core.formats.texts import encode_description, encode_reference_text
 from engine.core.settings import Ledger, Settings
+from operations.common.values import id_text
 from operations.files.csv_tables import SIGN_BY_SIDE
 from operations.history_import.cells import (
     AmountColumn,
-    FileFormats,
-    FileOrder,
-    TimeColumn,
+    choose_values,
     is_decimal_id,
     parse_identity,
     parse_ids,
+    require_no_total,
+    require_unformatted_ids,
 )
-from operations.history_import.mapping import METADATA_PREFIX, Column, FileKind
-from operations.history_import.tables import Chunk, Table
+from operations.history_import.footers import FooterFinder
+from operations.history_import.mapping import METADATA_PREFIX, STATE_FIELDS, Column, FileKind
+from operations.history_import.tables import Chunk, FileFormats, Table
+from operations.history_import.times import FileOrder, TimeColumn
 from postingengine import texts
+from postingengine.account_settings import BLOCK_REASON_BYTES_MAX
 from postingengine.messages import CODE_MAX
 from postingengine.metadata import check_metadata
 
@@ -37,10 +41,28 @@ _LIMIT_FLAGS: Final = {
     "debits": int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
     "credits": int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS),
 }
-_FORCE_FLAGS: Final = dict.fromkeys(("true", "t", "yes", "1"), int(Flag.FORCE))
-_FORCE_FLAGS.update(dict.fromkeys(("", "false", "f", "no", "0"), 0))
+_BOOLEANS: Final = dict.fromkeys(("true", "t", "yes", "y", "1"), True)
+_BOOLEANS.update(dict.fromkeys(("", "false", "f", "no", "n", "0"), False))
+BLOCK_REASON: Final = "blocked in the imported books"
+"""The reason of a block for which a file gives none."""
 
 
+class AccountState(NamedTuple):
+    """The restrictions of an account at the end of the import."""
+
+    status: str = ""
+    """"frozen", "closed", or empty for an open account."""
+    debit_block: str = ""
+    credit_block: str = ""
+
+
+OPEN_STATE: Final = AccountState()
+_STATES: Final = {
+    **dict.fromkeys(("", "open", "active"), OPEN_STATE),
+    "frozen": AccountState("frozen"),
+    "closed": AccountState("closed"),
+    "blocked": AccountState("", BLOCK_REASON, BLOCK_REASON),
+}
 _ACCOUNT: Final = np.dtype([("id", "V16"), ("ledger", "<u4")])
 Accounts = npt.NDArray[np.void]
 
@@ -54,6 +76,11 @@ class EncodedRows(NamedTuple):
     """Columns of `n` encoded texts that the rows refer to. A row without such a text has an empty string."""
     row_texts: list[bytes]
     """The text under each row's own key, without that key."""
+    names: Sequence[str] = ()
+    """The name of each new account."""
+    states: Sequence[AccountState] = ()
+    are_debits: npt.NDArray[np.bool_] | None = None
+    """For the rows of a statement, whether each debits the statement's account."""
 
 
 class AccountDirectory:
@@ -67,7 +94,7 @@ class AccountDirectory:
         self.ledgers: dict[bytes, Ledger] = {}
         """The ledger of each account, by id."""
         self.names: dict[bytes, str] = {}
-        """The names of this run's accounts, by id."""
+        """The names of this run's accounts, by id, for messages."""
         self.padded_numbers: dict[bytes, str] = {}
         """The account numbers that have leading zeros, by id."""
 
@@ -77,7 +104,22 @@ class AccountDirectory:
             self.ledgers[account_id] = ledger
             if text.startswith("0") and is_decimal_id(text):
                 self.padded_numbers[account_id] = text
+        if (known := self.ledgers[account_id]) != ledger:
+            raise ValueError(
+                f"the account {text!r} is in {ledger.code}, but was imported in {known.code}: use one id per ledger"
+            )
         self._require_same_digits(account_id, text)
+
+    def describe(self, account_id: bytes) -> str:
+        """Return an account's name if this run has it, and otherwise its id."""
+        return self.names.get(account_id) or id_text(account_id)
+
+    def require_ledgers(self, codes: Column, accounts: Accounts, role: str) -> None:
+        """Raise `ValueError` if a row names another ledger than that of its account."""
+        for code, number in set(zip(codes, accounts["ledger"].tolist(), strict=True)) if any(codes) else ():
+            if code and self.find_ledger(code).ledger != number:
+                account_code = self.ledgers_by_number[number].code
+                raise ValueError(f"the row is in {code}, but its {role} is in {account_code}: correct either")
 
     def _require_same_digits(self, account_id: bytes, text: str) -> None:
         if is_decimal_id(text) and text != (known := self.padded_numbers.get(account_id, text.lstrip("0"))):
@@ -122,12 +164,14 @@ class RowEncoder:
         self._directory, self._order, self._now_ns = directory, order, now_ns
         amount_field = {FileKind.ACCOUNTS: "overdraft", FileKind.BALANCES: "balance"}.get(table.layout.kind, "amount")
         self._amounts = AmountColumn(table, amount_field, formats)
-        self._times = {field: TimeColumn(table, field, formats) for field in ("opened_at", "value_date", "expires_at")}
-        # A balance as of midnight covers that whole microsecond, and must not include the new day.
-        self._times["booked_at"] = TimeColumn(table, "booked_at", formats, date_offset_ns=1000)
+        time_fields = ("booked_at", "opened_at", "value_date", "expires_at")
+        self._times = {field: TimeColumn(table, field, formats) for field in time_fields}
+        self._footers = FooterFinder(table.path)
 
     def encode_accounts(self, chunk: Chunk) -> EncodedRows:
         """Add accounts to the directory, and return their creations."""
+        require_no_total(chunk)
+        require_unformatted_ids(chunk)
         ids, id_names = zip(*(parse_identity(cell, "id") for cell in chunk.read("id")), strict=True)
         ledgers = list(map(self._directory.find_ledger, chunk.read("ledger")))
         names = [
@@ -139,31 +183,37 @@ class RowEncoder:
         limits = [cell or "debits" * bool(amount) for cell, amount in zip(chunk.read("limit"), overdrafts, strict=True)]
         encoded = self._encode_shared_fields(chunk, b"".join(ids), overdrafts, "opened_at")
         fields = as_records(encoded.rows)
-        fields["kind"], fields["flags"] = Kind.CREATE_ACCOUNT, _choose(_LIMIT_FLAGS, limits, "limit")
+        fields["kind"], fields["flags"] = Kind.CREATE_ACCOUNT, choose_values(_LIMIT_FLAGS, limits, "limit")
         fields["ledger"] = [ledger.ledger for ledger in ledgers]
-        for account_id, cell, ledger, name in zip(
-            ids, chunk.read("id"), ledgers, _clean_texts(names, "name", texts.NAME_BYTES_MAX), strict=True
-        ):
+        encoded = encoded._replace(names=_clean_texts(names, "name", texts.NAME_BYTES_MAX), states=_parse_states(chunk))
+        for account_id, cell, ledger, name in zip(ids, chunk.read("id"), ledgers, encoded.names, strict=True):
             self._directory.add_account(account_id, cell, ledger)
             if name:
                 self._directory.names[account_id] = name
+        self._footers.add(chunk)
         return encoded
+
+    @property
+    def suspected_footer(self) -> tuple[str, str] | None:
+        """The location and the problem of an account that may be a footer, after all accounts were encoded."""
+        return self._footers.find_problem()
 
     def encode_transfers(self, chunk: Chunk) -> EncodedRows:
         """Return posts and reversals, or reservations if the file holds those."""
-        debits, credits, amounts = self._read_sides(chunk)
-        for code, number in set(zip(chunk.read("ledger"), debits["ledger"].tolist(), strict=True)):
-            if code and self._directory.find_ledger(code).ledger != number:
-                account_code = self._directory.ledgers_by_number[number].code
-                raise ValueError(f"the row is in {code}, but its debit account is in {account_code}: correct either")
+        require_unformatted_ids(chunk)
+        debits, credits, amounts, are_debits = self._read_sides(chunk)
+        self._directory.require_ledgers(chunk.read("ledger"), debits, "debit account")
         encoded = self._encode_shared_fields(chunk, parse_ids(chunk.read("id")), amounts, "booked_at")
         fields = as_records(encoded.rows)
         if not fields["timestamp"].all():
             raise ValueError("booked_at is empty: fill in the date or time")
         fields["debit"], fields["credit"], fields["ledger"] = debits["id"], credits["id"], debits["ledger"]
         fields["kind"] = Kind.RESERVE if chunk.layout.kind is FileKind.HOLDS else Kind.POST
-        if chunk.has("force"):
-            fields["flags"] = _choose(_FORCE_FLAGS, chunk.read("force"), "force")
+        for field, flag in (("force", Flag.FORCE), ("linked", Flag.LINKED)):
+            if chunk.has(field):
+                fields["flags"] |= np.array(choose_values(_BOOLEANS, chunk.read(field), field)) * np.uint8(flag)
+        if are_debits is not None and (fields["flags"] & Flag.LINKED).any():
+            raise ValueError("a row of a statement cannot be linked: name its accounts as `debit` and `credit`")
         if chunk.has("value_date"):
             fields["effective_at"] = self._times["value_date"].parse(chunk.read("value_date"))
         if chunk.has("reverses"):
@@ -174,20 +224,31 @@ class RowEncoder:
                 raise ValueError(f"the hold expired at {chunk.read('expires_at')[0]!r}: export only open holds")
             timeouts_s = -((fields["timestamp"].astype(np.int64) - expiries_ns) // NS_PER_S)
             fields["timeout_s"] = timeouts_s.clip(0, TIMEOUT_S_MAX)
-        return encoded
+        return encoded._replace(are_debits=are_debits)
 
-    def read_amounts(self, chunk: Chunk, account_field: str = "account") -> tuple[Accounts, list[int]]:
+    def read_balances(self, chunk: Chunk) -> tuple[Accounts, list[int]]:
+        """Return the account and the balance of each row."""
+        return self._read_amounts(chunk, "account")
+
+    def _read_amounts(self, chunk: Chunk, account_field: str) -> tuple[Accounts, list[int]]:
         """Return an account of each row, and the row's signed amount or balance in that account's minor units."""
-        accounts = self._directory.find_accounts(chunk.read(account_field))
+        try:
+            accounts = self._directory.find_accounts(chunk.read(account_field))
+        except ValueError:
+            require_no_total(chunk)
+            raise
         numbers, indexes = np.unique(accounts["ledger"], return_inverse=True)
         ledgers = [self._directory.ledgers_by_number[number] for number in numbers.tolist()]
         cells, scales = chunk.read(self._amounts.field), np.array([ledger.scale for ledger in ledgers])[indexes]
         amounts = self._amounts.parse_plain(cells, scales)
         return accounts, amounts or list(map(self._amounts.parse, cells, map(ledgers.__getitem__, indexes.tolist())))
 
-    def _read_sides(self, chunk: Chunk) -> tuple[Accounts, Accounts, list[int]]:
+    def _read_sides(self, chunk: Chunk) -> tuple[Accounts, Accounts, list[int], npt.NDArray[np.bool_] | None]:
+        if chunk.layout.kind is FileKind.ENTRIES:
+            debits, credits = (self._directory.find_accounts(chunk.read(side)) for side in ("debit", "credit"))
+            return debits, credits, list(map(int, chunk.read("amount_minor"))), None
         is_one_sided = chunk.layout.is_one_sided
-        accounts, amounts = self.read_amounts(chunk, "account" if is_one_sided else "debit")
+        accounts, amounts = self._read_amounts(chunk, "account" if is_one_sided else "debit")
         others = self._directory.find_accounts(chunk.read("counterparty" if is_one_sided else "credit"))
         if min(amounts) < 0 and (chunk.has("side") or not is_one_sided):
             raise ValueError(
@@ -195,14 +256,19 @@ class RowEncoder:
                 "remove the sign, and swap the sides if necessary"
             )
         if not is_one_sided:
-            return accounts, others, amounts
-        signs = _choose(SIGN_BY_SIDE, chunk.read("side"), "side") if chunk.has("side") else amounts
+            return accounts, others, amounts, None
+        signs = choose_values(SIGN_BY_SIDE, chunk.read("side"), "side") if chunk.has("side") else amounts
         is_debit = np.array([sign < 0 for sign in signs])
-        return np.where(is_debit, accounts, others), np.where(is_debit, others, accounts), list(map(abs, amounts))
+        return (
+            np.where(is_debit, accounts, others),
+            np.where(is_debit, others, accounts),
+            list(map(abs, amounts)),
+            is_debit,
+        )
 
     def _encode_shared_fields(self, chunk: Chunk, ids: bytes, amounts: Sequence[int], time_field: str) -> EncodedRows:
         column, rows = self._times[time_field], np.zeros((len(amounts), RECORD_WORDS), np.uint64)
-        cells, is_transfer = chunk.read(time_field), chunk.layout.kind is FileKind.TRANSFERS
+        cells, is_transfer = chunk.read(time_field), chunk.layout.kind in (FileKind.TRANSFERS, FileKind.ENTRIES)
         times_ns = column.parse_bookings(cells, self._order) if is_transfer else column.parse(cells)
         if max(amounts) >= AMOUNT_ALL:  # A reversal would take this amount to mean all that is left.
             raise ValueError(f"the amount of {max(amounts)} minor units is too large: correct it")
@@ -274,8 +340,10 @@ def _parse_code(text: str) -> int:
     return int(text) if text else 0
 
 
-def _choose(choices: dict[str, int], cells: Column, field: str) -> list[int]:
-    try:
-        return list(map(choices.__getitem__, map(str.lower, cells)))
-    except KeyError as error:
-        raise ValueError(f"{field} is {error}: write one of {', '.join(filter(None, choices))}") from error
+def _parse_states(chunk: Chunk) -> list[AccountState]:
+    states = choose_values(_STATES, chunk.read("status"), "status")
+    for field in filter(chunk.has, STATE_FIELDS[1:]):
+        for index, cell in enumerate(_clean_texts(chunk.read(field), field, BLOCK_REASON_BYTES_MAX)):
+            if _BOOLEANS.get(cell.lower(), True):
+                states[index] = states[index]._replace(**{field: BLOCK_REASON if cell.lower() in _BOOLEANS else cell})
+    return states

@@ -86,6 +86,12 @@ class BatchFiles:
         self.ids = folder / "ids"
         """The id and a hash of each new row, in one section per partition."""
         self.names = folder / "names"
+        """The name that each creation or update of an account sets, by the id of that row."""
+        self.account_histories = folder / "account-histories"
+        """The accounts of all runs so far that have a state or have changed. Release 0.2.2 did not write this file."""
+        self.statement_rows = folder / "statement-rows"
+        """The rows of all runs so far that a later row could mirror. Release 0.2.2 did not write this file."""
+        self.report = folder / "report"
         self.padded_numbers = folder / "padded-numbers"
         """The account numbers that have leading zeros, by id."""
 

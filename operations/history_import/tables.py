@@ -1,34 +1,51 @@
-"""Reads a CSV or Parquet file of any size as columns of text, with bounded memory."""
+"""Applies a mapping to a CSV or Parquet file of any size, and yields its rows as columns of text."""
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from decimal import Decimal
 from itertools import compress, islice
+from operator import not_
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
+from zoneinfo import ZoneInfo
 
-from operations.common.extras import import_extra
+from operations.files.cell_kinds import FAILED_STATUS, STATUS_TITLE
 from operations.files.csv_tables import (
+    DETECTED_DIALECT,
+    CsvDialect,
     HeaderRow,
     SplitAmountDetector,
     list_header_candidates,
-    read_data_rows,
-    read_row_chunks,
 )
 from operations.files.decoding import decode_file
 from operations.files.errors import MatchingError
 from operations.files.input_files import CHUNK_BYTES, InputFile, require_short_lines
-from operations.history_import.mapping import Column, Layout, normalize_title
+from operations.files.table_reader import SkippedLines, TableReader, TableRules, clear_nulls
+from operations.history_import.mapping import Column, FileKind, Layout, normalize_title
+from operations.history_import.parquet import ParquetReader, is_parquet
 
-CHUNK_ROWS: Final = 2048
 SPLIT_AMOUNT_SAMPLE_ROWS: Final = 1000
 """After this many rows, an amount with an unquoted comma is recognized only by the length of its row."""
+_UNBOOKED_STATUS: Final = re.compile(f"{FAILED_STATUS.pattern}|pending|draft|unposted", re.IGNORECASE)
+_DOUBTFUL_STATUSES: Final = {
+    FileKind.ACCOUNTS: re.compile("frozen|blocked|closed|suspended|locked|gesperrt", re.IGNORECASE),
+    FileKind.TRANSFERS: _UNBOOKED_STATUS,
+    FileKind.ENTRIES: _UNBOOKED_STATUS,
+    FileKind.HOLDS: re.compile(f"{FAILED_STATUS.pattern}|expired|released|captured", re.IGNORECASE),
+}
+"""The values of a status column that must not be ignored, by kind of file."""
 
 
-def is_parquet(path: Path) -> bool:
-    """Return whether a file starts as a Parquet file does."""
-    with path.open("rb") as file:
-        return file.read(4) == b"PAR1"
+class FileFormats(NamedTuple):
+    """The user's choices for formats that a file may leave ambiguous. None means that the format is detected."""
+
+    encoding: str | None = None
+    decimal: str | None = None
+    dates: str | None = None
+    """One of `DATE_ORDERS`, or a pattern for `datetime.strptime`."""
+    zone: ZoneInfo | None = None
+    """The zone of dates, and of times without an offset. None means the previous run's zone, or UTC."""
+    dialect: CsvDialect = DETECTED_DIALECT
 
 
 class _FileOnDisk(InputFile):
@@ -68,110 +85,150 @@ class Chunk(NamedTuple):
         return Chunk(list(compress(self.lines, is_kept)), columns, self.layout)
 
 
+class LineTally:
+    """The lines that one pass over a file has read. A row of a Parquet file counts as a line."""
+
+    def __init__(self) -> None:
+        self.line_count, self.skipped = 0, SkippedLines()
+
+    def select(self, chunk: Chunk, is_kept: Sequence[bool], reason: str) -> Chunk:
+        """Return the rows that a mask selects, and record the other rows as skipped."""
+        if all(is_kept):
+            return chunk
+        self.skipped[reason].extend(compress(chunk.lines, map(not_, is_kept)))
+        return chunk.select(is_kept)
+
+
 class Table:
     """One input file with its mapping. Its methods raise `MatchingError` or `InputFileError` if it is malformed."""
 
-    def __init__(self, path: Path, layout: Layout, encoding: str | None) -> None:
-        self.path, self._is_parquet, self._number_titles = path, is_parquet(path), set[str]()
-        names = self._open_parquet() if self._is_parquet else self._open_csv(layout, encoding)
+    def __init__(self, path: Path, layout: Layout, formats: FileFormats) -> None:
+        self.path, self._dialect = path, formats.dialect
+        self._parquet = ParquetReader(path) if is_parquet(path) else None
+        names = self._parquet.names if self._parquet else self._open_csv(layout, formats.encoding)
         self._all_titles = titles = list(map(normalize_title, names))
         self.layout = layout.complete(titles)
         if missing := self.layout.find_missing(titles):
             raise MatchingError(
                 f"the file has no column {missing[0]!r}: rename a column, or map it under [{layout.kind}] in --mapping"
             )
-        self._titles = [title for title in titles if title in self.layout.titles]
-        if repeated := [title for title in self._titles if titles.count(title) > 1]:
-            raise MatchingError(f"the file has several columns {repeated[0]!r}: rename all but one")
-        self._names = [names[titles.index(title)] for title in self._titles]
-        self.ignored_columns = [name for name in names if name and name not in self._names]
+        self.missing_titles = sorted(layout.titles.difference(titles))
+        """The columns of the mapping, if the file has none of them and is therefore read by its default titles."""
+        mapped_titles = {title for source in self.layout.sources.values() for title in source.titles}
+        self._status_titles = [
+            title
+            for title in titles
+            if title in self.layout.skipped or (STATUS_TITLE.fullmatch(title) and title not in mapped_titles)
+        ]
+        if repeated := [title for title in self.layout.titles if titles.count(title) > 1]:
+            raise MatchingError(f"the file has several columns {min(repeated)!r}: rename all but one")
+        self._names = {
+            title: name
+            for title, name in zip(titles, names, strict=True)
+            if title in self.layout.titles or title in self._status_titles
+        }
+        self.ignored_columns = [name for name in names if name and normalize_title(name) not in self.layout.titles]
+        self._text_titles = {
+            title
+            for field, source in self.layout.sources.items()
+            for title in (source.titles if source.values is None and field != "limit" else ())
+        }
 
     def has_typed_numbers(self, field: str) -> bool:
         """Return whether a field comes from a numeric Parquet column, whose text always has a decimal point."""
-        return field in self.layout.sources and not self._number_titles.isdisjoint(self.layout.sources[field].titles)
+        return self._parquet is not None and not self._parquet.number_names.isdisjoint(self._list_names(field))
 
-    def read_chunks(self, report: Callable[[str], None]) -> Iterator[Chunk]:
+    def has_zoneless_times(self, field: str) -> bool:
+        """Return whether a field comes from a Parquet column whose times could be local or in UTC."""
+        return self._parquet is not None and not self._parquet.zoneless_names.isdisjoint(self._list_names(field))
+
+    def find_exact_bound(self, field: str) -> int | None:
+        """Return the number of minor units from which a floating-point field is inexact, or None for other fields."""
+        bounds = self._parquet.exact_bounds if self._parquet else {}
+        return min((bounds[name] for name in self._list_names(field) if name in bounds), default=None)
+
+    def read_chunks(self, report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
         """Yield all rows except blank and skipped rows. `report` receives a message per row with too many cells."""
-        for chunk in self._read_parquet() if self._is_parquet else self._read_csv(report):
+        for chunk in self._read_parquet(self._parquet, tally) if self._parquet else self._read_csv(report, tally):
             kept = chunk
             if not any(map(all, chunk.columns.values())):
-                kept = kept.select(list(map(any, zip(*chunk.columns.values(), strict=True))))
+                is_filled = list(map(any, zip(*chunk.columns.values(), strict=True)))
+                kept = tally.select(kept, is_filled, "empty in all imported columns")
             for title, skipped_cells in self.layout.skipped.items():
-                kept = kept.select([cell.lower() not in skipped_cells for cell in kept.columns[title]])
+                is_kept = [cell.lower() not in skipped_cells for cell in kept.columns[title]]
+                kept = tally.select(kept, is_kept, f"skipped by the mapping for their {title}")
+            self._require_known_statuses(kept)
             if kept.lines:
                 yield kept
 
     def read_column(self, field: str) -> Iterator[tuple[int, str]]:
         """Yield the line number and one field of each row."""
-        for chunk in self.read_chunks(lambda _: None):
+        for chunk in self.read_chunks(lambda _: None, LineTally()):
             yield from zip(chunk.lines, chunk.read(field), strict=True)
 
+    def _require_known_statuses(self, chunk: Chunk) -> None:
+        kind = self.layout.kind
+        for title in self._status_titles if kind in _DOUBTFUL_STATUSES else ():
+            cells, kept_cells = chunk.columns[title], self.layout.kept.get(title, frozenset())
+            for cell in dict.fromkeys(cells):
+                if _DOUBTFUL_STATUSES[kind].match(cell) and cell.lower() not in kept_cells:
+                    advice = f'status = "{title}"' if kind is FileKind.ACCOUNTS else f'skip.{title} = ["{cell}"]'
+                    raise MatchingError(
+                        f"line {chunk.lines[cells.index(cell)]} has {cell!r} under {title!r}, which the import would "
+                        f"ignore: under [{kind}] in --mapping, write {advice} to respect that value, or "
+                        f'keep.{title} = ["{cell}"] to import such rows like all others'
+                    )
+
+    def _list_names(self, field: str) -> list[str]:
+        source = self.layout.sources.get(field)
+        return [self._names[title] for title in source.titles] if source else []
+
     def _open_csv(self, layout: Layout, encoding: str | None) -> list[str]:
-        def rank(header: HeaderRow) -> tuple[int, int]:
+        def rank(header: HeaderRow) -> tuple[int, int, int]:
             titles = list(map(normalize_title, header.cells))
             completed = layout.complete(titles)
-            return len(completed.find_missing(titles)), -len(completed.sources)
+            return len(completed.find_missing(titles)), header.number, -len(completed.sources)
 
         data = _FileOnDisk(self.path)
         self._text = decode_file(data, encoding)
         require_short_lines(data, data.line_end)
-        self._header = min(list_header_candidates(self._text), key=rank, default=HeaderRow(",", 0, [], []))
+        candidates = list_header_candidates(self._text, self._dialect)
+        self._header = min(candidates, key=rank, default=HeaderRow(",", 0, [], []))
         return self._header.cells
 
     def _find_title(self, *fields: str) -> str | None:
         sources = self.layout.sources
         return next((title for field in fields if field in sources for title in sources[field].titles), None)
 
-    def _read_csv(self, report: Callable[[str], None]) -> Iterator[Chunk]:
+    def _read_csv(self, report: Callable[[str], None], tally: LineTally) -> Iterator[Chunk]:
         titles, amount_title = self._all_titles, self._find_title("amount", "balance", "overdraft")
+        rules = TableRules(
+            allows_repeated_header=True,
+            allows_padding=False,
+            # Any text is a valid account, whereas a part of another row fails to parse.
+            allows_fragments=self.layout.kind is not FileKind.ACCOUNTS,
+        )
         if self._header.separator == "," and amount_title and amount_title != titles[-1]:
             is_text_next = titles[titles.index(amount_title) + 1] == self._find_title("description")
             detector = SplitAmountDetector(titles, amount_title, has_numbers=not is_text_next)
+            sample = TableReader(self._text, self._header, titles, rules, (amount_title, detector.next_title))
             with suppress(MatchingError):  # The pass below reports malformed rows.
-                for row in islice(read_data_rows(self._text, self._header, titles), SPLIT_AMOUNT_SAMPLE_ROWS):
+                for row in islice(sample.read_rows(), SPLIT_AMOUNT_SAMPLE_ROWS):
                     detector.observe(row)
             detector.require_no_split_amount()
-        date_title = self._find_title("booked_at", "opened_at")
-        date_index = titles.index(date_title) if date_title else None
-        for lines, rows in read_row_chunks(self._text, self._header, date_index, CHUNK_ROWS, report):
-            columns = dict(zip(titles, zip(*rows, strict=True), strict=True))
-            yield Chunk(lines, {title: list(map(str.strip, columns[title])) for title in self._titles}, self.layout)
+        reader = TableReader(
+            self._text, self._header, titles, rules._replace(text_titles=self._text_titles), self._names
+        )
+        reader.skipped = tally.skipped
+        for lines, columns, _ in reader.read_chunks(report):
+            yield Chunk(lines, columns, self.layout)
+        tally.line_count = reader.line_count
 
-    def _open_parquet(self) -> list[str]:
-        self._arrow, self._parquet = import_extra("pyarrow", "parquet"), import_extra("pyarrow.parquet", "parquet")
-        try:
-            schema, types = self._parquet.read_schema(self.path), self._arrow.types
-        except (self._arrow.ArrowException, OSError) as error:
-            raise MatchingError(f"the file cannot be read as Parquet ({error}): export it again") from error
-        self._number_titles = {
-            normalize_title(field.name)
-            for field in schema
-            if types.is_decimal(field.type) or types.is_floating(field.type)
-        }
-        return list(schema.names)
-
-    def _read_parquet(self) -> Iterator[Chunk]:
-        first_row = 1
-        try:
-            with self._parquet.ParquetFile(self.path, buffer_size=CHUNK_BYTES, pre_buffer=False) as file:
-                for batch in file.iter_batches(CHUNK_ROWS, columns=self._names, use_threads=False):
-                    columns = [self._format_column(batch.column(name)) for name in self._names]
-                    yield Chunk(
-                        range(first_row, first_row + len(batch)),
-                        dict(zip(self._titles, columns, strict=True)),
-                        self.layout,
-                    )
-                    first_row += len(batch)
-        except (self._arrow.ArrowException, OSError) as error:
-            raise MatchingError(
-                f"the rows from {first_row} on cannot be read ({error}): export them as text, numbers, times or UUIDs"
-            ) from error
-
-    def _format_column(self, column: Any) -> list[str]:
-        column, types = getattr(column, "storage", column), self._arrow.types
-        if column.type == self._arrow.binary(16):
-            return [cell.hex() if cell else "" for cell in column.to_pylist()]
-        cells = column.cast("string").fill_null("").to_numpy(zero_copy_only=False).tolist()
-        if types.is_decimal(column.type) or types.is_floating(column.type):
-            return [f"{Decimal(cell):f}" if "e" in cell.lower() else cell for cell in cells]
-        return list(map(str.strip, cells))
+    def _read_parquet(self, reader: ParquetReader, tally: LineTally) -> Iterator[Chunk]:
+        for numbers, columns in reader.read_chunks(list(self._names.values())):
+            tally.line_count += len(numbers)
+            cleared = {
+                title: clear_nulls(cells, numbers, title, self._dialect, is_text=title in self._text_titles)
+                for title, cells in zip(self._names, columns, strict=True)
+            }
+            yield Chunk(numbers, cleared, self.layout)

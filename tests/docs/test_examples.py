@@ -27,6 +27,7 @@ from tests.support.manual.examples import (
     run_examples,
 )
 from tests.support.paths import ROOT
+from tests.support.processes.cluster import run as run_command
 from tests.support.seeds import seeds
 from tests.support.servers.postgres_server import postgres_server
 
@@ -135,6 +136,24 @@ def test_migration_recipe_moves_the_books_out_of_postgresql_and_back(cluster: Ex
         cluster.start_without_supervisor()
         differences += run_examples(examples[start:], cluster, {"DATABASE_URL": postgres.url})
     assert not differences, "\n".join(differences)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("heading", "names", "total"),
+    [
+        ("A core banking export", ["customers.csv", "movements.csv", "core.toml", "own.csv"], "1850.00"),
+        ("A general ledger", ["chart.csv", "journal.csv", "ledger.toml"], "3000.00"),
+    ],
+)
+def test_migration_recipe_maps_other_exports(tmp_path: Path, heading: str, names: list[str], total: str) -> None:
+    section = MIGRATION_RECIPE.read_text().partition(f"### {heading}")[2].partition("\n#")[0]
+    *files, command = re.findall(r"~~~[a-z]+\n(.*?)~~~", section, re.DOTALL)
+    for name, text in zip(names, files, strict=True):
+        (tmp_path / name).write_text(text)
+    words = [str(tmp_path / word) if word in (*names, "core", "ledger") else word for word in command.split()]
+    result = run_command(*(word for word in words[1:] if word != "\\"), "--dry-run")
+    assert f"total of the new transfers: {total} EUR" in result.stdout, result.stderr
 
 
 @pytest.mark.long

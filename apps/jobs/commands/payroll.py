@@ -17,7 +17,9 @@ from operations.common.connection import Server
 from operations.common.output import print_note
 from operations.common.values import parse_id
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency
+from operations.files.csv_tables import CsvDialect
 from operations.options.common import CODE_MAX, ID, with_router
+from operations.options.tables import null_option, quotes_option
 from operations.options.texts import description_option
 
 
@@ -32,6 +34,8 @@ from operations.options.texts import description_option
 @description_option
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if the file is ambiguous.")
 @click.option("--encoding", help="Encoding of a file that is not UTF-8, such as cp1252.")
+@quotes_option
+@null_option
 @click.option(
     "--repeated",
     is_flag=True,
@@ -68,6 +72,8 @@ def command(
     description: str,
     decimal: str | None,
     encoding: str | None,
+    quotes: str | None,
+    nulls: tuple[str, ...],
     repeated: bool,
     late: bool,
     corrected: bool,
@@ -99,7 +105,15 @@ def command(
         payroll = read_payroll_file(
             file,
             encoding,
-            lambda text: read_payroll(text, account_currency, parse_id, decimal, description, repeated=repeated),
+            lambda text: read_payroll(
+                text,
+                account_currency,
+                parse_id,
+                decimal,
+                description,
+                repeated=repeated,
+                dialect=CsvDialect(quotes, nulls),
+            ),
         )
     if payroll.refused_ids is None and chosen.unserved and exists(chosen.unserved) and chosen.unserved.samefile(file):
         raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")

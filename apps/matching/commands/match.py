@@ -37,8 +37,10 @@ from operations.common.output import json_option, print_json, print_line
 from operations.common.signals import stop_on_sigterm
 from operations.common.values import id_text
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency, parse_units
+from operations.files.csv_tables import CsvDialect
 from operations.files.dates import DATE_ORDERS
 from operations.options.common import ID, Command, with_router
+from operations.options.tables import null_option, quotes_option
 from postingengine import Side, as_id
 
 SIDE_BY_OPTION: Final = {"debits": Side.DEBIT, "credits": Side.CREDIT}
@@ -114,8 +116,12 @@ def account_options(command: Command) -> Command:
     "[skip] table lists, by column title, the values of rows to leave out.  [default: detected]",
 )
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a CSV file is ambiguous.")
-@click.option("--dates", type=click.Choice(DATE_ORDERS), help="Order of day and month, if a CSV file is ambiguous.")
+@click.option(
+    "--dates", type=click.Choice(DATE_ORDERS), help="Order of day, month and year, if a CSV file is ambiguous."
+)
 @click.option("--encoding", help="Encoding of a text file that is not UTF-8, such as cp1252.")
+@quotes_option
+@null_option
 @click.option("--number", help="The bank account number to import, if a file covers several.")
 @click.option(
     "--forget",
@@ -161,6 +167,8 @@ def files(
     decimal: str | None,
     dates: str | None,
     encoding: str | None,
+    quotes: str | None,
+    nulls: tuple[str, ...],
     number: str | None,
     forget: bool,
     change: bool,
@@ -210,7 +218,10 @@ def files(
             raise click.UsageError(message)
     with translate_errors(server), server.build_client() as client:
         read_options = ReadOptions(
-            encoding, FormatHints(decimal, dates), None if mapping is None else _load_mapping(mapping), number
+            encoding,
+            FormatHints(decimal, dates, CsvDialect(quotes, nulls)),
+            None if mapping is None else _load_mapping(mapping),
+            number,
         )
         session = MatchingSession(
             server, client, MatchOptions(account, None if change else _parse_side(money_in), grace_days), read_options

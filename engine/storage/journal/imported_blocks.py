@@ -10,6 +10,9 @@ A transfer between groups that is booked at the time T leaves three blocks:
 2. The credit group decides it at T.
 3. The debit group applies the decision at T + 1 ns.
 
+A chain of n legs between groups leaves the same three kinds of block. The credit group of its last leg decides it at T,
+and the other groups apply the decision at T + n ns. Such a chain has only posts, and no imported row reverses its legs.
+
 A reversal lists its accounts in its original's order, so it has the same coordinator. With `unique_ids`, a block of id
 claims precedes each array of rows by 1 ns.
 
@@ -29,13 +32,14 @@ from engine.core.apply.batch_io import BatchResult
 from engine.core.cross_group.id_claims import build_claims
 from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step, StepCommand
-from engine.core.cross_group.step_record import build_steps, encode_steps
+from engine.core.cross_group.step_record import build_steps, encode_steps, legs_carried
 from engine.core.formats.log_record import (
     CLAIMS_VERSION,
     FORMAT_VERSION,
     ISOLATION_RULES,
     NO_DUPLICATES,
     RUN_RULES,
+    WITHDRAWAL_RULES,
     Caller,
     RecordKind,
     encode_log_record,
@@ -47,11 +51,14 @@ from engine.core.formats.records import (
     DEBIT,
     ID,
     LAST_WORD,
+    LEG_MASK,
+    LEG_SHIFT,
     OUTCOME_SHIFT,
     RECORD_BYTES,
     RECORD_WORDS,
     STEP_SHIFT,
     TIMESTAMP,
+    Flag,
     Kind,
     Words,
     as_records,
@@ -104,10 +111,23 @@ Groups = npt.NDArray[np.uint16]
 
 
 def locate_rows(rows: Words, settings: Settings) -> tuple[Groups, Groups]:
-    """Return the debit group and the credit group of each row. A new account has its own group on both sides."""
-    is_account = as_records(rows)["kind"] == Kind.CREATE_ACCOUNT
+    """Return the debit group and the credit group of each row. An account command has one group on both sides."""
+    kinds = as_records(rows)["kind"]
     own, debit, credit = _locate_ids(rows, settings, ID, DEBIT, CREDIT)
-    return np.where(is_account, own, debit), np.where(is_account, own, credit)
+    debit = np.where(kinds == Kind.CREATE_ACCOUNT, own, debit)
+    return debit, np.where(kinds >= Kind.CREATE_ACCOUNT, debit, credit)
+
+
+def list_chains(rows: Words) -> list[slice]:
+    """Return the rows of each chain of several legs. `rows` has shape (n, 16), and ends with no linked transfer."""
+    fields = as_records(rows)
+    is_linked = (fields["flags"] & Flag.LINKED != 0) & (fields["kind"] < Kind.CREATE_ACCOUNT)
+    edges = np.flatnonzero(np.diff(is_linked, prepend=False)).tolist()
+    return [slice(first, last + 1) for first, last in zip(edges[::2], edges[1::2], strict=True)]
+
+
+def _is_cross_group(chain: slice, debit_groups: Groups, credit_groups: Groups) -> bool:
+    return len({*debit_groups[chain].tolist(), *credit_groups[chain].tolist()}) > 1
 
 
 def _locate_ids(rows: Words, settings: Settings, *words: int) -> list[Groups]:
@@ -124,6 +144,9 @@ def assign_booking_times(rows: Words, settings: Settings, free_ns: int) -> int:
     """Raise the rows' timestamps in place until each row has its own nanoseconds, and return the next free time."""
     debit_groups, credit_groups = locate_rows(rows, settings)
     widths = 1 + (debit_groups != credit_groups).astype(np.int64)
+    for chain in list_chains(rows) if widths.max() > 1 or np.ptp(debit_groups) else ():
+        widths[chain] = 1
+        widths[chain.stop - 1] += (chain.stop - chain.start) * _is_cross_group(chain, debit_groups, credit_groups)
     offsets = np.cumsum(widths) - widths
     free_ns += _needs_claims(settings)
     times = np.maximum.accumulate(np.maximum(rows[:, TIMESTAMP].astype(np.int64) - offsets, free_ns)) + offsets
@@ -151,9 +174,19 @@ class _GroupRows(NamedTuple):
         return build_transaction(self.requests[index].tobytes(), plan)
 
 
-def _list_group_rows(rows: Words, group: int, settings: Settings) -> _GroupRows:
+def _list_group_rows(rows: Words, group: int, settings: Settings) -> tuple[_GroupRows, dict[int, bytes]]:
+    """Return a group's journal rows, and the payload of each step of a chain by the time of that step's first row."""
     debit_groups, credit_groups = locate_rows(rows, settings)
-    sources = np.arange(len(rows)).repeat(np.where(credit_groups == group, 1, 2 * (debit_groups == group)))
+    copies = np.where(credit_groups == group, 1, 2 * (debit_groups == group))
+    legs, chain_parts, payloads = np.zeros(len(rows), np.uint64), list[_GroupRows](), dict[int, bytes]()
+    for chain in list_chains(rows):
+        legs[chain] = np.arange(chain.stop - chain.start)
+        if _is_cross_group(chain, debit_groups, credit_groups):
+            copies[chain], sides = 0, map(LegGroups, debit_groups[chain].tolist(), credit_groups[chain].tolist())
+            for part, payload in _list_chain_steps(rows[chain], tuple(sides), group):
+                chain_parts.append(part)
+                payloads[part.stored.item(0, TIMESTAMP)] = payload
+    sources = np.arange(len(rows)).repeat(copies)
     requests, debit_groups, credit_groups = rows[sources], debit_groups[sources], credit_groups[sources]
     kinds, is_second = as_records(requests)["kind"], np.diff(sources, prepend=-1) == 0
     steps = np.select(
@@ -162,16 +195,40 @@ def _list_group_rows(rows: Words, group: int, settings: Settings) -> _GroupRows:
         Step.HOLD,
     )
     outcomes = np.select(
-        [kinds == Kind.CREATE_ACCOUNT, steps == Step.RESERVE],
-        [Outcome.ACCOUNT_CREATED, Outcome.SECURED],
+        [kinds == Kind.CREATE_ACCOUNT, kinds == Kind.UPDATE_ACCOUNT, steps == Step.RESERVE],
+        [Outcome.ACCOUNT_CREATED, Outcome.ACCOUNT_UPDATED, Outcome.SECURED],
         Outcome.POSTED,
     )
     stored, booked_ns = requests.copy(), requests[:, TIMESTAMP].copy()
     stored[:, TIMESTAMP] += is_second
     stored[:, LAST_WORD] |= outcomes.astype(np.uint64) << OUTCOME_SHIFT | steps.astype(np.uint64) << STEP_SHIFT
+    stored[:, LAST_WORD] |= legs[sources] << LEG_SHIFT
     requests[:, TIMESTAMP] = 0
     routes = np.column_stack((steps, debit_groups, credit_groups, kinds == Kind.REVERSE)).astype(np.uint16)
-    return _GroupRows(requests, stored, booked_ns, routes)
+    own = _GroupRows(requests, stored, booked_ns, routes)
+    if chain_parts:
+        own = _GroupRows._make(map(np.concatenate, zip(own, *chain_parts, strict=True)))
+        own = own.select(own.stored[:, TIMESTAMP].argsort())
+    return own, payloads
+
+
+def _list_chain_steps(legs: Words, sides: tuple[LegGroups, ...], group: int) -> Iterator[tuple[_GroupRows, bytes]]:
+    """Yield the journal rows and the payload of each step that a chain between groups leaves in one group."""
+    booked_ns, requests, coordinator = legs.item(0, TIMESTAMP), legs.copy(), sides[-1].credit
+    if not any(group in side for side in sides):
+        return
+    requests[:, TIMESTAMP] = 0
+    transaction = build_transaction(requests.tobytes(), TransactionPlan(sides, coordinator))
+    for step in (Step.DECIDE,) if group == coordinator else (Step.RESERVE, Step.COMMIT):
+        command = StepCommand(step, group, transaction)
+        record, numbers = build_steps([command], [booked_ns]), legs_carried(command)
+        stored, routes = requests[numbers], np.zeros((len(numbers), 4), np.uint16)
+        fields = as_records(stored)
+        fields["timestamp"] = booked_ns + len(legs) * (step is Step.COMMIT) + np.arange(len(numbers))
+        fields["outcome"], fields["leg"] = Outcome.SECURED if step is Step.RESERVE else Outcome.POSTED, numbers
+        stored[:, LAST_WORD] |= np.uint64(step) << STEP_SHIFT
+        routes[:, 0], routes[:, 1:3] = step, group  # A single transfer must not rely on the chain's transit accounts.
+        yield _GroupRows(record.rows, stored, np.full(len(numbers), booked_ns, np.uint64), routes), encode_steps(record)
 
 
 class ImportedJournal:
@@ -198,21 +255,26 @@ class ImportedJournal:
         return self._encode(RecordKind.TEXTS, b"", as_words(b""), time_ns, payload)
 
     def encode_rows(self, rows: Words, names: Mapping[bytes, str]) -> Iterator[bytes]:
-        """Yield this group's blocks for the cluster's new accounts, posts, reversals and reservations, shape (n, 16).
+        """Yield this group's blocks for new account commands, transfers and complete chains, shape (n, 16).
 
         The ledger rules must accept every row, the timestamps must come from one `assign_booking_times`, and no
-        reservation may expire before the last row. `names` holds the names of accounts by id.
+        reservation may expire before the last row. `names` holds the name that each account command sets, by its id.
         """
         if _needs_claims(self._settings) and (claims := self._encode_claims(rows)):
-            yield self._encode(RecordKind.CLAIMS, b"", as_words(b""), rows.item(0, TIMESTAMP) - 1, claims)
-        own = _list_group_rows(rows, self._group, self._settings)
+            yield self._encode(
+                RecordKind.CLAIMS, b"", as_words(b""), rows.item(0, TIMESTAMP) - 1, claims, CLAIMS_VERSION
+            )
+        own, chain_payloads = _list_group_rows(rows, self._group, self._settings)
         kinds, is_step = as_records(own.stored)["kind"], own.routes[:, 0] != Step.NONE
         is_first = is_step.copy()
         is_first[1:] |= is_step[:-1] | (np.diff(own.booked_ns) != 1) | (kinds[1:] != kinds[:-1])
         is_first[::BLOCK_ROWS_MAX] = True
+        is_chain_step = is_step & (own.routes[:, 1] == own.routes[:, 2])
+        is_first &= own.stored[:, LAST_WORD] >> LEG_SHIFT & LEG_MASK == 0
+        is_first |= np.isin(own.stored[:, TIMESTAMP], np.array([*chain_payloads], np.uint64))
         starts = np.flatnonzero(is_first)
         counts = np.diff(starts, append=len(kinds))
-        is_payment = (kinds == Kind.POST) | (kinds == Kind.REVERSE)
+        is_payment = ((kinds == Kind.POST) | (kinds == Kind.REVERSE)) & ~is_chain_step
         is_small = (counts == 1) & (is_payment & ~self._find_new_transit_accounts(own))[starts]
         small_blocks = self._lay_out_small_blocks(own, starts[is_small], np.flatnonzero(is_small))
         for start, count, is_laid_out in zip(starts.tolist(), counts.tolist(), is_small.tolist(), strict=True):
@@ -225,17 +287,21 @@ class ImportedJournal:
                 yield header + self._hash + body
                 continue
             part, kind, payload = own.select(slice(start, start + count)), RecordKind.EVENTS, b""
-            if is_step[start]:
+            time_ns, version = part.stored.item(0, TIMESTAMP), FORMAT_VERSION
+            if is_chain_step[start]:
+                kind, payload, version = RecordKind.STEPS, chain_payloads[time_ns], WITHDRAWAL_RULES
+            elif is_step[start]:
                 kind, payload = RecordKind.STEPS, self._encode_step(part, is_run=False)
-            elif kinds[start] == Kind.CREATE_ACCOUNT:
+            elif kinds[start] >= Kind.CREATE_ACCOUNT:
                 payload = _encode_names(part.stored, names)
-            yield self._encode(kind, part.requests.tobytes(), part.stored, part.stored.item(0, TIMESTAMP), payload)
+                version = ISOLATION_RULES if payload or kinds[start] == Kind.UPDATE_ACCOUNT else version
+            yield self._encode(kind, part.requests.tobytes(), part.stored, time_ns, payload, version)
 
     def _encode_claims(self, rows: Words) -> bytes:
-        (claim_groups,) = _locate_ids(rows, self._settings, ID)
-        requests = rows[(claim_groups == self._group) & (as_records(rows)["kind"] != Kind.CREATE_ACCOUNT)]
+        requests = rows[as_records(rows)["kind"] < Kind.CREATE_ACCOUNT]
         requests[:, TIMESTAMP] = 0
-        return build_claims(requests).tobytes()
+        (claim_groups,) = _locate_ids(requests, self._settings, ID)
+        return build_claims(requests)[np.flatnonzero(claim_groups == self._group)].tobytes()
 
     def _find_new_transit_accounts(self, own: _GroupRows) -> npt.NDArray[np.bool_]:
         """Return which rows belong to a transfer that may create a transit account, which a run cannot do."""
@@ -286,15 +352,16 @@ class ImportedJournal:
         preamble = record[: -RECORD_BYTES - len(payload)]
         return encode_small_block(preamble, request, 0, TERM, 0, 0, GENESIS_HASH, payload)[0]
 
-    def _encode(self, kind: RecordKind, request: bytes, rows: Words, time_ns: int, payload: bytes) -> bytes:
-        version = CLAIMS_VERSION if kind is RecordKind.CLAIMS else FORMAT_VERSION
+    def _encode(
+        self, kind: RecordKind, request: bytes, rows: Words, time_ns: int, payload: bytes, version: int = FORMAT_VERSION
+    ) -> bytes:
         record = encode_log_record(
             kind,
             request,
             timestamp_ns=time_ns,
             callers=[Caller(0, len(request) // RECORD_BYTES, CALLER_NAME, time_ns)],
             extra=payload,
-            version=ISOLATION_RULES if kind is RecordKind.EVENTS and payload else version,
+            version=version,
             duplicates=NO_DUPLICATES,
         )
         self._log_index += 1

@@ -14,9 +14,9 @@ from engine.config import initial_settings
 from engine.core.settings import ChainRouting
 from operations.common.cluster_file import ClusterShape
 from operations.common.values import format_amount, format_timestamp
-from operations.history_import.check import ImportFiles
 from operations.history_import.importer import open_import
 from operations.history_import.mapping import FileKind, read_layouts
+from operations.history_import.reading import ImportFiles
 from postingengine import AMOUNT_ALL, Flag, Kind
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import NS, Item, LedgerModel

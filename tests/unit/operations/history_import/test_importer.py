@@ -18,32 +18,34 @@ import pyarrow.parquet as pq
 import pytest
 
 from engine.config import load_config
-from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
 from operations.history_import import check, importer, replicas
-from operations.history_import.cells import AmountColumn, FileFormats, TimeColumn
+from operations.history_import.cells import AmountColumn
 from operations.history_import.problems import BadRows
 from operations.history_import.row_texts import BatchTexts
 from operations.history_import.spool import BatchFiles, Partitions, read_sections, write_sections
+from operations.history_import.tables import FileFormats
+from operations.history_import.times import TimeColumn
 from postingengine import id_of_name
 from postingengine.texts import with_texts
-from tests.support.apps.old_books import ACCOUNTS, CUSTOMERS, format_payments, generate_payments, import_books
+from tests.support.apps.old_books import (
+    ACCOUNTS,
+    CUSTOMERS,
+    format_payments,
+    generate_payments,
+    import_books,
+    read_rows,
+)
 
 HEADER = "id,booked_at,debit,credit,amount\n"
 DEPOSIT = "1,1994-01-13,bank,customer:0,10.00\n"
 REFUND_HEADER = HEADER.replace("\n", ",reverses\n")
 BERLIN = FileFormats(zone=ZoneInfo("Europe/Berlin"))
 PAYMENTS = generate_payments(40)
-
-
-def read_posts(folder: Path) -> list[Event]:
-    with Store(folder / "group-0/a/store", readonly=True) as store:
-        rows = b"".join(block.rows.tobytes() for block in store.journal.blocks_from(0))
-    return [row for row in unpack(rows) if row.kind == Kind.POST]
 
 
 def verify_heads(folder: Path) -> list[bytes]:
@@ -125,7 +127,7 @@ skip = { state = ["void"] }
 )
 def test_each_file_format_gives_the_row_that_a_client_would_send(tmp_path: Path, files: dict) -> None:
     import_books(tmp_path / "data", formats=FileFormats(zone=ZoneInfo("Europe/Prague")), accounts=ACCOUNTS, **files)
-    (post,) = read_posts(tmp_path / "data")
+    (post,) = read_rows(tmp_path / "data")
     assert post[:5] == ((1).to_bytes(16), Kind.POST, id_of_name("bank").bytes, id_of_name("customer:0").bytes, 123450)
     assert post.reference == with_texts(bytes(16), "Café 1", {"Shop": "7"})[0]
     assert post.timestamp == int(datetime(1994, 1, 13, 14, 30, tzinfo=UTC).timestamp()) * 10**9
@@ -139,7 +141,7 @@ def test_overlapping_runs_book_the_same_order_as_one_run(tmp_path: Path, late_ac
     run(transfers=format_payments(PAYMENTS[10:30]))
     summary = run(transfers=format_payments(PAYMENTS[25:]))
     assert (summary.row_count, bool(summary.merged_rows)) == (10, bool(late_account))
-    posts = [(int.from_bytes(post.id), post.timestamp // 1000) for post in read_posts(tmp_path / "data")]
+    posts = [(int.from_bytes(post.id), post.timestamp // 1000) for post in read_rows(tmp_path / "data")]
     assert posts == [(payment.id, round(payment.booked_at.timestamp() * 1e6)) for payment in PAYMENTS]
     first_head, second_head = verify_heads(tmp_path / "data")
     assert first_head == second_head
@@ -157,7 +159,7 @@ def test_refused_further_run_leaves_the_cluster_unchanged(tmp_path: Path) -> Non
     (tmp_path / "data/group-0/a/log/newer").write_text("a write that only the log has")
     with pytest.raises(EngineStopped, match="has been started"):
         run(transfers=f"{HEADER}2{DEPOSIT}")
-    assert len(read_posts(tmp_path / "data")) == 1
+    assert len(read_rows(tmp_path / "data")) == 1
     assert load_config(tmp_path / "data/cluster.yml").groups
 
 
@@ -223,7 +225,7 @@ def test_further_run_keeps_the_zone_and_orders_the_repeated_hour(tmp_path: Path)
     import_books(tmp_path / "data", formats=BERLIN, accounts=ACCOUNTS)
     rows = (f"{minute},27.10.2024 02:{minute},bank,customer:0,1\n" for minute in (50, 10, 55))
     import_books(tmp_path / "data", transfers=HEADER + "".join(rows))
-    assert [post.timestamp // 10**9 % 86_400 // 60 for post in read_posts(tmp_path / "data")] == [50, 70, 115]
+    assert [post.timestamp // 10**9 % 86_400 // 60 for post in read_rows(tmp_path / "data")] == [50, 70, 115]
     with pytest.raises(BadRows, check=lambda error: "start before that hour" in error.problems[0]):
         import_books(tmp_path / "data", transfers=HEADER + "58,27.10.2024 02:58,bank,customer:0,1\n")
 
@@ -298,15 +300,15 @@ def test_row_with_an_extra_cell_does_not_hide_other_bad_rows(tmp_path: Path) -> 
     ],
 )
 def test_column_of_amounts_is_parsed_at_once_only_if_that_is_exact(cells, amounts) -> None:
-    table = mock.Mock(layout=mock.Mock(sources={}), has_typed_numbers=lambda _: False)
+    table = mock.Mock(layout=mock.Mock(sources={}), has_typed_numbers=lambda _: False, find_exact_bound=lambda _: None)
     column = AmountColumn(table, "amount", FileFormats(decimal=","))
     assert column.parse_plain(cells, np.array([2, 2, 2, 3])) == amounts
 
 
 @pytest.mark.parametrize("offsets", [("", "", ""), ("Z", "+02", "-05:30"), ("", "Z", ""), ("Z", "", "")])
 def test_column_of_iso_times_equals_the_times_of_its_cells(offsets) -> None:
-    cells = list(map(str.__add__, ("2026-03-29 02:30", "2026-10-25T02:30:00.000001", "1994-01-01 00:00:00"), offsets))
-    column = TimeColumn(None, "booked_at", BERLIN, date_offset_ns=1000)
+    cells = list(map(str.__add__, ("2026-03-29 03:30", "2026-10-25T02:30:00.000001", "1994-01-01 00:00:00"), offsets))
+    column = TimeColumn(mock.Mock(layout=mock.Mock(sources={})), "booked_at", BERLIN)
     assert column.parse(cells).tolist() == column.parse([*cells, ""]).tolist()[:-1]
 
 

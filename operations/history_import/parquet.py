@@ -1,0 +1,84 @@
+"""Reads the columns of a Parquet file as text, without changing any value."""
+
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from operations.common.extras import import_extra
+from operations.files.errors import MatchingError
+from operations.files.input_files import CHUNK_BYTES
+from operations.files.table_reader import CHUNK_ROWS
+
+_SPARK_KEY_PREFIX: Final = b"org.apache.spark."
+
+
+def is_parquet(path: Path) -> bool:
+    """Return whether a file starts as a Parquet file does."""
+    with path.open("rb") as file:
+        return file.read(4) == b"PAR1"
+
+
+class ParquetReader:
+    """A Parquet file. Its methods raise `MatchingError` if it is damaged or holds an inexact number."""
+
+    def __init__(self, path: Path) -> None:
+        self._arrow, self._parquet = import_extra("pyarrow", "parquet"), import_extra("pyarrow.parquet", "parquet")
+        try:
+            schema, metadata = self._parquet.read_schema(path), self._parquet.read_metadata(path)
+        except (self._arrow.ArrowException, OSError) as error:
+            raise MatchingError(f"the file cannot be read as Parquet ({error}): export it again") from error
+        self._path, self.names, types = path, list(schema.names), self._arrow.types
+        value_types = {field.name: getattr(field.type, "value_type", field.type) for field in schema}
+        self.exact_bounds: dict[str, int] = {
+            name: 1 << int(np.finfo(f"float{kind.bit_width}").nmant)
+            for name, kind in value_types.items()
+            if types.is_floating(kind)
+        }
+        """For each floating-point column, the number of units below which all amounts have different values."""
+        self.number_names = {name for name, kind in value_types.items() if types.is_decimal(kind)} | {
+            *self.exact_bounds
+        }
+        """The columns whose text has a decimal point in every locale."""
+        int96_names = {column.path for column in metadata.schema if column.physical_type == "INT96"}
+        is_from_spark = any(key.startswith(_SPARK_KEY_PREFIX) for key in metadata.metadata or ())
+        self._utc_names = int96_names if is_from_spark else set[str]()
+        self.zoneless_names = int96_names - self._utc_names
+        """The columns whose times may be in UTC or local, because the writers of the type INT96 disagree."""
+
+    def read_chunks(self, names: Sequence[str]) -> Iterator[tuple[range, list[list[str]]]]:
+        """Yield the numbers of some consecutive rows, and their cells in these columns."""
+        first_row = 1
+        try:
+            with self._parquet.ParquetFile(self._path, buffer_size=CHUNK_BYTES, pre_buffer=False) as file:
+                for batch in file.iter_batches(CHUNK_ROWS, columns=names, use_threads=False):
+                    numbers = range(first_row, first_row + len(batch))
+                    yield numbers, [self._format_column(name, batch.column(name), first_row) for name in names]
+                    first_row += len(batch)
+        except (self._arrow.ArrowException, OSError) as error:
+            raise MatchingError(
+                f"the rows from {first_row} on cannot be read ({error}): export them as text, numbers, times or UUIDs"
+            ) from error
+
+    def _format_column(self, name: str, column: Any, first_row: int) -> list[str]:
+        column = getattr(column, "storage", column)
+        if column.type == self._arrow.binary(16):
+            return [cell.hex() if cell else "" for cell in column.to_pylist()]
+        cells: list[str] = column.cast("string").fill_null("").to_numpy(zero_copy_only=False).tolist()
+        if name in self.exact_bounds:
+            # Data frames store a missing number as NaN.
+            cells = ["" if cell == "nan" else cell for cell in cells]
+            is_inexact = np.abs(column.to_numpy(zero_copy_only=False)) >= 2 * self.exact_bounds[name]
+            if is_inexact.any():
+                index = int(is_inexact.argmax())
+                raise MatchingError(
+                    f"row {first_row + index}: {cells[index]} under {name!r} is a floating-point number that has lost "
+                    "its last digits: export that column from its source as text, integers or decimals"
+                )
+        if name in self.number_names:
+            return [f"{Decimal(cell):f}" if "e" in cell.lower() else cell for cell in cells]
+        if name in self._utc_names and getattr(column.type, "tz", None) is None:
+            return [cell and f"{cell}Z" for cell in cells]
+        return list(map(str.strip, cells))

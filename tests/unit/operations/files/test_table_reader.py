@@ -1,0 +1,92 @@
+"""Tests that the import, bank statements and payrolls read the same awkward files in the same way."""
+
+from pathlib import Path
+
+import pytest
+
+from apps.jobs.payroll import read_payroll
+from apps.matching.settlement import FormatHints, read_mapping, read_settlement
+from operations.common.values import parse_id
+from operations.files.csv_tables import CsvDialect
+from operations.files.errors import MatchingError
+from operations.history_import.mapping import FileKind, read_layouts
+from operations.history_import.tables import FileFormats, LineTally, Table
+from tests.support.apps.statement_files import EURO
+
+HEADER = "id\tdate\taccount\tcounterparty\tamount\tdescription\n"
+
+
+def build_rows(*descriptions: str, date: str = "14-MAR-24") -> str:
+    return "".join(f"{n}\t{date}\tname:a{n}\tbank\t{n}.50\t{text}\n" for n, text in enumerate(descriptions, 1))
+
+
+def read_history(folder: Path, text: str, dialect: CsvDialect) -> list[str]:
+    (folder / "file").write_bytes(text.encode())
+    table = Table(folder / "file", read_layouts(None)[FileKind.TRANSFERS], FileFormats(dialect=dialect))
+    return [cell for chunk in table.read_chunks(pytest.fail, LineTally()) for cell in chunk.read("description")]
+
+
+def read_statement(folder: Path, text: str, dialect: CsvDialect) -> list[str]:
+    (folder / "map").write_text('[columns]\ndate = "date"\nnet = "amount"\ntext = "description"\naccount = ""')
+    (statement,) = read_settlement(text, [read_mapping(folder / "map")], EURO, FormatHints(dialect=dialect))
+    return [line.text for line in statement.lines]
+
+
+def read_payments(_: Path, text: str, dialect: CsvDialect) -> list[str]:
+    return [line.cells.get("description", "") for line in read_payroll(text, EURO, parse_id, dialect=dialect).lines]
+
+
+ALL_READERS = pytest.mark.parametrize("read", [read_history, read_statement, read_payments])
+
+
+@ALL_READERS
+@pytest.mark.parametrize("date", ["14-MAR-24", "2024-03-14", "Mar 14, 2024", "14. 3. 2024"])
+@pytest.mark.parametrize("texts", [('"Best', "Order", 'TV 55"'), ("Order", '"Best', 'TV 55"')])
+def test_stray_quotes_are_refused_until_an_option_decides(tmp_path: Path, read, date: str, texts) -> None:
+    text = HEADER + build_rows(*texts, date=date)
+    with pytest.raises(MatchingError, match=r"line 4 ends a quoted cell .* one row or \d rows.*--quotes text"):
+        read(tmp_path, text, CsvDialect())
+    assert read(tmp_path, text, CsvDialect("text")) == list(texts)
+
+
+@pytest.mark.parametrize("read", [read_history, read_statement])
+def test_quoted_cell_may_span_lines(tmp_path: Path, read) -> None:
+    assert len(read(tmp_path, HEADER + build_rows('"Flat 2\nMain St\t5"', "Order"), CsvDialect())) == 2
+    assert len(read(tmp_path, HEADER + build_rows('"Best', 'TV 55"'), CsvDialect("csv"))) == 1
+
+
+@ALL_READERS
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (build_rows("a") + HEADER + build_rows("b"), "line 1 could be a heading or a row"),
+        (HEADER + build_rows("a") + "date\tid\tamount\taccount\n", "line 3 is a second header with other columns"),
+        (HEADER + build_rows('"Best" of all'), "line 2: .*--quotes text"),
+    ],
+)
+def test_file_that_would_lose_rows_is_refused(tmp_path: Path, read, text: str, message: str) -> None:
+    with pytest.raises(MatchingError, match=message):
+        read(tmp_path, text, CsvDialect())
+
+
+@ALL_READERS
+def test_heading_with_a_form_feed_hides_no_row(tmp_path: Path, read) -> None:
+    assert read(tmp_path, "Export\fPage 1\n" + HEADER + build_rows("a", ' "b"'), CsvDialect()) == ["a", "b"]
+
+
+@ALL_READERS
+def test_null_markers_are_empty_cells(tmp_path: Path, read) -> None:
+    text = HEADER + build_rows("\\N", "NULL", "None")
+    assert read(tmp_path, text, CsvDialect(nulls=("NULL",))) == ["", "", "None"]
+    assert read(tmp_path, text, CsvDialect(nulls=("",))) == ["", "NULL", "None"]
+
+
+@pytest.mark.parametrize("read", [read_history, read_payments])
+def test_word_for_null_never_becomes_a_permanent_text_by_default(tmp_path: Path, read) -> None:
+    with pytest.raises(MatchingError, match=r"line 3: 'NULL' under 'description' could mean .* --null 'NULL'"):
+        read(tmp_path, HEADER + build_rows("a", "NULL"), CsvDialect())
+
+
+def test_joined_statements_are_refused_because_they_may_overlap(tmp_path: Path) -> None:
+    with pytest.raises(MatchingError, match="line 3 is a second header:"):
+        read_statement(tmp_path, (HEADER + build_rows("a")) * 2, CsvDialect())
