@@ -41,7 +41,6 @@ class Failpoint(StrEnum):
     NODE_BEFORE_EXPIRE_LOGGED = "node-before-expire-logged"
     NODE_AFTER_EXPIRE_LOGGED = "node-after-expire-logged"
     ROUTER_BEFORE_RESERVE_SENT = "router-before-reserve-sent"
-    ROUTER_WHILE_DECISIONS_HELD = "router-while-decisions-held"
     ROUTER_BEFORE_DECIDE_SENT = "router-before-decide-sent"
     ROUTER_AFTER_DECIDE_SENT = "router-after-decide-sent"
     ROUTER_BEFORE_COMMIT_SENT = "router-before-commit-sent"

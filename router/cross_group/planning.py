@@ -42,6 +42,7 @@ Another attempt is needed if an original transfer ran elsewhere, or if a concurr
 ORIGINAL_CHANGING: Final = outcome_unknown(
     f"the original transfer of this chain is being changed by another request; {MONEY_MAY_HAVE_MOVED}"
 )
+_SEPARATED_GROUPS_MIN: Final = 4
 _RESERVE, _REVERSE, _VARIABLE_FLAGS = int(Kind.RESERVE), int(Kind.REVERSE), int(VARIABLE_FLAGS)
 
 
@@ -67,10 +68,17 @@ def may_have_run_on_buckets(context: BatchContext, chain: PlannedTransaction, *,
     Only the anchors' two groups know that attempt. A third group could refuse the retry, and a fourth could log that
     refusal as its coordinator. A chain with a missing original can be refused by the coordinator alone.
     """
-    if len(chain.groups) < 4 - misses_original or context.origin.sent_as.placement_epoch <= 1:
+    if len(chain.groups) < _SEPARATED_GROUPS_MIN - misses_original or context.origin.sent_as.placement_epoch <= 1:
         return False
     accounts = [account for summary in LEG_SUMMARY.iter_unpack(chain.rows) for account in summary[:2]]
     return bool(context.network.chain_routing) and not context.network.splits.map.has_none_of(accounts)
+
+
+def limit_unqueried_groups(context: BatchContext) -> int:
+    """Return the most groups for which `may_have_run_on_buckets` is certainly false, whatever a chain's accounts."""
+    network = context.network
+    may_have_moved = context.origin.sent_as.placement_epoch > 1 and network.chain_routing and network.splits.map.splits
+    return _SEPARATED_GROUPS_MIN - 1 if may_have_moved else TRANSACTION_GROUPS_MAX
 
 
 def build_driver(context: BatchContext, own: PlannedTransaction) -> TransactionDriver:

@@ -9,9 +9,9 @@ long chain with that id is read only once.
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from engine.core.cross_group.plan import (
     leg_ids,
     unpack_sides,
 )
-from engine.core.cross_group.states import State, TransactionState
+from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_record import Sides
 from engine.core.outcomes import is_conflict
 from engine.rpc.cross_group.transaction import (
@@ -37,7 +37,6 @@ from engine.rpc.cross_group.transaction import (
     TransactionDriver,
 )
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
-from router.cross_group.array_steps import EarlierResponses, resume_driver
 from router.cross_group.planner import TransactionPlanner
 from router.cross_group.planning import PlanningSession, build_driver, may_have_run_on_buckets, plan_from_rows
 from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting_chain
@@ -50,6 +49,9 @@ RUNNING_MAX: Final = 1024
 _NO_TIME_LEFT: Final = outcome_unknown(
     f"the batch has more cross-group transactions than can finish within the deadline; {MONEY_MAY_HAVE_MOVED}"
 )._replace(retry_after_ms=0)
+
+ResumeDriver: TypeAlias = Callable[[TransactionDriver, int], None]
+"""A function that gives a new driver the states that an array has learned, given the transaction's first row."""
 
 
 class _Transaction:
@@ -84,21 +86,12 @@ class TransactionPoster:
         """The transactions that wait for an earlier one with the same id."""
         self._doubted: list[tuple[_Transaction, TransactionDriver]] = []
         self._running_count, self._is_starting = 0, False
-        self._prepared_ns: Mapping[int, int] = {}
-        self._earlier_responses = EarlierResponses()
+        self._resume: ResumeDriver | None = None
 
-    async def post(
-        self,
-        chains: Iterable[range],
-        prepared_ns: Mapping[int, int] | None = None,
-        earlier_responses: EarlierResponses | None = None,
-    ) -> None:
-        """Give each transaction an outcome, a fault or a stale mark.
-
-        `prepared_ns` has the time of the RESERVE of each plain post that a run has prepared, by row.
-        """
+    async def post(self, chains: Iterable[range], resume: ResumeDriver | None = None) -> None:
+        """Give each transaction an outcome, a fault or a stale mark. Pass `resume` if they have left an array."""
         transfers, sides, ids = self._context.transfers, self._context.sides.tobytes(), set[bytes]()
-        self._prepared_ns, self._earlier_responses = prepared_ns or {}, earlier_responses or {}
+        self._resume = resume
         for rows in chains:
             packed = transfers[rows.start : rows.stop].tobytes()
             transaction = _Transaction(rows, packed, unpack_sides(sides[4 * rows.start : 4 * rows.stop]))
@@ -142,11 +135,8 @@ class TransactionPoster:
             return
         driver = build_driver(self._context, own)
         driver.doubts_route = len(transaction.rows) == 1
-        if time_ns := self._prepared_ns.get(transaction.rows.start):
-            prepared = TransactionState(own, State.RESERVED, own.requested_amounts, timestamp_ns=time_ns)
-            driver.states[own.participants[0]], driver.replayed = prepared, False
-        elif self._earlier_responses:
-            resume_driver(driver, self._earlier_responses[transaction.rows.start])
+        if self._resume is not None:
+            self._resume(driver, transaction.rows.start)
         driver.start(on_end)
 
     def _on_end(self, transaction: _Transaction, driver: TransactionDriver, ending: Ending) -> None:

@@ -64,8 +64,8 @@ groups' lanes:
 - Between groups (`router.cross_group.transactions`): each transfer or chain gets a plan (`router.cross_group.planning`)
   and a driver. `router.cross_group.single_calls` starts that driver without building a batch.
 
-Many plain posts travel on both paths as arrays (`array_posts`, `array_queue`). So do many reservations and dependent
-transfers between two groups (`router.cross_group.array_steps`), and many replays or id conflicts
+Many plain posts travel on both paths as arrays (`array_posts`, `array_queue`). So do many simple chains,
+reservations and dependent transfers between groups (`array_transactions`), and many replays or id conflicts
 (`router.cross_group.stored_outcomes`). The arrays leave every unusual transfer to the modules above.
 
 **Other modules.** `router.cross_group.claims` detects one id being used for different transfers in unrelated groups, if

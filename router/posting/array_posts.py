@@ -6,10 +6,9 @@ its call.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence, Set
-from functools import partial
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -20,22 +19,18 @@ from engine.core.formats.records import RECORD_WORDS
 from engine.core.outcomes import Outcome
 from engine.core.routing.batch_routing import partition_unlinked
 from engine.core.routing.row_copies import gather_transfers, scatter_results
-from engine.failpoints import Failpoint, reach
 from engine.rpc.cross_group.items import AwaitedItem, RunsItem, TransferOptions, TransfersItem, TransfersReply
 from engine.rpc.cross_group.origin import Origin
 from engine.rpc.cross_group.runs import Numbers, PhaseRequest, PlainPosts
 from engine.rpc.cross_group.sender import PART_SIZE_MAX, may_be_item_specific
 from engine.rpc.cross_group.transaction import mark_in_progress
-from engine.rpc.faults import CallFailed, Fault
+from engine.rpc.faults import Fault
 from engine.rpc.messages.responses import empty_results
+from router.posting.array_rounds import ArrayRounds, can_take_part
 from router.posting.batch_results import BatchResults, mask_undecided
 from router.posting.classify import RowIndexes, split_by_key
 from router.posting.local_driver import is_worth_resending
 from router.posting.network import BatchContext
-
-ROUND_WAIT_S_MIN: Final = 0.01
-ROUND_WAIT_S_MAX: Final = 0.05
-"""After a round's first response, the other groups get as long again, within these bounds."""
 
 
 class ArrayCall(NamedTuple):
@@ -68,38 +63,26 @@ class ArrayPoster:
         """A mask of the local transfers that were sent tentatively."""
         self._fault_numbers, self._faults = np.zeros(len(self._sides), np.int32), list[Fault]()
         """For each transfer, 0 or one more than the index of its fault."""
-        self._pending: dict[asyncio.Future[Any], tuple[AwaitedItem[Any], PhaseRequest]] = {}
+        self._rounds = ArrayRounds[tuple[AwaitedItem[Any], PhaseRequest]](self._lanes)
         """The items in the lanes. Local transfers have the phase ORDINARY."""
 
     async def post(self) -> None:
         """Give each transfer an outcome or a fault, or hand it back."""
         local_rows, ready_rows, groups = partition_unlinked(self._sides)
-        self._exclude_groups(groups)
-        slow_groups = set[int]()
+        for group in groups:
+            if not can_take_part(self._lanes, group):
+                self._posts.phases[(self._sides == group).any(axis=1)] = Phase.ORDINARY
         self._advance(ready_rows)
         for group, rows in local_rows.items():
             self._send_local(group, rows)
-        while self._pending:
-            await self._wait_for_round(slow_groups)
-            if (next_round := self._context.next_round) is not None and not next_round.is_set():
-                reach(Failpoint.ROUTER_WHILE_DECISIONS_HELD)
-                await next_round.wait()
-            ended = [self._pending.pop(future) for future in list(self._pending) if future.done()]
-            slow_groups = {request.group for _, request in self._pending.values()}
-            self._advance(np.concatenate([self._receive(*entry) for entry in ended]))
-            if slow_groups and not self._origin.is_bulk:  # Bulk rounds often end in parts, and a stall reports too.
-                self._report()
+        await self._rounds.run(self._end_round, self._report)
         self._report()
 
-    def _exclude_groups(self, groups: Set[int]) -> None:
-        """Keep runs from reserving money for a group that cannot take part."""
-        for group in groups:
-            try:
-                is_usable = self._lanes[group].overload_fault is None
-            except CallFailed:
-                is_usable = False
-            if not is_usable:
-                self._posts.phases[(self._sides == group).any(axis=1)] = Phase.ORDINARY
+    def _end_round(self, ended: list[tuple[AwaitedItem[Any], PhaseRequest]]) -> None:
+        self._advance(np.concatenate([self._receive(*entry) for entry in ended]))
+        # Bulk rounds often end in parts, and a stall reports too.
+        if self._rounds.slow_groups and not self._origin.is_bulk:
+            self._report()
 
     def _send_local(self, group: int, rows: RowIndexes) -> None:
         context, calls = self._context, self._calls
@@ -131,21 +114,7 @@ class ArrayPoster:
                 self._put(item, request)
 
     def _put(self, item: AwaitedItem[Any], request: PhaseRequest) -> None:
-        self._lanes[request.group].put(item)
-        self._pending[item.ended] = item, request
-
-    async def _wait_for_round(self, slow_groups: Set[int]) -> None:
-        """Wait for one response, and briefly for those of the other groups that were not slow in the last round."""
-        loop = asyncio.get_running_loop()
-        started_s, wait_first = loop.time(), partial(asyncio.wait, self._pending, return_when=asyncio.FIRST_COMPLETED)
-        if not (await wait_first(timeout=ROUND_WAIT_S_MAX))[0]:
-            self._report()
-            await wait_first()
-        pending = self._pending.items()
-        if others := [
-            future for future, (_, request) in pending if not future.done() and request.group not in slow_groups
-        ]:
-            await asyncio.wait(others, timeout=min(max(loop.time() - started_s, ROUND_WAIT_S_MIN), ROUND_WAIT_S_MAX))
+        self._rounds.put(request.group, item, (item, request))
 
     def _receive(self, item: AwaitedItem[Any], request: PhaseRequest) -> RowIndexes:
         """Store the response to an item, and return the transfers that need their next phase."""

@@ -3,27 +3,22 @@
 A *local* transfer or chain has every side in one group. All others are cross-group transactions.
 """
 
-from itertools import pairwise, starmap
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.plan import chain_starts
-from engine.core.formats.records import AMOUNT, AMOUNT_ALL, CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words, extract_kinds
+from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Flag, Words
 from engine.core.routing.batch_routing import find_cross_group_chains, partition_unlinked
 
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
-_AMOUNT_HIGH_WORD: Final = AMOUNT + 1
-_AMOUNT_ALL_HIGH: Final = AMOUNT_ALL >> 64
-"""The high 64 bits of `AMOUNT_ALL`, the amount that means "all that remains".
-
-No other valid amount has these bits, because amounts are below 2^127.
-"""
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first 64-bit word of the id of every system-owned account."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
 _NO_ROWS: Final = np.empty(0, np.int64)
+_NO_CHAINS: Final = np.empty((0, 2), np.int64)
 
 RowIndexes = npt.NDArray[np.int64]
 """Indexes of transfers in a batch, in ascending order."""
@@ -39,8 +34,8 @@ class ClassifiedBatch(NamedTuple):
     """Maps each group to the batch indexes of the transfers and chains that run entirely in that group."""
     batched: RowIndexes
     """The batch indexes of the unlinked cross-group transfers."""
-    general: list[range]
-    """For each chain of several legs that spans groups, the batch indexes of its legs."""
+    chains: npt.NDArray[np.int64]
+    """The start and the end of each of the `m` chains of several legs that span groups, shape (m, 2)."""
 
 
 def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
@@ -50,12 +45,11 @@ def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> Classifie
     """
     if len(transfers) == 1:
         return _classify_single(sides)
-    bounds, other_rows = find_cross_group_chains(transfers, sides)
-    chains = list(starmap(range, bounds.tolist()))
+    chains, other_rows = find_cross_group_chains(transfers, sides)
     if not len(other_rows):
         return ClassifiedBatch({}, _NO_ROWS, chains)
-    local, cross_group, _ = partition_unlinked(sides[other_rows] if chains else sides)
-    if chains:
+    local, cross_group, _ = partition_unlinked(sides[other_rows] if len(chains) else sides)
+    if len(chains):
         local, cross_group = {group: other_rows[rows] for group, rows in local.items()}, other_rows[cross_group]
     return ClassifiedBatch(local, cross_group, chains)
 
@@ -67,11 +61,10 @@ def exclude_rows(classified_batch: ClassifiedBatch, rows: RowIndexes) -> Classif
     local = {
         group: path_rows[~np.isin(path_rows, rows, kind="table")] for group, path_rows in classified_batch.local.items()
     }
-    excluded_rows = set(rows.tolist())
     return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
         classified_batch.batched[~np.isin(classified_batch.batched, rows, kind="table")],
-        [path_rows for path_rows in classified_batch.general if path_rows.start not in excluded_rows],
+        classified_batch.chains[~np.isin(classified_batch.chains[:, 0], rows, kind="table")],
     )
 
 
@@ -98,13 +91,6 @@ def split_by_group_pair(rows: RowIndexes, sides: npt.NDArray[np.uint16]) -> list
 def find_balancing_rows(transfers: Words) -> RowIndexes:
     """Return the indexes of the balancing transfers, whose amount depends on an account's balance."""
     return np.flatnonzero(transfers[:, LAST_WORD] & np.uint64(_BALANCING_BITS))
-
-
-def find_full_reversals(transfers: Words) -> RowIndexes:
-    """Return the indexes of the transfers, shape (n, 16), that reverse all that is left of their original transfer."""
-    rows = np.flatnonzero(transfers[:, _AMOUNT_HIGH_WORD] == np.uint64(_AMOUNT_ALL_HIGH))
-    reversals: RowIndexes = rows[extract_kinds(transfers[rows, LAST_WORD]) == np.uint64(Kind.REVERSE)]
-    return reversals
 
 
 def list_accounts(transfers: Words) -> list[bytes]:
@@ -137,4 +123,6 @@ def confine_internal_accounts(transfers: Words, sides: npt.NDArray[np.uint16]) -
 def _classify_single(sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
     """Classify a batch of one transfer, which is the most common batch in live traffic."""
     (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
-    return ClassifiedBatch({debit: row}, _NO_ROWS, []) if debit == credit else ClassifiedBatch({}, row, [])
+    if debit == credit:
+        return ClassifiedBatch({debit: row}, _NO_ROWS, _NO_CHAINS)
+    return ClassifiedBatch({}, row, _NO_CHAINS)

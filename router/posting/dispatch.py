@@ -8,7 +8,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
-from operator import attrgetter
+from itertools import starmap
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -19,6 +19,8 @@ from engine.core.cross_group.plan import (
     chain_starts,
     unpack_sides,
 )
+from engine.core.cross_group.states import State, TransactionState
+from engine.core.cross_group.step_arrays import Integers, mask_simple
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
@@ -26,19 +28,19 @@ from engine.core.routing.batch_routing import HAS_INTERNAL_ACCOUNT, partition_un
 from engine.core.settings import ChainRouting
 from engine.rpc.cross_group.runs import Numbers
 from engine.rpc.cross_group.steps import StepRequestOptions
+from engine.rpc.cross_group.transaction import TransactionDriver
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.messages.batch import SHARED_BATCH_WAIT_S
 from engine.rpc.messages.texts import NO_TEXTS, Texts
-from router.cross_group.array_steps import mask_array_steps, post_arrays
 from router.cross_group.claims import IdClaim, find_id_conflicts
+from router.cross_group.planning import limit_unqueried_groups
 from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting_chain
 from router.cross_group.stored_outcomes import ROWS_MIN, report_stored_outcomes
-from router.cross_group.transactions import TransactionPoster, split_by_groups
+from router.cross_group.transactions import ResumeDriver, TransactionPoster, split_by_groups
 from router.posting.array_posts import ArrayCall
+from router.posting.array_transactions import TransactionArray, divide_into_arrays
 from router.posting.background_work import (
     BackgroundRow,
     PostingWork,
-    RunningPart,
     start_parts,
 )
 from router.posting.batch_order import DeferredPoster, mask_cross_group_posts, plan_tentative_pass
@@ -66,14 +68,15 @@ FEW_ROWS_MAX: Final = 8
 """Up to this many plain posts are cheaper as separate transactions than as an array."""
 RUN_ROWS_MIN: Final = 256
 """From this many cross-group plain posts on, runs are worth their own log records, and a round for each refusal."""
-STEP_ARRAY_ROWS_MIN: Final = 32
-"""From this many reservations or dependent transfers between two groups on, an array is cheaper than their drivers."""
+ARRAY_TRANSACTIONS_MIN: Final = 9
+"""From this many simple cross-group transactions on, an array of their steps is cheaper than their drivers."""
 CLEAN_BATCHES_MIN: Final = 4
 """A shared batch with fewer plain posts uses runs only after this many batches in which runs would skip nothing."""
 CONFLICT_POLL_S_MIN: Final = 0.005
 CONFLICT_POLL_S_MAX: Final = 0.1
 """The longest pause between checks of whether a conflicting transfer with the same id has ended."""
 _NO_ROWS: Final = np.empty(0, np.int64)
+_ONE_ROW: Final = np.array([0, 1])
 _ID_IN_PROGRESS: Final = unavailable(
     Reason.DEADLINE_PASSED,
     "another transfer with this id is in progress and its outcome is not known yet; this transfer was "
@@ -119,8 +122,6 @@ class BatchDispatcher:
             expects_replays=sent_as.attempt > 1,
         )
         self._results = BatchResults(len(transfers))
-        self._has_only_runs = False
-        """Whether runs carry all cross-group transfers of the planned work."""
         self._groups_to_check: GroupsToCheck = {}
         """The id conflicts that were detected before the transfers were deferred."""
 
@@ -212,10 +213,8 @@ class BatchDispatcher:
         """
         self._context = self._context._replace(is_shared=True)
         self.origin.is_bulk = len(self._transfers) > SMALL_CALL_ROWS_MAX * max(1, len(self._network.lanes))
-        self._network.lanes.background.rounds.begin_batch()
         running_rows = self._state.unfinished.find_running(self._transfers, self._sent_as.attempt)
         results = await self._run_parts(running_rows, on_partial, None)
-        self._network.lanes.background.rounds.end_batch()
         between_groups = results.results[self.sides[:, 0] != self.sides[:, 1]]
         has_skips = ((between_groups["outcome"] != Outcome.POSTED.value) | (between_groups["flags"] != 0)).any()
         self._state.clean_batches = 0 if has_skips else self._state.clean_batches + 1
@@ -239,44 +238,9 @@ class BatchDispatcher:
             posting = self._post_contested(classified_batch, contested_rows, groups_to_check)
             running_parts += start_parts([PostingWork(contested_rows, groups, posting)])
         report_partial = None if on_partial is None else partial(on_partial, self._results)
-        if report_partial and self._has_only_runs and not (earlier_rows or len(contested_rows)):
-            await self._share_next_round(running_parts, report_partial)
         return await self._state.unfinished.wait_for_parts(
             self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
         )
-
-    async def _share_next_round(self, parts: list[RunningPart], report_partial: Callable[[RowIndexes], None]) -> None:
-        """If another batch is likely to follow, report the local transfers early and let the runs wait for it.
-
-        The last of the parts posts the runs, and none has started yet.
-        """
-        (*local_parts, runs), lanes = parts, self._network.lanes
-        groups, post_count = set[int]().union(*(part.groups for part in parts)), len(runs.rows)
-        if any(map(self._state.unfinished.is_slow, groups)):
-            return
-        next_round = lanes.background.rounds.hold(
-            self.origin, local_count=len(self._transfers) - post_count, post_count=post_count, group_count=len(groups)
-        )
-        if next_round is None:
-            return
-        self._context = self._context._replace(next_round=next_round)
-        # The previous batch responds first, so that its last callers return together with this batch's first callers.
-        awaited = [*(part.task for part in local_parts), *filter(None, [self._state.waiting_batch])]
-        self._state.waiting_batch = ended = asyncio.get_running_loop().create_future()
-        try:
-            _, slow_tasks = await asyncio.wait(awaited, timeout=SHARED_BATCH_WAIT_S)
-            report_partial(np.flatnonzero(self._results.mask_ended(np.arange(len(self._transfers)))))
-            if slow_tasks:
-                next_round.set()
-            else:
-                await next_round.wait()
-                await asyncio.wait([runs.task], timeout=SHARED_BATCH_WAIT_S)
-        except asyncio.CancelledError:
-            for part in parts:
-                part.task.cancel()
-            raise
-        finally:
-            ended.set_result(None)
 
     async def _post(self, classified_batch: ClassifiedBatch) -> None:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])
@@ -405,28 +369,30 @@ class BatchDispatcher:
 
     def _plan_work(self, classified_batch: ClassifiedBatch) -> list[PostingWork]:
         """Return the coroutines that post a batch: one per set of groups, and one per kind of array."""
-        local_rows, unlinked_rows, chains = classified_batch
+        local_rows, unlinked_rows, bounds = classified_batch
         work = [PostingWork(rows, {group}, self._post_local(group, rows)) for group, rows in local_rows.items()]
-        if self._prefers_runs(len(unlinked_rows), has_other_steps=bool(chains)):
+        if self._prefers_runs(len(unlinked_rows), has_other_steps=bool(len(bounds))):
             is_plain = mask_cross_group_posts(self._context)[unlinked_rows]
-            if self._prefers_runs(
-                len(rows := unlinked_rows[is_plain]), has_other_steps=bool(chains) or not is_plain.all()
-            ):
+            rows = unlinked_rows[is_plain]
+            if self._prefers_runs(len(rows), has_other_steps=bool(len(bounds)) or len(rows) < len(unlinked_rows)):
                 work.append(PostingWork(rows, set(_find_groups(self.sides[rows])), self._post_array(rows)))
                 unlinked_rows = unlinked_rows[~is_plain]
-                self._has_only_runs = not (chains or len(unlinked_rows))
-        context = self._context
-        if len(unlinked_rows) >= STEP_ARRAY_ROWS_MIN and not context.expects_replays:
-            for rows in split_by_group_pair(
-                unlinked_rows[mask_array_steps(self._transfers)[unlinked_rows]], self.sides
-            ):
-                if len(rows) >= STEP_ARRAY_ROWS_MIN:
-                    work.append(PostingWork(rows, set(self.sides[rows[0]].tolist()), self._post_step_arrays(rows)))
-                    unlinked_rows = np.setdiff1d(unlinked_rows, rows, assume_unique=True)
-        chains = sorted(_list_ranges(unlinked_rows) + chains, key=attrgetter("start"))
-        for groups, ranges in split_by_groups(chains, self.sides).items():
+        if len(unlinked_rows):
+            bounds = np.concatenate((bounds, unlinked_rows[:, None] + _ONE_ROW))
+            bounds = bounds[bounds[:, 0].argsort()]
+        if len(bounds) >= ARRAY_TRANSACTIONS_MIN and not self._context.expects_replays:
+            is_simple = mask_simple(self._transfers, self.sides, bounds, limit_unqueried_groups(self._context))
+            if len(simple_bounds := bounds[is_simple]) >= ARRAY_TRANSACTIONS_MIN:
+                for share in divide_into_arrays(simple_bounds):
+                    array = TransactionArray(self._context, self._results, share)
+                    work.append(PostingWork(array.rows, array.groups, self._post_transaction_array(array)))
+                bounds = bounds[~is_simple]
+        for groups, ranges in self._split_by_groups(bounds).items() if len(bounds) else ():
             work.append(PostingWork(_join_ranges(ranges), groups, self._post_transactions(ranges)))
         return work
+
+    def _split_by_groups(self, bounds: Integers) -> dict[frozenset[int], list[range]]:
+        return split_by_groups(starmap(range, bounds.tolist()), self.sides)
 
     def _prefers_runs(self, count: int, *, has_other_steps: bool) -> bool:
         """Return whether this many cross-group plain posts should travel as runs, which never refuse a transfer.
@@ -448,10 +414,14 @@ class BatchDispatcher:
             chains = await self._exclude_finished(chains)
         await TransactionPoster(self._context, self._results, self._state).post(chains)
 
-    async def _post_step_arrays(self, rows: RowIndexes) -> None:
-        if unfinished := await post_arrays(self._context, self._results, rows):
-            chains = _list_ranges(np.array(sorted(unfinished)))
-            await TransactionPoster(self._context, self._results, self._state).post(chains, None, unfinished)
+    async def _post_transaction_array(self, array: TransactionArray) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            await array.post(partial(self._resume_transactions, tasks))
+
+    def _resume_transactions(self, tasks: asyncio.TaskGroup, bounds: Integers, resume: ResumeDriver) -> None:
+        """Start drivers for the transactions that have left their array."""
+        for chains in self._split_by_groups(bounds).values():
+            tasks.create_task(TransactionPoster(self._context, self._results, self._state).post(chains, resume))
 
     async def _exclude_finished(self, chains: Sequence[range]) -> list[range]:
         rows = np.array([legs.start for legs in chains if len(legs) == 1], np.int64)
@@ -465,9 +435,12 @@ class BatchDispatcher:
     async def _post_array(self, rows: RowIndexes) -> None:
         async with asyncio.TaskGroup() as tasks:
             ended = asyncio.get_running_loop().create_future()
-            await self._state.arrays.post(
-                ArrayCall(self._context, self._results, rows, partial(self._take_back, tasks), ended)
-            )
+            try:
+                await self._state.arrays.post(
+                    ArrayCall(self._context, self._results, rows, partial(self._take_back, tasks), ended)
+                )
+            finally:
+                ended.cancel()  # An array outlives a cancelled call, and must then hand nothing back.
 
     def _take_back(self, tasks: asyncio.TaskGroup, rows: RowIndexes, prepared_ns: Numbers) -> None:
         """Continue the plain posts that their array has left without an outcome."""
@@ -487,7 +460,17 @@ class BatchDispatcher:
             results.defer(open_rows)
             results.newly_logged.update(times_ns)
         else:
-            await TransactionPoster(context, results, self._state).post(_list_ranges(open_rows), times_ns)
+            resume = partial(_resume_prepared, times_ns)
+            await TransactionPoster(context, results, self._state).post(_list_ranges(open_rows), resume)
+
+
+def _resume_prepared(prepared_ns: dict[int, int], driver: TransactionDriver, row: int) -> None:
+    """Give a plain post's driver the state of its participant, if a run has prepared the post."""
+    if time_ns := prepared_ns.get(row):
+        own, driver.replayed = driver.own, False
+        driver.states[own.participants[0]] = TransactionState(
+            own, State.RESERVED, own.requested_amounts, timestamp_ns=time_ns
+        )
 
 
 def _list_ranges(rows: RowIndexes) -> list[range]:

@@ -156,5 +156,3 @@ class BatchContext(NamedTuple):
     """Whether local transfers and plain posts are deferred instead of being refused (`batch_order`)."""
     expects_replays: bool = False
     """Whether the groups probably know the ids of the cross-group posts, and would therefore skip them in runs."""
-    next_round: asyncio.Event | None = None
-    """The event for which DECIDE runs wait (`engine.rpc.cross_group.shared_rounds`)."""

@@ -23,7 +23,5 @@ class PostingState:
         default_factory=dict
     )
     """The drivers that `single_calls` has started and left to a batch, by digest and deadline."""
-    waiting_batch: "asyncio.Future[None] | None" = None
-    """Resolves just before the response to the latest batch whose decisions wait for another batch."""
     clean_batches: int = 0
     """How many shared batches in a row have had no refusal or retry between groups, which a run would skip."""

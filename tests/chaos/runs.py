@@ -2,10 +2,8 @@
 cluster's logs.
 """
 
-import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Sequence
-from itertools import count, permutations, takewhile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,25 +12,19 @@ import grpc
 from engine.core.cross_group.states import Step
 from engine.core.formats.combined_record import count_local_rows
 from engine.core.formats.log_record import RUN_RULES, decode_log_record, read_parts
-from engine.rpc.cross_group.shared_rounds import LOCAL_ROWS_PER_GROUP_MIN
-from engine.rpc.messages.batch import batch_from_request
 from engine.service.resharding.peer_clients import READ_JOURNAL
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import decode_block_steps
-from postingengine.results import PACKED_RESULT
 from postingengine.v1.admin_service_pb2 import ReadJournalRequest, ReadJournalResponse
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest, StreamTransfersRequest
-from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
-from postingengine.v1.transfer_pb2 import Transfer
-from router.posting.dispatch import STEP_ARRAY_ROWS_MIN
+from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED, Transfer
 from tests.support.processes.backed_up_cluster import back_up
-from tests.support.processes.calls import PATIENT_CALL_S, tried, until_answered
+from tests.support.processes.calls import PATIENT_CALL_S
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.mixed_caller import Ask, MixedCaller
 
 BATCH_TRANSFERS: Final = 24
-"""A batch size at which a router always has enough cross-group transfers to send runs."""
+"""A batch size at which a router always has enough cross-group transfers to send runs or an array of steps."""
 
 
 class BatchCaller(MixedCaller):
@@ -56,43 +48,18 @@ class BatchCaller(MixedCaller):
         return Ask([self._transfer(*self.random.sample(self.banks, 2), self.random.randint(1, 100))])
 
 
-class SharedBatchCaller(BatchCaller):
-    """Streams mostly local shared batches to the first router, each after the first response to the previous batch."""
+class PurchaseCaller(BatchCaller):
+    """Sends shared batches of payments with a fee, which routers post as arrays. Wallets soon have theirs refused."""
 
-    async def ask_until(self, stopped: asyncio.Event, *, tasks: int = 1, batch: int = 6) -> None:
-        """Send batches with `batch` cross-group posts each on one stream, until the event is set or the stream ends."""
-        unanswered: dict[tuple[int, int], Ask] = {}
-        async with self._channel(0) as channel:
-            await tried(self._stream(PostingServiceStub(channel), stopped, batch, unanswered))
-        for ask in unanswered.values():
-            self._note(ask, (0,))
+    shares_batches = True
 
-    async def _stream(
-        self, stub: PostingServiceStub, stopped: asyncio.Event, post_count: int, unanswered: dict[tuple[int, int], Ask]
-    ) -> None:
-        read = GetAccountsRequest(ids=self.banks)
-        accounts = (await until_answered(lambda: stub.GetAccounts(read, timeout=PATIENT_CALL_S))).accounts
-        homes = {bank: account.read_at.group for bank, account in zip(self.banks, accounts, strict=True)}
-        local_pairs = [pair for pair in permutations(homes, 2) if homes[pair[0]] == homes[pair[1]]]
-        other_pairs = [pair for pair in permutations(homes, 2) if pair not in local_pairs]
-        local_count, responded = LOCAL_ROWS_PER_GROUP_MIN * len(set(homes.values())), asyncio.Queue[int]()
-
-        async def generate_requests() -> AsyncIterator[StreamTransfersRequest]:
-            for number in takewhile(lambda _: not stopped.is_set(), count()):
-                pairs = self.random.choices(local_pairs, k=local_count) + self.random.choices(other_pairs, k=post_count)
-                transfers = [self._transfer(*pair, self.random.randint(1, 100)) for pair in pairs]
-                unanswered.update({(number, row): Ask([transfer]) for row, transfer in enumerate(transfers)})
-                rows = batch_from_request(PostTransfersRequest(transfers=transfers)).words
-                request = PostTransfersRequest(packed=rows.tobytes(), shared=True)
-                yield StreamTransfersRequest(batch_number=number, batch=request, in_parts=True)
-                while await responded.get() != number:
-                    pass
-
-        async for response in stub.StreamTransfers(generate_requests()):
-            for row, (_, _, outcome, _, _) in enumerate(PACKED_RESULT.iter_unpack(response.results.packed_results)):
-                if outcome and (ask := unanswered.pop((response.batch_number, row), None)):
-                    self._note(ask, (outcome,))
-            responded.put_nowait(response.batch_number)
+    def _new_ask(self) -> Ask:
+        payers = self.wallets if self.random.random() < 0.1 else self.banks
+        payer, amount = self.random.choice(payers), self.random.randint(10, 200)
+        shop, collector = self.random.sample([bank for bank in self.banks if bank != payer], 2)
+        legs = [self._transfer(payer, shop, amount), self._transfer(shop, collector, amount // 10)]
+        legs[0].flags.append(TRANSFER_FLAG_LINKED)
+        return Ask(legs)
 
 
 class ReservationCaller(MixedCaller):
@@ -102,10 +69,10 @@ class ReservationCaller(MixedCaller):
 
     def _new_ask(self) -> Ask:
         if not self._batch:
-            reservations, self._holds[-STEP_ARRAY_ROWS_MIN:] = self._holds[-STEP_ARRAY_ROWS_MIN:], []
+            reservations, self._holds[-BATCH_TRANSFERS:] = self._holds[-BATCH_TRANSFERS:], []
             self._batch = list(map(self._end_of, reservations))
             debit, credit = self.random.sample(self.banks, 2)
-            while len(self._batch) < STEP_ARRAY_ROWS_MIN:
+            while len(self._batch) < BATCH_TRANSFERS:
                 self._batch.append(reservation := self._hold())
                 reservation.debit_account, reservation.credit_account = debit, credit
         transfer, *self._batch = self._batch

@@ -5,7 +5,8 @@ expire. A few failpoints run by default. Set CRASHPOINTS to a comma-separated li
 run `make crashpoints` for all of them.
 
 That load mostly crashes a process at an ordinary step. The failpoints that runs and settlements pass are therefore
-tested a second time, with a load that needs no ordinary steps until the process has crashed.
+tested a second time, with a load that needs no ordinary steps until the process has crashed. Further loads
+consist of reservations or of payments with a fee, which routers post as arrays of steps.
 """
 
 import asyncio
@@ -16,9 +17,8 @@ from typing import Final
 
 import pytest
 
-from router.posting.dispatch import STEP_ARRAY_ROWS_MIN
 from tests.chaos.mixed_cluster import MixedCluster
-from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, ReservationCaller, SharedBatchCaller, count_run_transfers
+from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, ReservationCaller, count_run_transfers
 from tests.chaos.waits import ENDED_S_MAX, at_rest, until_fallen
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.mixed_caller import MixedCaller
@@ -59,10 +59,8 @@ RUN_POINTS: Final = (
 )
 """The failpoints that runs and settlements pass. A settlement counts as a COMMIT step."""
 STEP_ARRAY_POINTS: Final = (*RUN_POINTS, "node-before-hold-logged", "node-after-hold-logged")
-HELD_POINT: Final = "router-while-decisions-held"
-"""The failpoint that only a stream of large shared batches reaches. It runs whatever CRASHPOINTS lists."""
-SHARED_ROUND_PASSES: Final = 24
-"""A router holds decisions only after several batches, so a process must pass other failpoints this often first."""
+PURCHASE_POINTS: Final = ("router-before-commit-sent", "node-after-reserve-logged")
+"""The failpoints at which arrays of chains are tested by default."""
 
 
 def chosen() -> tuple[str, ...]:
@@ -105,17 +103,17 @@ async def test_bulk_reservations_and_their_commits_stay_atomic_after_a_crash(clu
     await caller.open_accounts()
     points = STEP_ARRAY_POINTS if os.environ.get("CRASHPOINTS") == "all" else ("node-before-hold-logged",)
     for number, point in enumerate(points):
-        await crash_at(cluster, caller, point, number, STEP_ARRAY_ROWS_MIN)
+        await crash_at(cluster, caller, point, number, BATCH_TRANSFERS)
     assert caller.books.were_unknown > 0, "no call was ever unanswered: the kills hit idle processes"
 
 
-async def test_shared_batches_stay_consistent_after_a_crash_while_decisions_are_held(cluster: Cluster) -> None:
-    caller = await prepare_run_caller(cluster, SharedBatchCaller)
-    await crash_at(cluster, caller, HELD_POINT, 0, passes=3)
-    assert caller.books.were_unknown > 0, "no call was ever unanswered: the kill hit an idle router"
-    points = [point for point in chosen() if point in RUN_POINTS] if os.environ.get("CRASHPOINTS") else []
+async def test_arrays_of_payments_with_a_fee_stay_atomic_after_a_crash(cluster: Cluster) -> None:
+    caller = await prepare_run_caller(cluster, PurchaseCaller)
+    points = [point for point in chosen() if point in RUN_POINTS] if os.environ.get("CRASHPOINTS") else PURCHASE_POINTS
     for number, point in enumerate(points):
-        await crash_at(cluster, caller, point, 2 * number, passes=SHARED_ROUND_PASSES)  # It arms the first router.
+        await crash_at(cluster, caller, point, number, BATCH_TRANSFERS)
+    assert caller.books.were_unknown > 0, "no call was ever unanswered: the kills hit idle processes"
+    assert {ask.took_effect for ask in caller.books.told} == {True, False}, "no chain had to leave its array"
     assert cluster.stop(*cluster.routers, *cluster.nodes) == [0] * (2 + GROUPS * REPLICAS), cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
 
@@ -134,7 +132,7 @@ async def test_crash_test_detects_a_commit_decision_acknowledged_before_it_is_lo
 
 
 async def prepare_run_caller(cluster: Cluster, kind: type[BatchCaller] = BatchCaller) -> BatchCaller:
-    """Return a caller that sends only plain posts, after it has made all groups create their transit accounts."""
+    """Return a caller that sends only posts, after it has made all groups create their transit accounts."""
     caller = kind([cluster.address_of(name) for name in cluster.routers], seed=SEED)
     caller.plain_share = 1.0
     await caller.open_accounts()
@@ -142,13 +140,11 @@ async def prepare_run_caller(cluster: Cluster, kind: type[BatchCaller] = BatchCa
     return caller
 
 
-async def crash_at(
-    cluster: Cluster, caller: MixedCaller, point: str, number: int, batch: int = 6, *, passes: int = 0
-) -> None:
+async def crash_at(cluster: Cluster, caller: MixedCaller, point: str, number: int, batch: int = 6) -> None:
     """Arm one process, or for a recovery worker all nodes, and let the load bring it to its failpoint; then heal and
     check."""
     armed = armed_for(cluster, point, number)
-    passes = passes or (3 if point.startswith("node") else 1)
+    passes = 3 if point.startswith("node") else 1
     cluster.kill(*armed)
     cluster.start(*armed, environment={"POSTING_ENGINE_FAILPOINT": f"{point}:{passes}"})
     if isinstance(caller, BatchCaller):  # Retries of calls to a starting process would use ordinary steps.

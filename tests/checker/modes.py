@@ -7,6 +7,8 @@ from typing import Final, NamedTuple
 from unittest import mock
 
 from tests.checker import runner
+from tests.checker.arrays import planted_faults as array_faults
+from tests.checker.arrays.routers import run_with_arrays
 from tests.checker.capacity import operator
 from tests.checker.capacity import planted_faults as capacity_faults
 from tests.checker.capacity import schedules as capacity
@@ -87,7 +89,11 @@ MODES.update(
         if name != "placements"  # That mode compares responses, including their faults, with those of one group.
     }
 )
+MODES.update(
+    {f"array-{name}": Mode(mode.generate, partial(run_with_arrays, mode.run)) for name, mode in list(MODES.items())}
+)
 PLANTED_FAULTS: Final = {
+    **array_faults.PLANTED_FAULTS,
     **capacity_faults.PLANTED_FAULTS,
     **contention_faults.PLANTED_FAULTS,
     **direct_faults.PLANTED_FAULTS,

@@ -3,7 +3,7 @@
 groups 3                            # the number of groups at the start
 unique-ids                          # turns on the cluster setting `unique_ids`
 direct                              # first attempts go to a leader if the Python client would send them there
-shared                              # concurrent plain posts travel in shared batches, which get partial responses
+shared                              # concurrent posts and their chains travel in shared batches, with partial responses
 limit calls_max 2                   # sets a field of `limits` in cluster.yml
 jitter 20                           # some messages and log syncs take up to 20 ms longer
 overload 10                         # leaders reject 10% of new work, as if other callers had filled their queues
@@ -148,7 +148,7 @@ class Scenario:
     is_direct: bool = False
     """Whether callers bypass the routers where they can."""
     is_shared: bool = False
-    """Whether the plain posts of concurrent callers share batches."""
+    """Whether the posts and chains of posts of concurrent callers share batches."""
 
     def __str__(self) -> str:
         lines = [f"groups {self.groups}", *[UNIQUE_IDS] * self.unique_ids, *[DIRECT] * self.is_direct]

@@ -166,14 +166,18 @@ def test_maximum_length_chain_replays_and_its_reservations_expire_after_reshardi
     run_scenario(homes, "\n".join((ACCOUNTS, *(f"account {name}" for name in homes), chain)), scenario, grows=(0,))
 
 
-def test_batch_limits_prepared_chains_for_an_unavailable_group_and_posts_the_other_chains(monkeypatch):
+@pytest.mark.parametrize(("array_size_min", "prepared_count"), [(math.inf, 2), (12, 6)], ids=["drivers", "array"])
+def test_batch_limits_its_drivers_for_an_unavailable_group_and_posts_the_other_chains(
+    monkeypatch, array_size_min, prepared_count
+):
     monkeypatch.setattr(transactions, "RUNNING_MAX", 2)
+    monkeypatch.setattr("tests.simulation.groups.scenario.ARRAY_TRANSACTIONS_MIN", array_size_min)
     batch = repeat("post a b 1 id=t{0} + post a b 1 id=u{0} ; post a c 1 id=v{0} + post a c 1 id=w{0}", 6, BATCH)
 
     async def scenario(cluster):
         cluster.simulated.be_late(1, math.inf)
         assert (await cluster.send(batch)).count("POSTED") == 12
-        assert cluster.simulated.nodes[0].replica.machine.ledger_state.open_transaction_count == 2
+        assert cluster.simulated.nodes[0].replica.machine.ledger_state.open_transaction_count == prepared_count
         cluster.simulated.be_late(1, 0)
         assert count_outcomes(await cluster.send_with_retries(batch)) == {"POSTED": 24}
 

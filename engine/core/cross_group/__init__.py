@@ -76,7 +76,8 @@ If the router crashes after DECIDE, the recovery worker of group 0 sends DECIDE 
 POSTED, and the worker commits. If Bob's account is closed, group 1 refuses, and RELEASE frees Alice's 30.
 
 **Who sends the steps.** Routers and recovery workers share one driver (`engine.rpc.cross_group`). Arrays of plain posts
-travel in a cheaper form of the same steps (`engine.core.cross_group.runs`).
+travel in a cheaper form of the same steps (`engine.core.cross_group.runs`). `step_arrays` builds a driver's steps for
+many simple transactions at once.
 
 **Modules.** Read `plan` (which group runs what), `states` (what a group logs) and `driver` (which step comes next)
 first. `batched_transactions` and `digests` hash arrays of transfers. `step_record`, `step_summary` and `step_responses`

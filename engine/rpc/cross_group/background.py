@@ -6,8 +6,7 @@ together after `DELAY_S`, or as soon as a read or another transfer waits for the
 because its payer is likely to try another payment.
 
 Callers that send one batch after another may need longer than `DELAY_S` for each. The delay is therefore repeated, up
-to `DELAYS_MAX` delays in all, if the previous steps for that group would have found a request in that time. It is also
-repeated while decisions wait for the next batch (`shared_rounds`).
+to `DELAYS_MAX` delays in all, if the previous steps for that group would have found a request in that time.
 """
 
 import asyncio
@@ -17,7 +16,6 @@ from typing import Final, TypeAlias
 
 from engine.core.cross_group.states import Step
 from engine.rpc.cross_group.items import Item, StepItem
-from engine.rpc.cross_group.shared_rounds import WAIT_S_MAX, SharedRounds
 
 ROWS_MAX: Final = 1 << 19
 """The most transfers with pending final steps. Recovery workers finish any others."""
@@ -56,7 +54,6 @@ class BackgroundCommits:
         """The number of transfers whose final steps are pending."""
         self.left_to_recovery = 0
         """The number of transfers that were left to recovery workers because the queue was full or sending failed."""
-        self.rounds = SharedRounds()
         self._send, self._emptied = send, asyncio.Event()
         self._delayed: dict[_Key, _DelayedItems] = {}
         self._delayed_since_s: dict[_Key, float] = {}
@@ -98,7 +95,6 @@ class BackgroundCommits:
 
     def hurry(self, group: int | None = None) -> None:
         """End the delays of one group or of all groups, because a read or a transfer is waiting for a step."""
-        self.rounds.hurry()
         for key in [key for key in self._delayed if group in (None, key[0])]:
             self._send(key[0], self._pop(key))
 
@@ -136,7 +132,7 @@ class BackgroundCommits:
         count = len(delayed.items)
         is_stream = len({item.origin for item in delayed.items[earlier_count:]}) >= STREAM_CALLS_MIN
         expects_more = delayed.expects_request or (is_stream and delayed.rows < STREAM_ROWS_MAX)
-        if (expects_more and delays < DELAYS_MAX) or (self.rounds.expects_batch and delays * DELAY_S < WAIT_S_MAX):
+        if expects_more and delays < DELAYS_MAX:
             delayed.timer = asyncio.get_running_loop().call_later(DELAY_S, self._end_delay, key, delays + 1, count)
         else:
             self._send(key[0], self._pop(key))

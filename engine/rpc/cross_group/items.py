@@ -160,24 +160,24 @@ class QueriesItem(AwaitedItem[StepResponses]):
 
     def __init__(self, origin: Origin, record: StepRecord, *, is_open: bool) -> None:
         super().__init__(origin, len(record.rows), 2 * len(record.rows), is_open=is_open)
-        self._record, self.is_retried = record, True
+        self.record, self.is_retried = record, True
 
     @classmethod
     def encode(cls, items: Sequence[Self]) -> tuple[Buffers, dict[str, Any]]:
         """Join the queries."""
-        record = join_steps([item._record for item in items])
+        record = join_steps([item.record for item in items])
         return [record.rows.tobytes()], {"payload": encode_steps(record)}
 
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[StepResponses]:
         """Return the responses as arrays."""
-        responses, counts = decode_step_responses(answers), [len(item._record.steps) for item in items]
+        responses, counts = decode_step_responses(answers), [len(item.record.steps) for item in items]
         _require_count(len(responses.entries), sum(counts))
         return split_step_responses(responses, counts)
 
 
 class StepsItem(QueriesItem):
-    """An array with one step for each of many single transfers."""
+    """An array with one step for each of many transactions, all in the same phase."""
 
     def __init__(self, origin: Origin, record: StepRecord, *, is_open: bool) -> None:
         super().__init__(origin, record, is_open=is_open)
@@ -188,7 +188,7 @@ class StepsItem(QueriesItem):
     @property
     def step_kinds(self) -> Collection[int]:
         """The steps in the array."""
-        return set(self._record.steps["step"].tolist())
+        return set(self.record.steps["step"].tolist())
 
 
 class RunsItem(AwaitedItem[RunResults]):

@@ -1,1 +1,1 @@
-"""Checks callers whose posts share batches, so that routers hold decisions and leaders join records."""
+"""Checks callers whose posts and chains share batches, so that routers form arrays and leaders join records."""

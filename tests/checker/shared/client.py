@@ -14,7 +14,7 @@ from engine.rpc.faults import fault_from_status
 from engine.rpc.messages.batch import batch_from_request
 from engine.rpc.messages.responses import BatchResponse, transfer_results
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
-from postingengine.v1.transfer_pb2 import TRANSFER_KIND_POST, Transfer, TransferResult
+from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED, TRANSFER_KIND_POST, Transfer, TransferResult
 from router.post_handlers import PostHandlers
 from router.request_context import request_deadline_s
 from tests.checker.violations import Violation
@@ -24,9 +24,6 @@ GATHER_S: Final = 0.004
 CALL_WAIT_S_MAX: Final = 0.05
 """The longest time for which a batch waits for the first response to the previous batch."""
 THRESHOLDS: Final = {
-    "engine.rpc.cross_group.shared_rounds.LOCAL_ROWS_PER_GROUP_MIN": 1,
-    "engine.rpc.cross_group.shared_rounds.LOCAL_ROWS_PER_POST_MIN": 1,
-    "engine.rpc.cross_group.shared_rounds.SKIPPED_BATCHES_MAX": 0,
     "router.posting.dispatch.CLEAN_BATCHES_MIN": 0,
     "router.posting.dispatch.FEW_ROWS_MAX": 2,
 }
@@ -35,7 +32,7 @@ THRESHOLDS: Final = {
 
 @contextmanager
 def share_batches(cluster: Cluster) -> Iterator[None]:
-    """Gather the single plain posts inside the block. The routers must start inside it too."""
+    """Gather the single posts and chains of posts inside the block. The routers must start inside it too."""
     client = _SharingClient(cluster)
 
     def serve(handlers: PostHandlers, request: bytes, context: Any) -> Awaitable[bytes]:
@@ -94,14 +91,15 @@ class _SharingClient:
 
     async def call(self, rpc: str, request: Any, response_type: Any, timeout_s: float, router: str = ROUTER) -> Any:
         transfers = getattr(request, "transfers", ())
-        if len(transfers) != 1 or transfers[0].kind != TRANSFER_KIND_POST or transfers[0].flags:
+        chain = [(TRANSFER_KIND_POST, [TRANSFER_FLAG_LINKED])] * (len(transfers) - 1) + [(TRANSFER_KIND_POST, [])]
+        if [(transfer.kind, transfer.flags) for transfer in transfers] != chain:
             return await self._call_router(rpc, request, response_type, timeout_s, router)
         if (key := (router, request.attempt)) not in self._queued:
             self._queued[key] = _SharedBatch()
             self.tasks.append(self._loop.create_task(self._send(router, request.attempt, timeout_s)))
-        self._queued[key].transfers.append(transfers[0])
-        self._queued[key].waiters.append(waiter := self._loop.create_future())
-        return PostTransfersResponse(results=[await waiter])
+        self._queued[key].transfers += transfers
+        self._queued[key].waiters += (waiters := [self._loop.create_future() for _ in transfers])
+        return PostTransfersResponse(results=await asyncio.gather(*waiters))
 
     async def _send(self, router: str, attempt: int, timeout_s: float) -> None:
         if previous := self._sent.get((router, attempt)):

@@ -1,4 +1,4 @@
-"""Draws callers that post mostly local transfers without pauses, while others read, split accounts and cause faults."""
+"""Draws callers that post transfers and chains without pauses, while others read, split accounts and cause faults."""
 
 import random
 from itertools import count
@@ -9,6 +9,8 @@ from tests.checker.scenario import Action, Scenario, parse_script
 CALLERS: Final = 9
 POSTS_PER_CALLER: Final = 8
 CROSS_GROUP_CHANCE: Final = 0.2
+CHAIN_CHANCES: Final = (0.0, 0.0, 0.3, 0.9)
+"""The share of chains in each of the rounds. Only a batch without cross-group chains sends its posts as runs."""
 READS_PER_ROUND: Final = 5
 
 
@@ -22,7 +24,7 @@ class _ScriptBuilder:
 
     def __init__(self, seed: int) -> None:
         self._rng, self._numbers = random.Random(seed), count()
-        self._groups = range(self._rng.choice((2, 2, 3)))
+        self._groups = range(self._rng.choice((2, 3, 3)))
         self._accounts = [[f"{name}{group}" for name in ("bank", "shop", "ann", "bob")] for group in self._groups]
 
     def build(self) -> list[str]:
@@ -38,21 +40,21 @@ class _ScriptBuilder:
             *rng.sample([Action.KILL, Action.RESTART, rng.choice([*Action])], 3),
         ]
         changes = rng.sample(["split shop0", "split shop1", "read bank0", rng.choice(("grow 0", "merge shop0"))], 4)
-        for action, change in zip(actions, changes, strict=True):
-            lines += self._draw_round(action, change)
+        for action, change, chain_chance in zip(actions, changes, rng.sample(CHAIN_CHANCES, 4), strict=True):
+            lines += self._draw_round(action, change, chain_chance)
         return lines
 
-    def _draw_round(self, action: Action | None, change: str) -> list[str]:
+    def _draw_round(self, action: Action | None, change: str, chain_chance: float) -> list[str]:
         rng, posts = self._rng, list[str]()
         lines = [self._draw_wait(), f"> {change}{self._draw_router()}"]
         if action is not None:
             lines += [f"| {self._draw_wait()}", f"> wait 0.05 ! {action} {rng.randint(1, 4)}", "& wait 0.05"]
         for _ in range(CALLERS):
             for index in range(POSTS_PER_CALLER):
-                posts.append(self._draw_post())
+                posts.append(self._draw_purchase() if rng.random() < chain_chance else self._draw_post())
                 lines.append(f"{'>' if index else '|'} {posts[-1]}")
         for post in rng.sample(posts, READS_PER_ROUND):
-            _, debit, credit, _, id_option = post.split()
+            _, debit, credit, _, id_option = rng.choice(post.split(" + ")).split()
             reads = f"read {debit}", f"read {debit},{credit}", f"transfer {id_option.removeprefix('id=')}", "totals 1"
             lines += [f"| {self._draw_wait()}", f"> {rng.choice(reads)}{self._draw_router()}"]
         return [*lines, f"| {self._draw_wait()}", f"> {rng.choice(posts)}{self._draw_router()}", "audit"]
@@ -64,6 +66,13 @@ class _ScriptBuilder:
         else:
             debit, credit = rng.sample(rng.choice(self._accounts), 2)
         return f"post {debit} {credit} {rng.randint(1, 9)} id=t{next(self._numbers)}"
+
+    def _draw_purchase(self) -> str:
+        """Draw a payment with a fee, which either its payer or its payee pays."""
+        rng = self._rng
+        payer, payee, collector = rng.sample([name for accounts in self._accounts for name in accounts], 3)
+        legs = (payer, payee, rng.randint(3, 30)), (rng.choice((payer, payee, payee)), collector, rng.randint(1, 4))
+        return " + ".join(f"post {debit} {credit} {amount} id=t{next(self._numbers)}" for debit, credit, amount in legs)
 
     def _draw_wait(self) -> str:
         return f"wait {self._rng.randint(25, 80) / 1000}"

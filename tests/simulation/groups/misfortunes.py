@@ -80,7 +80,6 @@ class Misfortunes:
     async def _failpoint(self, _: int) -> None:
         """Arm a random failpoint, which crashes a process that reaches it next or a few passes later."""
         points = [point for point in Failpoint if not point.startswith(("cold", "pack"))]
-        points.remove(Failpoint.ROUTER_WHILE_DECISIONS_HELD)  # These callers accept no partial responses.
         failpoints._ArmedFailpoint.name = self.rng.choice(points)
         failpoints._ArmedFailpoint.passes = self.rng.choice((0, 0, 1, 3))
 

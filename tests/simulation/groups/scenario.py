@@ -31,6 +31,8 @@ from tests.simulation.history import Violation
 from tests.simulation.virtual_loop import VirtualLoop
 from tests.support.core.protocol_rows import row
 
+ARRAY_TRANSACTIONS_MIN = 2
+"""Replaces the routers' constant of the same name in every simulated cluster."""
 SERVICE = "/postingengine.v1.PostingService/"
 RAFT_EVERY = 10
 """Seeds that are a multiple of this number use real Raft logs."""
@@ -178,7 +180,7 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.service.replica_core.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
         # The simulated batches are small, and would otherwise rarely travel as arrays.
-        patches.enter_context(mock.patch("router.posting.dispatch.STEP_ARRAY_ROWS_MIN", 2))
+        patches.enter_context(mock.patch("router.posting.dispatch.ARRAY_TRANSACTIONS_MIN", ARRAY_TRANSACTIONS_MIN))
         patches.enter_context(mock.patch("router.posting.dispatch.RUN_ROWS_MIN", 2))
         for server in (Node, RouterNode):
             patches.enter_context(mock.patch.object(server, "serves_short_calls", True))

@@ -85,6 +85,9 @@ def moved_by(leg: Transfer) -> int:
 class MixedCaller:
     """Sends random requests from several tasks through any of the given routers."""
 
+    shares_batches = False
+    """Whether a batch is sent as the work of independent callers, so that the router does not keep its order."""
+
     def __init__(self, addresses: Sequence[str], *, seed: int, banks: int = 9, wallets: int = 9) -> None:
         """Derive all random choices from `seed`. The accounts are not created yet."""
         self.random, self.books = random.Random(seed), MixedBooks()
@@ -260,7 +263,8 @@ class MixedCaller:
     async def _post(
         self, stub: posting_service_pb2_grpc.PostingServiceStub, asks: list[Ask], call_s: float = CALL_S
     ) -> bool:
-        answer = await tried(stub.PostTransfers(_request(asks), timeout=call_s))
+        (request := _request(asks)).shared = self.shares_batches
+        answer = await tried(stub.PostTransfers(request, timeout=call_s))
         if answer is None:
             self.books.were_unknown += len(asks)
             self.books.unknown += asks

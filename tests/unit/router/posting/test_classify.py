@@ -25,7 +25,7 @@ def rows_of(found: ClassifiedBatch) -> dict[str, object]:
     return {
         "local": {group: rows.tolist() for group, rows in found.local.items()},
         "batched": found.batched.tolist(),
-        "individual": [list(rows) for rows in found.general],
+        "individual": [list(range(*bounds)) for bounds in found.chains],
     }
 
 

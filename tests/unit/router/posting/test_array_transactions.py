@@ -1,7 +1,8 @@
-"""Tests that reservations and dependent transfers travel between two groups as arrays while they succeed."""
+"""Tests that simple chains, reservations and dependent transfers travel as arrays while they succeed."""
 
 import asyncio
 import random
+from unittest import mock
 
 import pytest
 
@@ -10,7 +11,9 @@ from engine.core.formats.records import AMOUNT_ALL, Kind
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc.faults import Logged, outcome_unknown, stale_placement
 from router.cross_group import transactions
-from tests.support.core.protocol_rows import row
+from router.posting import dispatch
+from tests.model.group import freeze
+from tests.support.core.protocol_rows import linked, row
 from tests.support.router.fake_router import STORM, run
 from tests.support.router.four_groups import ACCOUNTS, FUNDS, FourGroups, expected_balances, transfer
 from tests.support.seeds import seeds
@@ -22,7 +25,7 @@ POSTED, REPLAYED = (Outcome.POSTED, 0), (Outcome.POSTED, ResultFlag.REPLAYED)
 def drivers(monkeypatch):
     """Let a few transfers of one payer form an array, and return the ids of the transfers that got a driver."""
     monkeypatch.setattr("router.posting.dispatch.plan_tentative_pass", lambda *_, **__: None)
-    monkeypatch.setattr("router.posting.dispatch.STEP_ARRAY_ROWS_MIN", 2)
+    monkeypatch.setattr("router.posting.dispatch.ARRAY_TRANSACTIONS_MIN", 2)
     ids, build_driver = [], transactions.build_driver
 
     def build(context, own):
@@ -140,6 +143,114 @@ def test_prepared_array_of_a_cancelled_call_is_finished_without_recovery():
         call.cancel()
         await asyncio.sleep(2)
         assert {logged.state for _, logged in cluster.network.groups.open_states()} == {State.HELD}
+
+    run(work())
+
+
+def build_purchase(name, payer=0, shop=1, collector=2, amount=100):
+    return linked(transfer(name, payer, shop, amount), transfer(f"{name}-fee", shop, collector, 2))
+
+
+def list_requests(cluster):
+    return [(group, [step for part in parts for step in part.steps]) for group, parts in cluster.network.sent]
+
+
+def test_payments_with_a_fee_need_no_driver_and_one_request_per_group_and_phase(drivers):
+    async def work():
+        cluster = FourGroups()
+        results = await cluster.dispatcher([build_purchase("a"), build_purchase("b", 3), build_purchase("c")]).run()
+        assert list_outcomes(results) == [POSTED] * 6 and results.log_indexes == dict.fromkeys(range(4), 1)
+        assert cluster.balances() == [FUNDS - 200, FUNDS + 294, FUNDS + 6, FUNDS - 100]
+        assert not drivers and not cluster.network.groups.open_states()
+        prepares, commits = ([(0, [step] * 2), (1, [step] * 3), (3, [step])] for step in (Step.RESERVE, Step.COMMIT))
+        assert list_requests(cluster) == [*prepares, (2, [Step.DECIDE] * 3), *commits]
+
+    run(work())
+
+
+def test_chain_that_credits_only_its_coordinator_responds_before_its_commit():
+    async def work():
+        cluster = FourGroups()
+        chains = [linked(transfer(name, 0, 1, 10), transfer(f"{name}-tip", 0, 1, 1)) for name in "ab"]
+        assert list_outcomes(await cluster.dispatcher(chains).run()) == [POSTED] * 4 and count_reserved(cluster) == 22
+        await cluster.router.lanes.background.drain()
+        assert cluster.balances()[:2] == [FUNDS - 22, FUNDS + 22] and count_reserved(cluster) == 0
+
+    run(work())
+
+
+@pytest.mark.parametrize(
+    ("frozen_group", "outcomes"),
+    [
+        (0, [Outcome.DEBIT_ACCOUNT_FROZEN, Outcome.CHAIN_FAILED]),
+        (1, [Outcome.CREDIT_ACCOUNT_FROZEN, Outcome.CHAIN_FAILED]),
+        (2, [Outcome.CHAIN_FAILED, Outcome.CREDIT_ACCOUNT_FROZEN]),
+    ],
+)
+def test_chain_that_any_group_refuses_leaves_its_array_whole_and_moves_nothing(drivers, frozen_group, outcomes):
+    async def work():
+        cluster = FourGroups()
+        groups = cluster.network.groups
+        slot = groups.setup.slots[frozen_group][ACCOUNTS[frozen_group]]
+        groups.groups[frozen_group] = freeze(groups.groups[frozen_group], slot)
+        payer, shop, collector = sorted({*range(4)} - {frozen_group})
+        results = await post(cluster, [build_purchase("refused"), build_purchase("paid", payer, shop, collector)])
+        assert list_outcomes(results) == [*((outcome, 0) for outcome in outcomes), POSTED, POSTED]
+        assert cluster.balances() == expected_balances([(payer, shop, 100), (shop, collector, 2)], [True, True])
+        assert drivers == ["refused"] and not groups.open_states()
+
+    run(work())
+
+
+def test_chain_that_spends_in_two_groups_gets_a_driver(drivers):
+    async def work():
+        exchange = linked(transfer("exchange", 1, 2), transfer("in-return", 0, 3))
+        results = await post(FourGroups(), [build_purchase("a"), exchange, build_purchase("b")])
+        assert list_outcomes(results) == [POSTED] * 6 and drivers == ["exchange"]
+
+    run(work())
+
+
+def test_slow_group_delays_only_its_own_chains_of_an_array():
+    async def work():
+        cluster = FourGroups()
+        cluster.network.down.add(3)
+        call = asyncio.create_task(post(cluster, [build_purchase("slow", 3), build_purchase("quick")]))
+        await asyncio.sleep(0.2)
+        assert cluster.balances() == [FUNDS - 100, FUNDS + 98, FUNDS + 2, FUNDS] and not call.done()
+        cluster.network.down.clear()
+        assert list_outcomes(await call) == [POSTED] * 4
+
+    run(work())
+
+
+def test_large_batch_forms_several_arrays_of_whole_chains(monkeypatch, drivers):
+    monkeypatch.setattr("router.posting.array_transactions.ARRAY_ROWS_MAX", 5)
+    monkeypatch.setattr(dispatch, "TransactionArray", array_type := mock.Mock(wraps=dispatch.TransactionArray))
+
+    async def work():
+        results = await post(FourGroups(), [build_purchase(f"p{number}") for number in range(6)])
+        assert list_outcomes(results) == [POSTED] * 12 and not drivers
+
+    run(work())
+    assert [call.args[2][:, 0].tolist() for call in array_type.call_args_list] == [[0, 2], [4, 6], [8, 10]]
+
+
+@pytest.mark.parametrize("seed", seeds(2, 40))
+def test_chains_are_atomic_despite_network_faults_and_recovery(seed):
+    async def work():
+        cluster, rng = FourGroups(STORM, seed), random.Random(seed)
+        purchases = [(*rng.sample(range(4), 3), rng.randrange(2, FUNDS)) for _ in range(12)]
+        chains = [build_purchase(f"p{number}", *purchase) for number, purchase in enumerate(purchases)]
+        call = asyncio.create_task(cluster.dispatcher(chains).run())
+        while not (await asyncio.wait([call], timeout=rng.uniform(0, 0.4)))[0]:
+            cluster.network.heal()
+        outcomes = (await post(cluster, chains)).results["outcome"].tolist()
+        assert call.result().results["outcome"].tolist() == outcomes
+        legs = [leg for payer, shop, fees, amount in purchases for leg in ((payer, shop, amount), (shop, fees, 2))]
+        is_posted = [outcome == Outcome.POSTED for outcome in outcomes]
+        assert any(is_posted) and is_posted[::2] == is_posted[1::2]
+        assert cluster.balances() == expected_balances(legs, is_posted) and not cluster.network.groups.unbalanced()
 
     run(work())
 

@@ -1,0 +1,1 @@
+"""Checks the other modes while routers post every simple transaction in an array."""
