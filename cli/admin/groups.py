@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from fractions import Fraction
 from functools import cache
@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from cli.admin.group_forecast import Forecast, can_split, collect_payments, forecast, list_shared_accounts
 from cli.cluster.up import reload_cluster
 from cli.security.certs import certify_new_groups
 from engine.config import DEFAULT_SHARE, ClusterConfig, count_share, group_config, parse_share
@@ -35,7 +36,7 @@ from operations.common.values import NS_PER_S, format_timestamp, id_text
 from operations.local_cluster.kernels import compile_with_progress
 from operations.local_cluster.up_state import LOGS_FOLDER, find_supervisor_pid
 from operations.options.common import TIME, server_options, with_cluster, with_server
-from postingengine import AccountFlag, Client, EventKind, Unavailable
+from postingengine import AccountFlag, AccountState, Client, Event, EventKind, Unavailable
 from postingengine.following import Wanted
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
@@ -120,6 +121,8 @@ def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
 
 HOUR_NS: Final = 3600 * NS_PER_S
 ACCOUNTS_MAX: Final = 10
+TRANSFERS_DEFAULT: Final = 100_000
+PAYMENT_KINDS: Final = (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE)
 IDS_MAX: Final = 8190
 POLL_INTERVAL_S: Final = 0.5
 STALL_S_MAX: Final = 3600
@@ -186,23 +189,54 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     help="Also reload the folder's `up`, if it runs, and show the copy's progress and time left until the group has "
     "its accounts. Ctrl-C ends only the waiting.",
 )
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Change nothing. Report from recent payments how many would cross groups, which accounts to split, and "
+    "whether the group is likely to help.",
+)
+@click.option(
+    "--from",
+    "begin",
+    type=TIME,
+    help=f"With --check, analyze up to {TRANSFERS_DEFAULT:,} transfers since this time.  [default: an hour ago]",
+)
+@json_option
 @server_options
-def add(target: ClusterTarget, replicas: int | None, split: int | None, share: Fraction, wait: bool) -> None:
+def add(
+    target: ClusterTarget,
+    replicas: int | None,
+    split: int | None,
+    share: Fraction,
+    wait: bool,
+    check: bool,
+    begin: int | None,
+    as_json: bool,
+) -> None:
     """Add a shard group to the running cluster.
 
     The new group takes over a share of the source group's accounts while both keep serving. To turn one group into
-    three equal ones, add a group with `--share 1/3`, and then another with the default.
+    three equal ones, add a group with `--share 1/3`, and then another with the default. A group cannot be removed, so
+    run this command with `--check` first.
 
     This command adds the group to the folder's cluster.yml with ports on this machine. Edit the addresses if the
     replicas run elsewhere. Then run `posting-engine up --reload`. Without `up`, give every router and node the new
     file, send each the signal SIGUSR1, and start the new group's nodes. The group takes over its accounts after every
     process knows about it.
     """
+    if not check and (begin is not None or as_json):
+        raise click.UsageError("--from and --json apply only to the forecast: pass --check too, or omit them")
     config = load_folder_config(target.folder)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         source = _choose_source_group(config, cluster, split)
         source_slots = sum(_count_slots(group) for group in cluster.description.groups if group.group == source)
         misses_keys = len(config.groups) == 1 and cluster.description.placement_hash == UNKEYED_HASH_VERSION
+    if check:
+        if misses_keys:
+            print_note("this forecast ignores placement keys: run `posting-engine route-chains` to use them")
+        with target.connect() as server:
+            _print_forecast(_forecast_group(server, begin, (source, len(config.groups), share)), as_json=as_json)
+        return
     if misses_keys and wait:
         problem = "this cluster would never use placement keys, so no group was added"
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: run `posting-engine route-chains` first, or omit --wait")
@@ -220,6 +254,42 @@ def add(target: ClusterTarget, replicas: int | None, split: int | None, share: F
         return
     print_line(f"now run `posting-engine up --reload --folder {target.folder}`")
     print_line(f"`posting-engine groups list --folder {target.folder}` shows the progress and the time left")
+
+
+def _forecast_group(server: Server, begin: int | None, change: tuple[int, int, Fraction]) -> Forecast:
+    """Forecast a change, which is a source group, a new group and a share. Raises `EngineStopped`."""
+    begin, unreachable_groups = time.time_ns() - HOUR_NS if begin is None else begin, list[UnreachableGroup]()
+    with translate_stream_faults(server), server.build_client() as client:
+        events = _read_events(server, client, (begin, TRANSFERS_DEFAULT), PAYMENT_KINDS, unreachable_groups)
+        payments = collect_payments(events)
+        require_complete(unreachable_groups)
+        busiest = Counter(account for payment in payments for account in payment).most_common(IDS_MAX)
+        states = _read_accounts(client, [account for account, _ in busiest])
+    split_ids = {bytes(state.id) for state in states if AccountFlag.BUCKET in state.flags}
+    candidates = {bytes(state.id) for state in states if can_split(state)}.intersection(list_shared_accounts(payments))
+    placements = _build_group_lookup(server), _build_group_lookup(server, change)
+    return forecast(payments, split_ids, candidates, placements, change)
+
+
+def _print_forecast(result: Forecast, *, as_json: bool) -> None:
+    if as_json:
+        print_json(result.to_json())
+        return
+    stages = {"now": result.now, "with the new group": result.added}
+    if result.to_split:
+        stages[f"and {len(result.to_split)} more split accounts"] = result.added_and_split
+    rows = [
+        (name, f"{traffic.crossing / max(1, result.payments):.0%}", f"{result.estimate_gain(traffic):.2f}")
+        for name, traffic in stages.items()
+    ]
+    columns = [f"of {result.payments} payments", "cross groups", f"best gain for group {result.source}"]
+    print_table(columns, rows, numbers=columns[1:])
+    if result.to_split:
+        rows_to_split = [(id_text(account), str(count)) for account, count in result.to_split[:ACCOUNTS_MAX]]
+        print_table(["account to split", "payments"], rows_to_split, numbers=["payments"])
+    if len(result.to_split) > ACCOUNTS_MAX:
+        print_line(f"--json lists all {len(result.to_split)} accounts to split")
+    print_line(result.describe_verdict())
 
 
 def _reload_and_wait(target: ClusterTarget, group: int, wanted_slots: int) -> None:
@@ -266,7 +336,7 @@ def _describe_copies(descriptions: Iterable[GroupDescription]) -> list[str]:
     "--transfers",
     "most",
     type=click.IntRange(1),
-    default=100_000,
+    default=TRANSFERS_DEFAULT,
     show_default=True,
     help="Maximum number of transfers to analyze.",
 )
@@ -281,10 +351,9 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     """
     begin = time.time_ns() - HOUR_NS if begin is None else begin
     kinds, unreachable_groups = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
-    cluster = build_cluster_reader(server).wait_for_slow_groups()
     with translate_stream_faults(server), server.build_client() as client:
-        with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), unreachable_groups)) as events:
-            pairs = [(bytes(event.debit), bytes(event.credit)) for event in islice(events, most)]
+        events = _read_events(server, client, (begin, most), kinds, unreachable_groups)
+        pairs = [(bytes(event.debit), bytes(event.credit)) for event in events]
         summary = _count_unsplit_crossings(client, pairs, _build_group_lookup(server))
     if as_json:
         print_json({**summary._asdict(), "accounts": [_crossing_to_json(stats) for stats in summary.accounts]})
@@ -298,6 +367,31 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     require_complete(unreachable_groups)
 
 
+def _read_events(
+    server: Server,
+    client: Client,
+    sample: tuple[int, int],
+    kinds: Sequence[EventKind],
+    unreachable_groups: list[UnreachableGroup],
+) -> Iterator[Event]:
+    """Yield a sample of events, which is given as its start time in nanoseconds and its largest size."""
+    (begin, most), cluster = sample, build_cluster_reader(server).wait_for_slow_groups()
+    with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), unreachable_groups)) as events:
+        yield from islice(events, most)
+
+
+def _read_accounts(client: Client, ids: Sequence[bytes]) -> list[AccountState]:
+    """Return the states of those accounts that exist. Raises `EngineStopped`."""
+    try:
+        return [state for state in (client.accounts(ids) if ids else ()) if state is not None]
+    except Unavailable as fault:
+        raise EngineStopped(
+            ExitCode.UNREACHABLE,
+            f"cannot determine which accounts are split: {fault}; check the cluster with `posting-engine describe`, "
+            "and run this again",
+        ) from fault
+
+
 def _count_unsplit_crossings(
     client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[[bytes], int]
 ) -> CrossingSummary:
@@ -307,22 +401,14 @@ def _count_unsplit_crossings(
     group.
     """
     busiest = Counter(account for pair in pairs if group_of(pair[0]) != group_of(pair[1]) for account in pair)
-    account_ids = [account for account, _ in busiest.most_common(IDS_MAX)]
-    try:
-        states = client.accounts(account_ids) if account_ids else []
-    except Unavailable as fault:
-        raise EngineStopped(
-            ExitCode.UNREACHABLE,
-            f"cannot determine which accounts are split: {fault}; check the cluster with `posting-engine describe`, "
-            "and run this again",
-        ) from fault
-    split_ids = {bytes(state.id) for state in states if state is not None and AccountFlag.BUCKET in state.flags}
+    states = _read_accounts(client, [account for account, _ in busiest.most_common(IDS_MAX)])
+    split_ids = {bytes(state.id) for state in states if AccountFlag.BUCKET in state.flags}
     summary = count_crossings([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
     return summary._replace(transfers=len(pairs))
 
 
-def _build_group_lookup(server: Server) -> Callable[[bytes], int]:
-    """Return a function that maps an account id to the group that owns it."""
+def _build_group_lookup(server: Server, change: tuple[int, int, Fraction] | None = None) -> Callable[[bytes], int]:
+    """Return a function that maps an account id to its group, now or after a source has given a new group a share."""
     compile_with_progress()
     from engine.core.placement import compute_account_slot
 
@@ -336,6 +422,10 @@ def _build_group_lookup(server: Server) -> Callable[[bytes], int]:
         (description.group, slot_range) for description in cluster.groups for slot_range in description.slots
     ]
     owners = {slot: group for group, slot_range in slot_ranges for slot in range(slot_range.first, slot_range.last + 1)}
+    if change is not None:  # A cutover moves the source's highest slots.
+        source, new_group, share = change
+        slots = sorted((slot for slot, group in owners.items() if group == source), reverse=True)
+        owners |= dict.fromkeys(slots[: count_share(len(slots), share)], new_group)
     return cache(lambda account: owners.get(compute_account_slot(account, seed, placement_hash), -1))
 
 

@@ -1,11 +1,14 @@
-"""Tests how `posting-engine groups advise` finds the accounts that cause cross-group transfers."""
+"""Tests how `groups advise` and `groups add --check` find the accounts that cause cross-group transfers."""
 
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cli.admin.groups import PARTNERS_MAX, AccountCrossingStats, count_crossings
+from operations.common.values import id_text
+from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from tests.support.clusters.running_cluster import running, two_groups
 
 SHOP, FEES, OTHER = b"shop", b"fees", b"other"
@@ -46,3 +49,22 @@ async def test_groups_advise_reports_only_accounts_that_are_not_split(tmp_path: 
             ["0", "2", "2048"],
             ["1", "2", "2048"],
         ]
+
+
+@pytest.mark.long
+async def test_groups_add_with_check_forecasts_the_cutover_and_changes_nothing(tmp_path: Path) -> None:
+    (path := tmp_path / "cluster.yml").write_bytes(text := msgspec.yaml.encode(config := two_groups(tmp_path)))
+    async with running(config) as cluster:
+        shop, fees, *customers = cluster.accounts(0, 152)
+        await cluster.node.make_accounts(shop, fees, *customers)
+        for customer in customers:
+            await cluster.post(cluster.pay(customer, shop, flags=[TRANSFER_FLAG_LINKED]), cluster.pay(shop, fees))
+        await cluster.split(fees)
+        arguments = ("groups", "add", "--check", "--split", "0", "--folder", str(tmp_path))
+        result = json.loads(await cluster.command(*arguments, "--json"))
+        assert (result["payments"], result["helps"]) == (150, "after_splits")
+        assert 45 < result["added"]["crossing"] < 105
+        assert result["now"]["crossing"] == result["added_and_split"]["crossing"] == 0
+        assert result["split"] == [{"account": id_text(shop), "payments": 150}]
+        assert "only after these accounts are split" in await cluster.command(*arguments)
+    assert path.read_bytes() == text

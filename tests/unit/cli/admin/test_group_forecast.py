@@ -1,0 +1,40 @@
+"""Tests the forecast of `posting-engine groups add --check`."""
+
+from fractions import Fraction
+from types import SimpleNamespace
+
+from cli.admin.group_forecast import collect_payments, forecast, list_shared_accounts
+
+SHOP, FEES = b"\0shop", b"\0fees"
+CUSTOMERS = [bytes([number]) for number in range(200)]
+
+
+def predict(payments, split=frozenset()):
+    """Forecast a second group that takes the accounts whose first byte is odd."""
+    placements = (lambda _: 0, lambda account: account[0] % 2)
+    return forecast(payments, split, set(list_shared_accounts(payments)) - split, placements, (0, 1, Fraction(1, 2)))
+
+
+def test_purchases_gain_from_a_new_group_only_after_their_shared_accounts_are_split() -> None:
+    purchases = [(customer, SHOP, FEES) for customer in CUSTOMERS] + [(CUSTOMERS[0], SHOP)]
+    result = predict(purchases)
+    assert (result.now.crossing, result.added.crossing, result.added_and_split.crossing) == (0, 100, 0)
+    assert (result.verdict, result.to_split) == ("after_splits", [(SHOP, 201), (FEES, 200)])
+    assert (result.estimate_gain(result.added), result.estimate_gain(result.added_and_split)) == (0.8, 1.99)
+    already_split = predict(purchases, {SHOP, FEES})
+    assert (already_split.verdict, already_split.to_split) == ("yes", [])
+
+
+def test_payments_between_random_customers_do_not_gain_and_propose_no_split() -> None:
+    result = predict([(CUSTOMERS[number], CUSTOMERS[number - step]) for number in range(200) for step in (1, 2)])
+    assert (result.verdict, result.added.crossing, result.to_split) == ("no", 200, [])
+
+
+def test_small_sample_gives_no_verdict() -> None:
+    assert predict([]).verdict == predict([(CUSTOMERS[0], SHOP)]).verdict == "unknown"
+
+
+def test_legs_of_a_chain_form_one_payment_even_if_another_groups_event_lies_between_them() -> None:
+    legs = [(1, 1, b"x", b"y"), (0, 0, b"a", SHOP), (1, 0, b"b", b"c"), (0, 1, SHOP, FEES)]
+    events = [SimpleNamespace(group=group, leg=leg, debit=debit, credit=credit) for group, leg, debit, credit in legs]
+    assert collect_payments(events) == [(b"x", b"y"), (b"a", SHOP, FEES), (b"b", b"c")]
