@@ -30,8 +30,8 @@ from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 SPLIT_WINDOW_S: Final = 3
 AUTOMATIC_SPLITS_CONFIG: Final = f"\nhot_accounts: {{policy: automatic, window_s: {SPLIT_WINDOW_S}}}\n"
 """The default policy with shorter windows, so that the splits take seconds instead of minutes."""
-FIRST_CALLS_S: Final = 0.5
-"""How long a load runs without limits, because its first calls open connections and load code."""
+FIRST_CALLS_S: Final = 2.0
+"""How long a load first runs without limits, while the clients find the routers and the leaders."""
 REST_S: Final = 0.5
 """The pause before a round, in which the replicas save and index the earlier transfers."""
 START_DELAY_S: Final = 0.05
