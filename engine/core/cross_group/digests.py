@@ -1,8 +1,8 @@
-"""Computes the BLAKE2b hashes of many one-leg cross-group transactions at once, about five times faster than `hashlib`.
+"""Computes the BLAKE2b hashes of many short cross-group transactions at once, about five times faster than `hashlib`.
 
-This follows RFC 7693 for 144-byte messages, 16-byte digests, no key and the personalization from `plan`. Each message
-is a 16-byte header followed by a 128-byte transfer row, and both are read in place. Messages are processed in SIMD
-lanes. Numba's per-file cache is sufficient, because all the code is in this file and tests pin the imported constants.
+This follows RFC 7693 for 16-byte digests, no key and the personalization from `plan`. Messages are processed in SIMD
+lanes. `digest_all` reads each one-leg transaction in place, as a 16-byte header and a 128-byte transfer row.
+`digest_encodings` takes encoded transactions of any length.
 """
 
 from typing import Final
@@ -56,6 +56,9 @@ _BLOCK_WORDS: Final = 16
 _SECOND_BLOCK_WORD: Final = _BLOCK_WORDS - HEAD_WORDS
 """The index of the 64-bit word within the transfer row at which the second BLAKE2b block starts."""
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
+_BLOCK_HALVES: Final = 2 * _BLOCK_WORDS
+_BLOCKS_MAX: Final = 16
+"""All lanes wait for the longest message, so `hashlib` is faster for a longer one."""
 _FIRST_BLOCK_BYTES: Final = np.uint64(128)
 _MESSAGE_BYTES: Final = np.uint64(144)
 _ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
@@ -143,3 +146,43 @@ def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], dige
         for lane in range(min(LANES, count - first_row)):
             for word in range(2):
                 digests[first_row + lane, word] = h[word, lane] ^ v[word, lane] ^ v[word + 8, lane]
+
+
+@cached_jit(types.boolean(types.uint32[::1], types.int64[::1], types.uint64[:, ::1]), error_model="numpy", nogil=True)
+def digest_encodings(
+    halves: npt.NDArray[np.uint32], ends: npt.NDArray[np.int64], digests: npt.NDArray[np.uint64]
+) -> bool:
+    """Hash the `n` nonempty messages between consecutive `ends` of `halves` into `digests`, shape (n, 2).
+
+    Returns False, without finishing, if a message is too long to gain from the lanes.
+    """
+    v = np.zeros((16, LANES), np.uint64)
+    m = np.zeros((_BLOCK_WORDS, LANES), np.uint64)
+    h = np.empty((8, LANES), np.uint64)
+    for first in range(0, len(digests), LANES):
+        lane_count, longest = min(LANES, len(digests) - first), 0
+        for lane in range(lane_count):
+            longest = max(longest, ends[first + lane + 1] - ends[first + lane])
+            for word in range(8):
+                h[word, lane] = _INITIAL_STATE[word]
+        if longest > _BLOCKS_MAX * _BLOCK_HALVES:
+            return False
+        for offset in range(0, longest, _BLOCK_HALVES):
+            for lane in range(lane_count):
+                start, end = ends[first + lane], ends[first + lane + 1]
+                for word in range(_BLOCK_WORDS):
+                    half = start + offset + 2 * word
+                    low = np.uint64(halves[np.uint64(half)]) if half < end else _ZERO
+                    m[word, lane] = low | np.uint64(halves[np.uint64(half + 1)]) << SHIFT_32 if half + 1 < end else low
+                for word in range(8):
+                    v[word, lane], v[word + 8, lane] = h[word, lane], _IV[word]
+                v[12, lane] ^= np.uint64(4 * min(offset + _BLOCK_HALVES, end - start))
+                v[14, lane] ^= _ONES if start + offset + _BLOCK_HALVES >= end else _ZERO
+            _compress(v, m)
+            for lane in range(lane_count):
+                if offset < ends[first + lane + 1] - ends[first + lane]:  # A shorter message has its digest already.
+                    for word in range(8):
+                        h[word, lane] ^= v[word, lane] ^ v[word + 8, lane]
+        for lane in range(lane_count):
+            digests[first + lane, 0], digests[first + lane, 1] = h[0, lane], h[1, lane]
+    return True

@@ -16,7 +16,7 @@ from numba import types
 from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, TRANSACTION_GROUPS_MAX
 from engine.core.checks.validation import faults_of
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
-from engine.core.cross_group.digests import HEAD_WORDS, digest_all
+from engine.core.cross_group.digests import HEAD_WORDS, digest_encodings
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, PLAN_VERSION, RESOLVED_PLAN_VERSION
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step
 from engine.core.cross_group.step_fields import DIGEST_WORD, SIDES_TYPE, read_kind_and_flags, read_row_range, read_step
@@ -51,7 +51,7 @@ _AMOUNT_HALVES: Final = 10
 """The size of a `STEP_AMOUNT` in 32-bit halves of words. It starts with the row and the original's coordinator."""
 _SINGLE_LEG_HALVES: Final = 2 * (HEAD_WORDS + RECORD_WORDS)
 _LEG_HALVES_MAX: Final = _SINGLE_LEG_HALVES + _AMOUNT_HALVES
-_VECTOR_HASH_STEPS_MIN: Final = 16
+_VECTOR_HASH_STEPS_MIN: Final = 12
 _EMPTY_HASH: Final = hashlib.blake2b(digest_size=DIGEST_BYTES, person=DIGEST_PERSON)
 
 
@@ -136,11 +136,10 @@ def _list_complete_steps(record: StepRecord) -> Indexes:
 
 def _hash_encodings(encodings: Halves, ends: Indexes) -> bytes:
     """Return the concatenated digests of the encoded transactions between consecutive `ends`."""
-    if len(ends) > _VECTOR_HASH_STEPS_MIN and len(encodings) == (len(ends) - 1) * _SINGLE_LEG_HALVES:
-        words = encodings.view(np.uint64).reshape(-1, HEAD_WORDS + RECORD_WORDS)
-        digest_words = np.empty((len(words), 2), np.uint64)
-        digest_all(words[:, :HEAD_WORDS].copy(), words[:, HEAD_WORDS:].copy(), digest_words)
-        return digest_words.tobytes()
+    if len(ends) > _VECTOR_HASH_STEPS_MIN:
+        digest_words = np.empty((len(ends) - 1, 2), np.uint64)
+        if digest_encodings(encodings, ends, digest_words):
+            return digest_words.tobytes()
     view, digests = encodings.data, []
     for start, end in pairwise(ends.tolist()):
         hasher = _EMPTY_HASH.copy()

@@ -175,6 +175,8 @@ def _counts_match(responses: StepResponses) -> bool:
     if len(entries) == 1:  # This shortcut for a single transfer takes a third of the time.
         *_, reservations, _, _, _, amounts, chain_bytes = entries[0].item()
         return (amounts, reservations, chain_bytes) == section_sizes
+    if not any(section_sizes):
+        return not any(np.count_nonzero(entries[field]) for field in _COUNT_FIELDS)
     return tuple(int(entries[field].sum(dtype=np.int64)) for field in _COUNT_FIELDS) == section_sizes
 
 

@@ -165,8 +165,8 @@ class QueriesItem(AwaitedItem[StepResponses]):
     @classmethod
     def encode(cls, items: Sequence[Self]) -> tuple[Buffers, dict[str, Any]]:
         """Join the queries."""
-        record = join_steps([item.record for item in items])
-        return [record.rows.tobytes()], {"payload": encode_steps(record)}
+        record = items[0].record if len(items) == 1 else join_steps([item.record for item in items])
+        return [_view_bytes(record.rows)], {"payload": encode_steps(record)}
 
     @classmethod
     def decode(cls, items: Sequence[Self], answers: bytes, group: int) -> list[StepResponses]:

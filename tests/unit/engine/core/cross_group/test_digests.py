@@ -1,10 +1,11 @@
 import hashlib
+from itertools import pairwise
 
 import numpy as np
 import pytest
 
 from engine.core.cross_group.batched_transactions import batched_digests
-from engine.core.cross_group.digests import HEAD_WORDS, LANES, ROW_WORDS, digest_all
+from engine.core.cross_group.digests import HEAD_WORDS, LANES, ROW_WORDS, digest_all, digest_encodings
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, LegGroups, TransactionPlan, build_transaction
 
 
@@ -19,6 +20,22 @@ def test_vectorized_digests_match_hashlib_blake2b(count: int) -> None:
         hashlib.blake2b(one.tobytes(), digest_size=DIGEST_BYTES, person=DIGEST_PERSON).digest() for one in messages
     ]
     assert [one.tobytes() for one in digests] == expected
+
+
+@pytest.mark.parametrize("count", [1, LANES, LANES + 1, 512])
+def test_digests_of_messages_of_every_length_match_hashlib_blake2b(count: int) -> None:
+    source = np.random.default_rng(count)
+    ends = np.append(0, source.permutation(np.arange(1, 513))[:count].cumsum())
+    halves, digests = source.integers(0, 1 << 32, ends[-1], np.uint32), np.zeros((count, 2), np.uint64)
+    assert digest_encodings(halves, ends, digests)
+    assert [digest.tobytes() for digest in digests] == [
+        hashlib.blake2b(halves[start:end], digest_size=DIGEST_BYTES, person=DIGEST_PERSON).digest()
+        for start, end in pairwise(ends)
+    ]
+
+
+def test_long_message_is_left_to_hashlib() -> None:
+    assert not digest_encodings(np.zeros(600, np.uint32), np.array([0, 36, 600]), np.zeros((2, 2), np.uint64))
 
 
 @pytest.mark.parametrize("count", [1, 7, 8, 100])
