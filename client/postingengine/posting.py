@@ -39,7 +39,10 @@ class Posting(ABC):
 
     @abstractmethod
     def _admit_post(self, timeout_s: float | None) -> float:
-        """Return the deadline of a new post, on the subclass's clock. Raise `NotAdmitted` under overload."""
+        """Return the deadline of a new post, on the subclass's clock. Raise `NotAdmitted` under overload.
+
+        A method that starts a payment calls this before it builds any transfer, so that a rejection costs little.
+        """
 
     @abstractmethod
     async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
@@ -187,6 +190,7 @@ class Posting(ABC):
 
         The other arguments and the errors are those of `post`. A retry is safe only with the same `id`.
         """
+        self._admit_post(timeout_s)
         transfer = TransferDraft(
             debit,
             credit,
@@ -229,6 +233,7 @@ class Posting(ABC):
 
         The first leg has `id`, so `chain(id)` finds all legs. The other arguments and the errors are those of `post`.
         """
+        self._admit_post(timeout_s)
         payment_id = new_returned_id() if id is None else id
         fields = (NO_ID, credit, amount, ledger, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
         payment = TransferDraft(*fields, 0, effective_at, description, metadata).freeze()
@@ -256,6 +261,7 @@ class Posting(ABC):
         The parts are chosen as in `post_from`, and each is a reservation of its own. Pass the first result's `id` to
         `commit_from` or `release_from`. The other arguments and the errors are those of `reserve`.
         """
+        self._admit_post(timeout_s)
         hold_id = new_returned_id() if id is None else id
         fields = (NO_ID, credit, amount, ledger, Kind.RESERVE, hold_id, Flag.NONE, NO_ID, reference, code)
         payment = TransferDraft(*fields, expires_after_s, effective_at, description, metadata).freeze()

@@ -87,6 +87,13 @@ class Queries(ABC):
     def _deadline_s(self, timeout_s: float | None) -> float:
         """Return the deadline of a call that starts now."""
 
+    def _admit_read(self, path: str, timeout_s: float | None) -> float:
+        """Do the work of `_deadline_s` for a read of the RPC `path`. Raise `NotAdmitted` under overload.
+
+        Frequent reads call this first, because building a request costs several times as much as a rejection.
+        """
+        return self._deadline_s(timeout_s)
+
     @abstractmethod
     async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number."""
@@ -99,7 +106,7 @@ class Queries(ABC):
         timeout_s: float | None = None,
     ) -> list[AccountState | None]:
         """Read up to 8190 accounts, in the order of `ids`. An account that does not exist is returned as None."""
-        return await self._read_accounts(ids, consistency, self._deadline_s(timeout_s))
+        return await self._read_accounts(ids, consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s))
 
     async def _read_accounts(
         self, ids: Iterable[Id], freshness: Freshness, deadline_s: float
@@ -142,13 +149,13 @@ class Queries(ABC):
         timeout_s: float | None = None,
     ) -> list[Balance | None]:
         """Read the balances of up to 8190 accounts, in the order of `ids`. A missing account is returned as None."""
-        return await self._read_balances(ids, consistency, self._deadline_s(timeout_s))
+        return await self._read_balances(ids, consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s))
 
     async def balance(
         self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
     ) -> Balance:
         """Read the balance of one account. Raises `NotFound` if the account does not exist."""
-        (balance,) = await self._read_balances((id,), consistency, self._deadline_s(timeout_s))
+        (balance,) = await self._read_balances((id,), consistency, self._admit_read(wire.GET_ACCOUNTS, timeout_s))
         if balance is None:
             raise not_found("account", id)
         return balance
@@ -182,7 +189,7 @@ class Queries(ABC):
         `basis` selects whether `time` refers to the booking time or to the value date. Raises `NotFound` if the account
         does not exist.
         """
-        deadline_s = self._deadline_s(timeout_s)
+        deadline_s = self._admit_read(wire.GET_BALANCE_AT, timeout_s)
         response = await self._get_reader().read_balance_at(account, time, basis, consistency, deadline_s)
         if ledger := response.ledger:
             return posted_balance(response, (await self._get_reader().scales({ledger}, deadline_s))[ledger])
@@ -225,6 +232,7 @@ class Queries(ABC):
 
         `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
         """
+        self._admit_read(wire.LIST_ENTRIES, timeout_s)
         reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
         request = api.ListEntriesRequest(
             account=as_id(account, "account"),
@@ -268,13 +276,13 @@ class Queries(ABC):
         responded. If you name an `account` of the transfers, the lookup usually needs only that account's group, and
         then reports no `duplicates`. Transfers of other accounts are still found.
         """
-        reads = self._get_reader()
+        deadline_s, reads = self._admit_read(wire.GET_TRANSFERS, timeout_s), self._get_reader()
         request = api.GetTransfersRequest(
             ids=[as_id(transfer_id) for transfer_id in ids], consistency=reads.consistency(consistency)
         )
         if account is not None:
             request.account = as_id(account, "account")
-        response = await reads.read(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
+        response = await reads.read(wire.GET_TRANSFERS, request, api.GetTransfersResponse, deadline_s)
         transfers = [
             stored_transfer(item.stored, item.duplicates) if item.HasField("stored") else None
             for item in response.transfers[:]
@@ -288,6 +296,7 @@ class Queries(ABC):
 
         `cursor` is the `next_cursor` of an earlier page, and resumes after that page. Repeat the other arguments.
         """
+        self._admit_read(wire.LIST_TRANSFERS, timeout_s)
         reads, deadline_of = self._get_reader(), partial(self._deadline_s, timeout_s)
         request = transfers_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))

@@ -21,7 +21,7 @@ from postingengine.ledger_codes import LedgerCodes
 from postingengine.messages import account_state, at_least
 from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.balancer import Endpoints
-from postingengine.sending.load_shedding import LoadShedder, Ticket
+from postingengine.sending.load_shedding import LoadShedder, Ticket, build_rejection
 from postingengine.sending.retry import ATTEMPT_S_MAX, Attempts, pause_s
 from postingengine.statements import Basis
 from postingengine.transfers import Time, inclusive_time_ns
@@ -238,7 +238,7 @@ class ClientReader(Reader):
     ) -> None:
         super().__init__(own_writes)
         self._endpoints = endpoints
-        self._windows = defaultdict[str, _ReadWindow](lambda: _ReadWindow(endpoints, backlog_s_max))
+        self.windows = defaultdict[str, _ReadWindow](lambda: _ReadWindow(endpoints, backlog_s_max))
         self.codes = LedgerCodes(self.ledgers)
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
@@ -252,9 +252,10 @@ class ClientReader(Reader):
 
         Raise `Fault` for other per-item errors, except NOT_FOUND.
         """
-        window = self._windows[path]
+        window = self.windows[path]
         shedder = window.shedder
-        shedder.reject_if_overloaded(deadline_s)
+        if shedder.rejects(deadline_s):
+            raise build_rejection()
         ticket, attempts = shedder.start(deadline_s), Attempts(self._endpoints, deadline_s, changes=False)
         attempts.on_outage = partial(window.set_aside, ticket)
         try:
@@ -268,7 +269,7 @@ class ClientReader(Reader):
     async def _read_with_retries(
         self, path: str, request: Message, kind: type[ResponseType], attempts: Attempts
     ) -> ResponseType:
-        rounds, window, serialized_request = 0, self._windows[path], request.SerializeToString()
+        rounds, window, serialized_request = 0, self.windows[path], request.SerializeToString()
         while True:
             try:
                 if not window.try_enter(attempts):

@@ -66,8 +66,17 @@ _REJECTED: Final = ErrorStatus(
     "no",
 )
 
+_REJECTION_FIELDS: Final = vars(NotAdmitted(_REJECTED, outcome_unknown=False, attempts=0))
+
 Ticket: TypeAlias = tuple[int, float, float]
 """An accepted call's sequence number, start time and timeout. Times use the event loop's clock."""
+
+
+def build_rejection() -> NotAdmitted:
+    """Return a new fault for a rejected call. It copies the fields, because the constructor takes much longer."""
+    fault = NotAdmitted.__new__(NotAdmitted, _REJECTED.message)
+    fault.__dict__ = _REJECTION_FIELDS.copy()
+    return fault
 
 
 class _Sample(NamedTuple):
@@ -90,6 +99,11 @@ class LoadShedder:
         self._samples = deque[_Sample](maxlen=GROWING_SAMPLES_MIN)
         """The latest samples of a long backlog. It is empty unless the next sample is scheduled."""
         self._success_count, self._rate_per_s, self._latest_timeout_s = 0, inf, inf
+        self._rejected_deadline_s: float | None = None
+        """The deadline of the last call that found the queue overloaded, or None if a call has ended since.
+
+        The calls of a burst share one deadline and therefore one decision, because uvloop's clock stands still.
+        """
         self._last_caller: asyncio.Task[object] | None = None
         """The last task whose call succeeded or was rejected while the backlog was long."""
         self._rejections_left = 0
@@ -99,13 +113,28 @@ class LoadShedder:
         load. A commit can therefore follow its reservation.
         """
 
-    def reject_if_overloaded(self, deadline_s: float, ignored_count: int = 0) -> None:
-        """Raise `NotAdmitted` if a new call must not join the queue.
+    def rejects(self, deadline_s: float, ignored_count: int = 0) -> bool:
+        """Return whether a new call must not join the queue. The caller must then raise `build_rejection()`.
 
         `ignored_count` calls wait for a group that is down, and have not been passed to `discard`.
         """
-        if len(self._backlog) < BACKLOG_CALLS_MIN or self._count_backlog() - ignored_count < BACKLOG_CALLS_MIN:
-            return
+        if len(self._backlog) < BACKLOG_CALLS_MIN:
+            return False
+        if deadline_s != self._rejected_deadline_s and not self._is_overloaded(deadline_s, ignored_count):
+            return False
+        self._rejected_deadline_s = deadline_s
+        if (caller := asyncio.current_task(self._loop)) is not self._last_caller:
+            self._last_caller, self._rejections_left = caller, CONSECUTIVE_REJECTIONS_MAX
+        if not self._rejections_left:
+            return False
+        self._rejections_left -= 1
+        if (now_s := self._loop.time()) < self._shedding_until_s:
+            self._shedding_until_s = now_s + self._missed_timeout_s
+        return True
+
+    def _is_overloaded(self, deadline_s: float, ignored_count: int) -> bool:
+        if self._count_backlog() - ignored_count < BACKLOG_CALLS_MIN:
+            return False
         now_s, wait_limit_s, count_max = self._loop.time(), self._backlog_s_max, inf
         self._latest_timeout_s = deadline_s - now_s
         if not self._samples:
@@ -113,15 +142,7 @@ class LoadShedder:
         if now_s < self._shedding_until_s and deadline_s - now_s < LONGER_TIMEOUT_FACTOR * self._missed_timeout_s:
             wait_limit_s = min(wait_limit_s, self._get_wait_limit_s(now_s))
             count_max = ignored_count + BURST_WAIT_LIMITS * wait_limit_s * self._rate_per_s
-        if now_s - next(iter(self._backlog.values())) <= wait_limit_s and len(self._backlog) <= count_max:
-            return
-        if (caller := asyncio.current_task(self._loop)) is not self._last_caller:
-            self._last_caller, self._rejections_left = caller, CONSECUTIVE_REJECTIONS_MAX
-        if self._rejections_left:
-            self._rejections_left -= 1
-            if now_s < self._shedding_until_s:
-                self._shedding_until_s = now_s + self._missed_timeout_s
-            raise NotAdmitted(_REJECTED, outcome_unknown=False, attempts=0)
+        return now_s - next(iter(self._backlog.values())) > wait_limit_s or len(self._backlog) > count_max
 
     def start(self, deadline_s: float) -> Ticket:
         """Record that a call joins the queue. The caller must pass the ticket to `finish`."""
@@ -136,7 +157,7 @@ class LoadShedder:
 
     def finish(self, ticket: Ticket, error: BaseException | None = None) -> None:
         """Record the end of a call, with the exception that it raised if it failed."""
-        number, now_s = ticket[0], self._loop.time()
+        number, now_s, self._rejected_deadline_s = ticket[0], self._loop.time(), None
         self._backlog.pop(number, None)
         if error is None:
             self._last_success_s = now_s

@@ -4,6 +4,7 @@ The real client runs in virtual time against a cluster with a fixed capacity, so
 """
 
 import asyncio
+import pickle
 import random
 from collections import Counter
 from functools import partial
@@ -137,6 +138,27 @@ def test_rejected_post_is_never_sent_and_its_fault_allows_a_retry(cluster):
     run(load(pay_and_record, 3 * CAPACITY_PER_S, 0, 5))
     assert set(rejections.values()) == {("QUEUE_FULL", False, True, 0)}
     assert cluster.received_ids and cluster.received_ids.isdisjoint(rejections)
+
+
+@pytest.mark.parametrize(
+    ("call", "invalid_call"),
+    [
+        (pay, lambda client: client.reserve(b"", PAYEE, 1, ledger=1)),
+        (pay, lambda client: client.post_from([], PAYEE, 1, ledger=1)),
+        (lambda client: client.balances([PAYER]), lambda client: client.balance(b"")),
+        (lambda client: client.transfers([PAYER]), lambda client: client.transfers([b""])),
+    ],
+)
+def test_call_is_rejected_before_its_request_is_built(call, invalid_call):
+    async def caller(client):
+        await asyncio.sleep(0.2)
+        with pytest.raises(NotAdmitted) as rejection:
+            await invalid_call(client)
+        return rejection.value
+
+    _, fault = run(load(call, 20_000, 0, 0.04), caller, backlog_s_max=0.1)
+    assert fault.args == (fault.message,)
+    assert pickle.loads(pickle.dumps(fault)).reason == "QUEUE_FULL"
 
 
 def test_overload_that_causes_no_timeout_causes_no_rejection():
