@@ -137,7 +137,8 @@ class RecentIdFilter:
         """Allocate two empty segments with room for `segment_keys` keys each."""
         self._current = self._previous = allocate_segment(segment_keys)
         self._next = allocate_segment(segment_keys)
-        self._next.fill(0)  # Paging it in later would stall all replicas at once, for 2 ms per MiB.
+        for segment in (self._current, self._next):
+            segment.fill(0)  # Paging it in later would stall all replicas at once, for at least 2 ms per MiB.
 
     def rotate(self) -> None:
         """Forget the keys of the older segment, and insert further keys there."""

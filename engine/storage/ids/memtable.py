@@ -174,6 +174,8 @@ class Memtable:
         self._width = ENTRY_WORDS[family]
         self._home_slots = 2 * entries_max
         self._slots = self._allocate_slots()
+        if family is EntryFamily.IDS:
+            self._slots.fill(0)  # Otherwise the first posts would wait while every replica pages the table in.
 
     def insert(self, entries: Words, count: int) -> None:
         """Add the first `count` rows of `entries`, shape (>= count, width), to the table."""

@@ -1,9 +1,14 @@
 """Tests the vector code of the Bloom filter against the same bits computed in plain Python."""
 
+import ctypes
+import mmap
+
 import numpy as np
 import pytest
 
-from engine.storage.ids.filter import WORDS_PER_BLOCK, insert_keys, probe_segments, select_bit
+from engine.storage.ids.entries import EntryFamily
+from engine.storage.ids.filter import WORDS_PER_BLOCK, RecentIdFilter, insert_keys, probe_segments, select_bit
+from engine.storage.ids.memtable import Memtable
 
 KEY = np.array([0x0123_4567_89AB_CDEF], np.uint64)
 
@@ -38,3 +43,15 @@ def test_bloom_filter_finds_a_key_of_the_previous_generation_and_adds_it_to_the_
     insert_keys(previous, KEY)
     assert probe(current, previous, KEY, should_insert=True) == [1]
     assert current.tolist() == previous.tolist()
+
+
+def test_first_ids_find_the_filter_and_the_memtable_in_memory():
+    id_filter, memtable = RecentIdFilter(), Memtable(EntryFamily.IDS)
+    assert all(is_resident(table) for table in (id_filter._current, id_filter._next, memtable._slots))
+
+
+def is_resident(table):
+    start = table.ctypes.data - table.ctypes.data % mmap.PAGESIZE
+    pages = ctypes.create_string_buffer(table.nbytes // mmap.PAGESIZE)
+    assert not ctypes.CDLL(None).mincore(ctypes.c_void_p(start), ctypes.c_size_t(len(pages) * mmap.PAGESIZE), pages)
+    return all(page & 1 for page in pages.raw)
