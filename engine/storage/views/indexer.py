@@ -71,7 +71,7 @@ PAUSING_LAG_ROWS_MAX: Final = 1 << 17
 Rows that are twice as old have left the in-memory cache and must be read from LMDB.
 """
 STEP_BYTES: Final = 96 << 10
-"""Bytes of cached blocks that are indexed between two pauses, which is about 256 single payments."""
+"""Bytes of small cached blocks that are indexed between two pauses, which is about 256 single payments."""
 SMALL_BLOCK_ROWS: Final = 64
 """Log records count as small if they have fewer rows than this on average."""
 SHORT_CATCH_UP_BLOCKS: Final = 256
@@ -438,7 +438,9 @@ class ViewsIndexer:
         """Yield the next span of saved blocks, up to the block with which it reaches `rows_max` rows."""
         recent = self._journal.recent
         recent.note_progress("read models", progress.log_index)
-        bytes_max = SPAN_BYTES if progress.log_index < recent.cached.preceding_log_index else STEP_BYTES
+        are_cached = progress.log_index >= recent.cached.preceding_log_index
+        are_small = recent.end - progress.position < SMALL_BLOCK_ROWS * (recent.saved_index - progress.log_index)
+        bytes_max = STEP_BYTES if are_cached and are_small else SPAN_BYTES
         with contextlib.closing(
             self._journal.spans_after(progress.position, progress.log_index, bytes_max=bytes_max, needs_hashes=False)
         ) as spans:

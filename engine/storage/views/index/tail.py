@@ -305,7 +305,9 @@ class ViewsTail:
             self.first_ns = min(self.first_ns, int(rows[0, TIMESTAMP] if times is None else times.min()))
         offset = self.end_position - self.first_position
         count = collect_movements(rows, times, sides, offset, ledger_state, self._movements, self._count, block.group)
-        if count < 0 or (updates := collect_updates(rows, self.end_position, ledger_state)) is None:
+        has_other_rows = count - self._count < len(rows)
+        updates = collect_updates(rows, self.end_position, ledger_state) if has_other_rows else NO_UPDATES
+        if count < 0 or updates is None:
             return False
         if len(updates):
             self.account_updates = np.concatenate((self.account_updates, updates))
