@@ -19,8 +19,11 @@ BACKLOG_RECORDS_MAX: Final = 64
 BURST_BYTES: Final = 8 << 10
 """The size at which a burst ends early, because a longer burst would delay the next acknowledgement too much."""
 QUEUED_BURST_RECORDS_MAX: Final = 256
-QUEUED_BURST_BYTES: Final = 64 << 10
-"""The limits of a burst for the apply thread, which reports its progress only after each burst."""
+QUEUED_BURST_BYTES: Final = 1 << 20
+"""The limits of a burst for the apply thread, which reports its progress only after each burst.
+
+A report wakes the event loop, after which the next record finds cold caches again.
+"""
 DELAY_S_MAX: Final = 0.3
 """Longest time for which a record waits for the backlog to fill. Any read drains the backlog first."""
 BULK_BYTES_MIN: Final = 512 << 10
@@ -80,19 +83,21 @@ class FollowerBacklog:
         """Apply the oldest records on the event loop. If that is not possible, queue all records."""
         self._cancel_callback()
         if self._bytes < BULK_BYTES_MIN and len(self._records[0][2]) <= INLINE_RECORD_BYTES_MAX:
-            if not self._apply_inline(burst := self._take_burst(BURST_RECORDS_MAX, BURST_BYTES)):
+            if not self._apply_inline(
+                burst := self._take_burst(BURST_RECORDS_MAX, BURST_BYTES, INLINE_RECORD_BYTES_MAX)
+            ):
                 self._enqueue(burst)
             elif self._records and keeps_remainder:
                 self._drain_within(0.0)
                 return
         while self._records:
-            self._enqueue(self._take_burst(QUEUED_BURST_RECORDS_MAX, QUEUED_BURST_BYTES))
+            self._enqueue(self._take_burst(QUEUED_BURST_RECORDS_MAX, QUEUED_BURST_BYTES, QUEUED_BURST_BYTES))
 
-    def _take_burst(self, records_max: int, bytes_target: int) -> list[RecordFields]:
-        """Remove and return at least one record. A record that is too large for the event loop is returned alone."""
+    def _take_burst(self, records_max: int, bytes_target: int, record_bytes_max: int) -> list[RecordFields]:
+        """Remove and return at least one record. A record above `record_bytes_max` is returned alone."""
         records, burst, burst_bytes = self._records, list[RecordFields](), 0
         while records and len(burst) < records_max and burst_bytes < bytes_target:
-            if (size := len(records[0][2])) > INLINE_RECORD_BYTES_MAX and burst:
+            if (size := len(records[0][2])) > record_bytes_max and burst:
                 break
             burst.append(records.popleft())
             burst_bytes += size

@@ -662,6 +662,14 @@ async def test_follower_hands_a_long_backlog_to_the_apply_thread_in_bursts_and_r
         assert bench.applier._queued_bytes == 0
 
 
+async def test_follower_hands_the_records_of_medium_batches_to_the_apply_thread_as_one_burst():
+    async with running(leads=False) as bench:
+        bench.put(*[LARGE] * 8)
+        bench.applier._backlog.release()
+        assert bench.applier._queued == 1
+        assert await bench.applier.run(lambda: bench.machine.applied_index) == 8
+
+
 async def test_first_short_job_of_a_task_does_not_yield():
     idle_applier, events = applier(Machine()), []
     asyncio.get_running_loop().call_soon(events.append, "other work")
