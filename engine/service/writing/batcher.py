@@ -2,7 +2,7 @@
 
 Requests that arrive in one event loop iteration share a record. An idle batcher proposes a record immediately. While
 records are in flight, a record less than half full waits for one to complete, so load makes records fuller rather than
-more numerous. A bulk backlog makes them up to four times as large. Small records overlap only if they wait for the
+more numerous. A bulk backlog makes them up to eight times as large. Small records overlap only if they wait for the
 network or the disk (`pipeline_pacer`).
 
 Steps of open cross-group transactions go before new transfers, because they release reserved money. Runs, local

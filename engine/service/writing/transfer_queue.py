@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
+from engine.core.bounds import BATCH_BYTES_MAX, IDENTITY_BYTES_MAX, LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
 from engine.core.checks.feature_scan import scan_transfers
 from engine.core.cross_group.runs.results import CombinedResults
 from engine.core.formats import versions
@@ -56,6 +56,9 @@ WAIT_FRACTION: Final = 0.5
 """Longest time for which queued transfers wait for just-answered callers to post again, as a fraction of the time that
 the previous log record took.
 """
+BATCH_WAIT_FRACTION: Final = 1.0
+"""Replaces `WAIT_FRACTION` after a record of several batches, which the leader needs longer to answer and to read."""
+BATCH_ROWS_MIN: Final = 32
 WAIT_S_MIN: Final = 0.001
 """Shortest useful wait for just-answered callers to post again, because event loop timers are no more precise."""
 WAIT_S_MAX: Final = 0.02
@@ -89,16 +92,17 @@ class ReturningCallerPredictor:
         self._until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def record_answered(self, rows: int, duration_s: float) -> None:
+    def record_answered(self, rows: int, duration_s: float, call_count: int = 1) -> None:
         """Start counting how many transfers arrive shortly after the only log record in flight was answered.
 
-        That record held `rows` transfers and took `duration_s`.
+        That record held `rows` transfers of `call_count` calls, and took `duration_s`.
         """
         if self._answered_rows:
             self._return_rate += (
                 min(self._arrived_rows / self._answered_rows, 1.0) - self._return_rate
             ) / AVERAGING_WINDOW_RECORDS
-        wait_s = min(WAIT_FRACTION * duration_s, WAIT_S_MAX)
+        has_batches = 1 < call_count <= rows // BATCH_ROWS_MIN
+        wait_s = min((BATCH_WAIT_FRACTION if has_batches else WAIT_FRACTION) * duration_s, WAIT_S_MAX)
         self._answered_rows, self._arrived_rows = (rows if wait_s >= WAIT_S_MIN else 0), 0
         self._until_s = self._loop.time() + wait_s
 
@@ -134,6 +138,10 @@ BULK_TARGET_MULTIPLIER: Final = 4
 
 Larger records cost less per transfer, and no latency-sensitive batch is waiting.
 """
+BULK_ONLY_TARGET_MULTIPLIER: Final = 8
+"""Replaces `BULK_TARGET_MULTIPLIER` in a group without live calls. By default, the largest batch is then one record."""
+LIVE_CALL_MEMORY_S: Final = 2.0
+"""How long after a live call the leader expects another one."""
 LOG_RECORD_ROWS_MAX: Final = SHARED_RECORD_BYTES_MAX // RECORD_BYTES
 CALLER_BYTES_MAX: Final = CALLER.size + IDENTITY_BYTES_MAX
 """Maximum space that one caller's entry takes in a log record."""
@@ -170,6 +178,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         )
         bulk_rows = min(BULK_TARGET_MULTIPLIER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
         self._bulk_rows_target = max(self._rows_target, bulk_rows)
+        self._live_until_s = 0.0
+        """The event loop time until which bulk records stay small enough for live calls to pass between them."""
         self._rows_in_flight_max = limits.log_records_in_flight_max * self._rows_target
         self._rows_in_flight = self._live_first_streak = 0
         self._returning = ReturningCallerPredictor(context.loop, context.wake)
@@ -188,6 +198,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
     def admit(self, request: Submission) -> None:
         """Queue a call. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is full or has waited too long."""
         super().admit(request)
+        if self._urgent:
+            self._live_until_s = request.arrived_s + LIVE_CALL_MEMORY_S
         self._returning.record_arrival(request.count)
         if request.caller.never_waits:  # Its record should share a sync with the other parts of its request.
             self._returning.stop_waiting()
@@ -203,6 +215,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         if submission.arrived_s >= submission.deadline_s:
             return None
         submission.next_row = submission.in_flight = 1
+        self._live_until_s = submission.arrived_s + LIVE_CALL_MEMORY_S
         self._in_flight += 1
         self._rows_in_flight += 1
         version = ROUTE_RULES if caller.route_check is RouteCheck.IN_KERNEL else FORMAT_VERSION
@@ -246,7 +259,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             self._live_first_streak += 1
             if self._live_first_streak > LIVE_RECORDS_PER_BULK_RECORD:
                 self._live_first_streak, queues = 0, (self._ordinary, self._urgent)
-        rows, target, self._is_in_order = 0, self._rows_target if self._urgent else self._bulk_rows_target, None
+        rows, target, self._is_in_order = 0, self._choose_rows_target(), None
         self._settings_bytes = 0
         for submissions in queues:
             rows = self._fill_from(submissions, parts, rows, target) if submissions else rows
@@ -256,6 +269,13 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             self._rows_in_flight += parts[-1].record_row + parts[-1].rows
             self._had_one_caller = len(parts) == 1
         return parts
+
+    def _choose_rows_target(self) -> int:
+        if self._urgent:
+            return self._rows_target
+        if self._loop.time() < self._live_until_s:
+            return self._bulk_rows_target
+        return min(BULK_ONLY_TARGET_MULTIPLIER * self._rows_target, BATCH_BYTES_MAX // RECORD_BYTES)
 
     def _fill_from(self, submissions: "deque[Submission]", parts: list[SubmissionSlice], rows: int, target: int) -> int:
         """Move transfers from one queue into `parts`, the contents of the next log record, until that record is full.
@@ -269,6 +289,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             if rows >= rows_max or callers > LOG_RECORD_CALLERS_MAX:
                 return target
             room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
+            if rows and target > self._bulk_rows_target and room < submission.waiting_rows <= target:
+                return target  # no live call needs a small record, and the call fits in the next one
             # A router merges calls to save log records, so its request is split only for the sake of live batches.
             is_kept_whole = is_in_order or (submission.caller.is_merged and target > self._rows_target)
             if is_kept_whole and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
@@ -346,7 +368,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         # The wait starts after the responses, because single posts are answered inside `store_results`. Writing to many
         # connections would otherwise use up the wait before the event loop has read any caller's next post.
         if not self._in_flight:
-            self._returning.record_answered(rows, self._loop.time() - self._alone_since_s)
+            self._returning.record_answered(rows, self._loop.time() - self._alone_since_s, len(parts))
 
     def _on_single_applied(self, submission: Submission, log_index: int, results: "Results | bytes") -> None:
         self._in_flight -= 1

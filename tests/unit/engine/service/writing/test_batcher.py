@@ -20,7 +20,7 @@ from engine.service.writing.submission import (
     RecordResults,
     Submission,
 )
-from engine.service.writing.transfer_queue import TransferQueue
+from engine.service.writing.transfer_queue import LIVE_CALL_MEMORY_S, TransferQueue
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_time import let_pass
 from tests.support.reference_cycles import record_cyclic_garbage
@@ -133,16 +133,28 @@ async def test_batcher_splits_a_large_batch_into_ordered_log_records_of_the_targ
     assert submission.log_index == 2
 
 
-async def test_maximum_size_transfer_batch_is_split_into_two_log_records() -> None:
+@pytest.mark.parametrize(("pause_s", "expected_sizes"), [(0, [4096, 4094]), (LIVE_CALL_MEMORY_S + 0.1, [8190])])
+async def test_largest_batch_is_split_into_two_log_records_only_shortly_after_a_live_call(pause_s, expected_sizes):
     bench = Bench()
+    await answered(bench, bench.post(rows(1)))
+    let_pass(pause_s)
     task = bench.post(rows(8190))
     await bench.settle()
-    assert [len(record.rows) for record in bench.log.records()] == [4096, 4094]
+    assert [len(record.rows) for record in bench.log.records()] == expected_sizes
     await answered(bench, task)
+
+
+async def test_bulk_batch_that_fits_in_a_record_is_not_split_in_a_group_without_live_calls():
+    bench = Bench(log_record_bytes_target=10 * 128, live_batch_transfers_max=4)
+    tasks = [bench.post(rows(count)) for count in (30, 30, 70, 100)]
+    await bench.settle()
+    assert [len(record.rows) for record in bench.log.records()] == [60, 80, 80]
+    await answered(bench, *tasks)
 
 
 async def test_bulk_backlog_quadruples_the_log_record_size_unless_interactive_posts_are_waiting() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
+    await answered(bench, bench.post(rows(1)))
     tasks = [bench.post(rows(120))]
     await bench.settle()
     assert [len(record.rows) for record in bench.log.records()] == [40]
@@ -175,6 +187,7 @@ async def test_merged_bulk_calls_share_one_log_record_unless_interactive_traffic
 
 async def test_larger_bulk_log_records_do_not_put_more_transfers_ahead_of_an_interactive_post() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=6, live_batch_transfers_max=4)
+    await answered(bench, bench.post(rows(1)))
     tasks = [bench.post(rows(200))]
     await bench.settle()
     assert [len(record.rows) for record in bench.log.records()] == [40, 40]
@@ -203,6 +216,7 @@ async def test_log_record_built_from_a_bulk_backlog_stays_within_the_size_limit(
 @pytest.mark.parametrize("before", [2045, 2046, 2049, 2050])
 async def test_long_chain_shares_a_record_only_if_the_combined_size_fits(before: int) -> None:
     bench = Bench()
+    await answered(bench, bench.post(rows(1)))
     tasks = [bench.post(rows(before)), bench.post(rows(8190, first=10_000, linked=8189))]
     await bench.settle()
     assert [len(record.rows) for record in bench.log.records()] == ([10_235] if before == 2045 else [before, 8190])

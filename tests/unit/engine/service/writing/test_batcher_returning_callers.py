@@ -33,9 +33,9 @@ class Bench(BatcherBench):
         super().__init__()
         self.tasks: set[asyncio.Task[object]] = set()
 
-    async def post(self) -> None:
+    async def post(self, row_count: int = 1) -> None:
         """Let a caller post, whoever it is."""
-        words = np.zeros((1, 16), np.uint64)
+        words = np.zeros((row_count, 16), np.uint64)
         task: asyncio.Task[object] = self.loop.create_task(
             self.batcher.post(words, Caller("me", 1), self.loop.time() + 60)
         )
@@ -88,6 +88,23 @@ async def test_batching_delay_is_at_most_half_the_previous_record_latency() -> N
     let_pass(TOOK_S * 0.2)
     await bench.settle()
     assert bench.on_their_way() == [1]
+
+
+async def test_batching_delay_after_a_record_of_several_batches_is_at_most_its_whole_latency():
+    bench = Bench()
+    await bench.post(100)
+    await bench.post(100)
+    for _ in range(ROUNDS):
+        for _ in range(await bench.answer() // 100):
+            await bench.post(100)
+    assert await bench.answer() == 200
+    await bench.post(100)
+    let_pass(TOOK_S * 0.9)
+    await bench.settle()
+    assert bench.on_their_way() == []
+    let_pass(TOOK_S * 0.2)
+    await bench.settle()
+    assert bench.on_their_way() == [100]
 
 
 async def test_batcher_does_not_wait_for_slow_callers() -> None:
