@@ -56,8 +56,9 @@ hot_accounts:
   window_s: 10               # length of one measurement window in seconds
   share_percent_min: 10      # a hot account takes part in at least this percentage of its group's transfers
   transfers_per_s_min: 1000  # a hot account also has at least this many transfers per second
+  crossing_per_s_min: 1      # a merchant is also hot from this many cross-group transfers per second; 0 for never
   windows_min: 3             # consecutive hot windows before a split is recommended
-  accounts_max: 16           # maximum recommendations per group, and maximum automatic splits per cluster
+  accounts_max: 10000        # maximum recommendations per group, and maximum automatic splits per cluster
 
 # Set this to true so that two different transfers under one id never both post, even with no group in common. With
 # several groups it costs each transfer one more round trip. It cannot be turned off again.

@@ -432,23 +432,28 @@ class HotAccountsConfig(_Section, frozen=True):
     share_percent_min: int = 10
     """Minimum percentage of its group's transfers in which an account must take part to count as hot.
 
-    Lower it to find more candidates for splitting. With 0, only the rate counts, which suits many busy merchants.
+    Lower it to find more candidates for splitting. With 0, only the rate counts.
     """
     transfers_per_s_min: int = 1000
     """Minimum transfers per second in which an account must take part to count as hot.
 
     Lower it if your cluster saturates at a lower rate.
     """
+    crossing_per_s_min: int = 1
+    """Minimum cross-group transfers per second from which an account that mostly receives money counts as hot.
+
+    This finds merchants, whatever their share. An account without a balance limit may mostly send money instead. With
+    0, only the two thresholds above apply.
+    """
     windows_min: int = 3
     """Number of consecutive windows for which an account must be hot before a split is recommended.
 
     Raise it to ignore short peaks.
     """
-    accounts_max: int = 16
+    accounts_max: int = 10_000
     """Maximum number of accounts per group that are recommended for splitting, hottest first.
 
-    With `automatic`, it also limits the number of split accounts in the whole cluster. Raise it if more accounts are
-    hot.
+    With `automatic`, it also limits the number of split accounts in the whole cluster.
     """
 
     def __post_init__(self) -> None:
@@ -912,6 +917,8 @@ def _hot_accounts_problems(hot: HotAccountsConfig) -> Iterator[str]:
     for key in ("window_s", "transfers_per_s_min", "windows_min", "accounts_max"):
         if not 1 <= getattr(hot, key) <= COUNT_MAX:
             yield f"hot_accounts: {key} must be at least 1, and at most {COUNT_MAX}"
+    if not 0 <= hot.crossing_per_s_min <= COUNT_MAX:
+        yield f"hot_accounts: crossing_per_s_min must be at most {COUNT_MAX}, and not negative"
     if not 0 <= hot.share_percent_min <= 100:
         yield "hot_accounts: share_percent_min must be at most 100, and not negative"
     if hot.window_s > HOT_WINDOW_S_MAX:

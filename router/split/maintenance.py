@@ -13,7 +13,7 @@ import numpy as np
 
 from engine.config import HotAccountsPolicy
 from engine.core.split.bucket_digests import SECTIONS, find_differing_sections, find_sections, hash_buckets
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, Reason
 from postingengine.v1.admin_service_pb2 import HotAccount, ReportHeatRequest, ReportHeatResponse
 from router.directory import ClusterDirectory
 from router.split.buckets import CALLER, BucketManager
@@ -36,6 +36,8 @@ LISTING_WAIT_S: Final = 0.25
 """How long a group's digests or buckets wait for those of other groups, which may show newer account versions."""
 ADVISED_ACCOUNTS_MAX: Final = 100
 """The most accounts per group that one round splits."""
+CONCURRENT_SPLITS_MAX: Final = 32
+"""This many splits share their requests and log records."""
 REPORT_HEAT: Final = "/postingengine.v1.AdminService/ReportHeat"
 
 logger = logging.getLogger(__name__)
@@ -58,10 +60,12 @@ class SplitMaintenance:
         self.splits = 0
 
     async def run(self) -> None:
-        """Run a maintenance round every `ROUND_INTERVAL_S` until cancelled."""
+        """Run maintenance rounds until cancelled. With automatic splits, there is at least one round per window."""
+        policy = self._directory.config.hot_accounts
+        window_s = policy.window_s if policy.policy is HotAccountsPolicy.AUTOMATIC else ROUND_INTERVAL_S
         try:
             while True:
-                await asyncio.sleep(ROUND_INTERVAL_S)
+                await asyncio.sleep(min(window_s, ROUND_INTERVAL_S))
                 if self._directory.placement.single_group is None:
                     await self._run_and_log_errors(self.finish_splits)
                     await self._run_and_log_errors(self._split_hot_accounts)
@@ -163,21 +167,25 @@ class SplitMaintenance:
         hot_accounts_config = self._directory.config.hot_accounts
         if hot_accounts_config.policy is not HotAccountsPolicy.AUTOMATIC:
             return
-        for candidate in await self._fetch_split_advice():
-            if len(self._buckets.map) >= hot_accounts_config.accounts_max:
+        candidates = await self._fetch_split_advice()
+        await self._buckets.refresh()  # A router with an outdated map sends a split account's payments across groups.
+        while candidates := [candidate for candidate in candidates if candidate.account not in self._buckets.map]:
+            if (room := hot_accounts_config.accounts_max - len(self._buckets.map)) <= 0:
                 logger.info(
                     "%d accounts are split, the most that hot_accounts allows", hot_accounts_config.accounts_max
                 )
                 return
-            if candidate.account not in self._buckets.map:
-                await self._split(candidate)
+            count = min(room, CONCURRENT_SPLITS_MAX)
+            await asyncio.gather(*map(self._split, candidates[:count]))
+            candidates = candidates[count:]
 
     async def _split(self, candidate: HotAccount) -> None:
         deadline_s = asyncio.get_running_loop().time() + ROUND_TIMEOUT_S
         try:
             await self._splitting.split(bytes(candidate.account), deadline_s)
         except CallFailed as error:
-            logger.warning("account %s is hot, but could not be split: %s", candidate.account.hex(), error)
+            if error.fault.reason != Reason.ACCOUNT_SPLIT_ALREADY:  # Every router follows the same advice.
+                logger.warning("account %s is hot, but could not be split: %s", candidate.account.hex(), error)
         else:
             self.splits += 1
             logger.warning(
@@ -199,4 +207,5 @@ class SplitMaintenance:
                 for candidate in group_report.accounts
                 if candidate.split_advised
             ]
-        return sorted(advised_accounts, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))
+        distinct_accounts = {candidate.account: candidate for candidate in advised_accounts}.values()
+        return sorted(distinct_accounts, key=lambda candidate: (-candidate.transfers_per_s, candidate.account))

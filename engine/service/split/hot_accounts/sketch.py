@@ -5,7 +5,7 @@ Identifying Frequent Items in Data Streams"). It tracks at most `COUNTERS_MAX` a
 median weight is subtracted from every weight, and accounts that reach zero are dropped. After n entries an account is
 undercounted by at most 2n / `COUNTERS_MAX`, so every account with more entries than that is in the table.
 
-The sketch uses 128 KiB and at most about 10 us per log record. A record with more than `ROWS_COUNTED_MAX` rows is
+A default sketch uses 128 KiB and about 10 us per log record. A record with more than `ROWS_COUNTED_MAX` rows is
 sampled: one row per block of rows is counted, weighted by the block size. The row is chosen pseudo-randomly, so that
 periodic traffic cannot bias the sample and the same input still gives the same sketch. The loop is compiled and
 allocates no memory.
@@ -26,8 +26,8 @@ from engine.core.placement import hash_id, slot_from_hash
 from engine.core.settings import LEGACY_HASH_VERSION
 
 COUNTERS_MAX: Final = 1536
-HASH_TABLE_SLOTS: Final = 4096
-"""Size of the hash table that indexes the counters. It stays less than half full."""
+MANY_COUNTERS_MAX: Final = 6144
+"""The size for a cluster of several groups, whose customers would otherwise crowd out all but the largest merchants."""
 
 ROWS_COUNTED_MAX: Final = 128
 """Maximum number of journal rows that are sampled from one log record to find hot accounts."""
@@ -37,10 +37,13 @@ _WEIGHT: Final = 2
 _DEBITS: Final = 3
 _CREDITS: Final = 4
 _CROSS_GROUP_ENTRIES: Final = 5
+_SENT_SAMPLES: Final = 6
+_RECEIVED_SAMPLES: Final = 7
 """Indexes of the 64-bit words in one account's counter.
 
-Words 0 and 1 hold the account id. They are followed by the weight, the debits, the credits, and the number of entries
-that were part of a cross-group transaction. The counts start when the account last entered the table.
+Words 0 and 1 hold the account id. They are followed by the weight, the debits, the credits, the number of entries
+that were part of a cross-group transaction, and the samples of `AccountActivity`. The counts start when the account
+last entered the table.
 """
 
 _COUNT: Final = 0
@@ -59,6 +62,7 @@ _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
 
 _POST: Final = np.uint64(Kind.POST)
+_RESERVE: Final = np.uint64(Kind.RESERVE)
 _REVERSE: Final = np.uint64(Kind.REVERSE)
 _STEP_NONE: Final = np.uint64(Step.NONE)
 _STEP_FIRST_MAX: Final = np.uint64(Step.DECIDE)
@@ -79,6 +83,13 @@ class AccountActivity(NamedTuple):
     """The number of debits and credits whose other account is in another group."""
     missed_max: int
     """Upper bound of the number of this account's debits and credits that the sketch failed to count."""
+    sent_samples: int = 0
+    """The sampled posts and reservations that debit the account, without weights.
+
+    A leg that passes on money from the previous leg of its chain, such as a fee, is omitted.
+    """
+    received_samples: int = 0
+    """The sampled posts and reservations that credit the account, without weights."""
 
     @property
     def entries(self) -> int:
@@ -138,8 +149,8 @@ def _count_entry(
     crossing: U64,
     sample_weight: U64,
     seed: U64,
-) -> None:
-    """Count one debit or credit of an account with the weight `sample_weight`."""
+) -> I64:
+    """Count one debit or credit of an account with the weight `sample_weight`, and return its counter's row."""
     row = find_hashed(slots, counters, digest, low, high)
     if row < 0:
         if totals[_COUNT] == np.uint64(len(counters)):
@@ -153,6 +164,7 @@ def _count_entry(
     counters[row, _WEIGHT] += sample_weight
     counters[row, side] += sample_weight
     counters[row, _CROSS_GROUP_ENTRIES] += crossing
+    return row
 
 
 @helper
@@ -200,12 +212,21 @@ def _count_rows(
         totals[_TRANSFERS] += sample_weight
         totals[_LINKED_LEGS] += sample_weight if rows[row, LAST_WORD] & LINKED_BIT else ZERO
         totals[_CROSS_GROUP_TRANSFERS] += cross_group_weight
+        samples = ONE if kind <= _RESERVE else ZERO
         if debit_here:
             low, high = rows[row, DEBIT], rows[row, DEBIT + 1]
-            _count_entry(counters, slots, totals, debit, low, high, _DEBITS, cross_group_weight, sample_weight, seed)
+            counter = _count_entry(
+                counters, slots, totals, debit, low, high, _DEBITS, cross_group_weight, sample_weight, seed
+            )
+            is_later_leg = row > 0 and rows[row - 1, LAST_WORD] & LINKED_BIT != ZERO
+            if not (is_later_leg and rows[row - 1, CREDIT] == low and rows[row - 1, CREDIT + 1] == high):
+                counters[counter, _SENT_SAMPLES] += samples
         if credit_here:
             low, high = rows[row, CREDIT], rows[row, CREDIT + 1]
-            _count_entry(counters, slots, totals, credit, low, high, _CREDITS, cross_group_weight, sample_weight, seed)
+            counter = _count_entry(
+                counters, slots, totals, credit, low, high, _CREDITS, cross_group_weight, sample_weight, seed
+            )
+            counters[counter, _RECEIVED_SAMPLES] += samples
 
 
 class HeavyHitterSketch:
@@ -214,7 +235,7 @@ class HeavyHitterSketch:
     def __init__(self, counters_max: int = COUNTERS_MAX) -> None:
         """Allocate all of the sketch's memory."""
         self._counters = np.zeros((counters_max, COUNTER_WORDS), np.uint64)
-        self._slots = np.zeros(HASH_TABLE_SLOTS, np.uint64)
+        self._slots = np.zeros(2 << counters_max.bit_length(), np.uint64)  # The hash table stays less than half full.
         self._totals = np.zeros(TOTALS_WORDS, np.uint64)
 
     @property
@@ -267,4 +288,12 @@ def _build_activity(counter: list[int], offset: int) -> AccountActivity:
     # the offset bounds the entries that were lost when it was dropped earlier.
     missed_max = weight + offset - (debits + credits)
     account = (counter[0] | counter[1] << 64).to_bytes(16, "little")
-    return AccountActivity(account, debits, credits, counter[_CROSS_GROUP_ENTRIES], missed_max)
+    return AccountActivity(
+        account,
+        debits,
+        credits,
+        counter[_CROSS_GROUP_ENTRIES],
+        missed_max,
+        counter[_SENT_SAMPLES],
+        counter[_RECEIVED_SAMPLES],
+    )

@@ -3,6 +3,7 @@
 They are updated and read on the apply thread.
 """
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from itertools import takewhile
@@ -11,10 +12,11 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy
+from engine.core.accounts.controls import has_controls
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import is_internal_id
-from engine.service.split.hot_accounts.sketch import COUNTERS_MAX, AccountActivity, HeavyHitterSketch
+from engine.service.split.hot_accounts.sketch import COUNTERS_MAX, MANY_COUNTERS_MAX, AccountActivity, HeavyHitterSketch
 
 # Measurement windows.
 
@@ -23,6 +25,8 @@ WINDOW_ACCOUNTS_MAX: Final = 100
 
 About this many can each take part in one percent of the transfers.
 """
+HOT_ACCOUNTS_MAX: Final = 20
+"""The number of accounts that can each take part in a tenth of the transfers."""
 NS_PER_S: Final = 10**9
 
 
@@ -69,8 +73,16 @@ def read_window(sketch: HeavyHitterSketch, length_ns: int) -> ActivityWindow:
 # A split helps if many of an account's transfers cross groups, or if one group carries load that several could share.
 # Its cost is that each bucket of a limited account holds only part of the funds, and that a balance read must sum the
 # buckets. In a cluster with one group a split gains nothing, because a serial log has no lock contention.
+#
+# A hot account is advised whatever its traffic. A smaller account is advised only if its traffic is one-sided, like a
+# merchant's, because splitting customers would make their payments draw on other groups.
 
 BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+HAS_HAD_LIMITS: Final = 1 << 16
+"""A bit above all account flags, for an account that has had velocity limits, which a split would rule out."""
+ONE_SIDED_SAMPLES_MIN: Final = 24
+OTHER_SIDE_DIVISOR: Final = 12
+"""Traffic is one-sided if at most a twelfth goes the other way. Even traffic passes once in about 50,000 streaks."""
 
 
 class SplitAdvice(NamedTuple):
@@ -83,35 +95,52 @@ class SplitAdvice(NamedTuple):
     """One sentence that explains the recommendation."""
 
 
-def find_hot_accounts(window: ActivityWindow, policy: HotAccountsConfig) -> list[bytes]:
-    """Return the ids of the accounts that reach the configured share of all transfers and the configured transfer rate,
-    busiest first.
-    """
-    hot_accounts = takewhile(lambda activity: _reason_not_hot(activity, window, policy) is None, window.accounts)
-    return [activity.account for activity in hot_accounts]
+class Streak(NamedTuple):
+    """An account's activity in the consecutive windows in which it was hot or kept crossing groups."""
+
+    windows: int = 0
+    sent_samples: int = 0
+    received_samples: int = 0
+
+
+def extend_streaks(
+    streaks: Mapping[bytes, Streak], window: ActivityWindow, policy: HotAccountsConfig
+) -> dict[bytes, Streak]:
+    """Return the streaks after a window has ended. An account that is no longer busy has none."""
+    return {
+        activity.account: Streak(
+            streak.windows + 1,
+            streak.sent_samples + activity.sent_samples,
+            streak.received_samples + activity.received_samples,
+        )
+        for activity in takewhile(lambda activity: _may_be_busy(activity, window, policy), window.accounts)
+        if _keeps_crossing(activity, window, policy) or _reason_not_hot(activity, window, policy) is None
+        for streak in [streaks.get(activity.account, Streak())]
+    }
 
 
 def advise(
     window: ActivityWindow,
-    windows_hot: Mapping[bytes, int],
+    streaks: Mapping[bytes, Streak],
     flags: Mapping[bytes, int],
     groups: int,
     policy: HotAccountsConfig,
 ) -> tuple[SplitAdvice, ...]:
     """Return a split recommendation for each account in the window.
 
-    `windows_hot` gives the number of consecutive windows, including this one, in which each account was hot. `flags`
-    gives each account's `AccountFlag` bits. `groups` is the number of groups in the cluster.
+    `streaks` includes this window. `flags` gives each account's `AccountFlag` bits and `HAS_HAD_LIMITS`. `groups` is
+    the number of groups in the cluster.
     """
-    recommendations: list[SplitAdvice] = []
+    recommendations, split_count = list[SplitAdvice](), 0
     for activity in window.accounts:
-        account_flags = flags.get(activity.account, 0)
+        account_flags, streak = flags.get(activity.account, 0), streaks.get(activity.account, Streak())
+        is_shared = _keeps_crossing(activity, window, policy) and _is_one_sided(streak, account_flags)
         objection = (
-            _reason_not_hot(activity, window, policy)
+            (None if is_shared else _reason_not_hot(activity, window, policy))
             or _reason_single_group(groups)
             or _reason_not_splittable(activity.account, account_flags)
-            or _reason_too_recent(windows_hot.get(activity.account, 0), policy)
-            or _reason_limit_reached(sum(advice.split for advice in recommendations), policy)
+            or _reason_too_recent(streak.windows, policy)
+            or _reason_limit_reached(split_count, policy)
         )
         reason = (
             f"leave it: {objection}"
@@ -119,7 +148,28 @@ def advise(
             else _reason_to_split(activity, window, bool(account_flags & BALANCE_LIMIT_FLAGS))
         )
         recommendations.append(SplitAdvice(activity, objection is None, reason))
+        split_count += objection is None
     return tuple(recommendations)
+
+
+def _may_be_busy(activity: AccountActivity, window: ActivityWindow, policy: HotAccountsConfig) -> bool:
+    return window.per_s(activity.entries) >= min(policy.transfers_per_s_min, policy.crossing_per_s_min or math.inf)
+
+
+def _keeps_crossing(activity: AccountActivity, window: ActivityWindow, policy: HotAccountsConfig) -> bool:
+    return 0 < policy.crossing_per_s_min <= window.per_s(activity.cross_group)
+
+
+def _is_one_sided(streak: Streak, flags: int) -> bool:
+    """Return whether money flows through an account in a direction in which none of its buckets can run dry."""
+    samples = streak.sent_samples + streak.received_samples
+    if samples < ONE_SIDED_SAMPLES_MIN or flags & HAS_HAD_LIMITS or has_controls(flags):
+        return False
+    receives = streak.sent_samples * OTHER_SIDE_DIVISOR <= samples
+    sends = streak.received_samples * OTHER_SIDE_DIVISOR <= samples
+    return (receives and not flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS) or (
+        sends and not flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+    )
 
 
 def _reason_not_hot(activity: AccountActivity, window: ActivityWindow, policy: HotAccountsConfig) -> str | None:
@@ -203,13 +253,13 @@ class HotAccountStatistics:
         """
         self.policy, self._ledger_state, self._is_leader, self.groups = policy, ledger_state, is_leader, groups
         self._clock_ns = clock_ns
-        self._sketch = HeavyHitterSketch()
+        self._sketch = self._create_sketch()
         self._buffered: list[Words] = []
         self._buffered_rows = 0
         self._window_start_ns: int | None = None
         """The start of the current window, or None while this replica is not counting."""
         self._last_window: ActivityWindow | None = None
-        self._windows_hot: dict[bytes, int] = {}
+        self._streaks: dict[bytes, Streak] = {}
 
     @property
     def is_on(self) -> bool:
@@ -228,15 +278,26 @@ class HotAccountStatistics:
             self._flush_buffer()
 
     def report(self, accounts_max: int, *, only_unsplit: bool = False) -> HotAccountReport:
-        """Return the statistics and advice for the `accounts_max` hottest accounts."""
+        """Return the statistics and advice for the `accounts_max` hottest accounts.
+
+        With `only_unsplit`, one-sided accounts overtake all but the hottest, so that busy customers cannot hide them.
+        """
         window = (self._update_window() and self._last_window) or self._current_window()
         flags = self._read_account_flags(window)
         omitted_flags = int(AccountFlag.BUCKET) if only_unsplit else 0
         accounts = tuple(activity for activity in window.accounts if not flags.get(activity.account, 0) & omitted_flags)
+        if only_unsplit:
+
+            def is_proven(account: bytes) -> bool:
+                streak = self._streaks.get(account)
+                return streak is not None and _is_one_sided(streak, flags.get(account, 0))
+
+            head, tail = accounts[:HOT_ACCOUNTS_MAX], accounts[HOT_ACCOUNTS_MAX:]
+            accounts = (*head, *sorted(tail, key=lambda activity: not is_proven(activity.account)))
         reported_window = window._replace(accounts=accounts[: min(accounts_max, WINDOW_ACCOUNTS_MAX)])
         return HotAccountReport(
             reported_window,
-            advise(reported_window, self._windows_hot, flags, self.groups, self.policy),
+            advise(reported_window, self._streaks, flags, self.groups, self.policy),
         )
 
     def _update_window(self) -> bool:
@@ -249,7 +310,7 @@ class HotAccountStatistics:
             if self._window_start_ns is not None:
                 self._buffered, self._buffered_rows = [], 0
                 self._sketch.clear()
-                self._window_start_ns, self._last_window, self._windows_hot = None, None, {}
+                self._window_start_ns, self._last_window, self._streaks = None, None, {}
             return False
         now_ns = self._clock_ns()
         if self._window_start_ns is None:
@@ -271,12 +332,11 @@ class HotAccountStatistics:
     def _close_window(self, length_ns: int) -> None:
         self._flush_buffer()
         self._last_window = read_window(self._sketch, length_ns)
-        self._sketch.clear()
-        previous_windows_hot = self._windows_hot
-        self._windows_hot = {
-            account: previous_windows_hot.get(account, 0) + 1
-            for account in find_hot_accounts(self._last_window, self.policy)
-        }
+        self._sketch = self._create_sketch()
+        self._streaks = extend_streaks(self._streaks, self._last_window, self.policy)
+
+    def _create_sketch(self) -> HeavyHitterSketch:
+        return HeavyHitterSketch(MANY_COUNTERS_MAX if self.groups > 1 else COUNTERS_MAX)
 
     def _current_window(self) -> ActivityWindow:
         """Return the account activity of the measurement window that is still in progress."""
@@ -289,4 +349,5 @@ class HotAccountStatistics:
         ids = np.frombuffer(bytearray().join(activity.account for activity in window.accounts), np.uint64)
         rows = ledger_state.find_accounts(ids.reshape(-1, 2))
         accounts = ledger_state.account_rows()[rows[rows >= 0]].view(ACCOUNT_DTYPE).ravel()
-        return dict(zip(accounts["id"].tolist(), accounts["flags"].tolist(), strict=True))
+        flags = accounts["flags"].astype(np.int64) | np.where(accounts["partner"], HAS_HAD_LIMITS, 0)
+        return dict(zip(accounts["id"].tolist(), flags.tolist(), strict=True))

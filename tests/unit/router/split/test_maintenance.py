@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy
 from postingengine.v1.admin_service_pb2 import GroupHeat, HotAccount, ReportHeatResponse
@@ -22,7 +23,7 @@ class Advising:
 
 async def split_by(policy: HotAccountsPolicy, advised: Sequence[bytes], accounts_max: int = 16) -> list[bytes]:
     split = list[bytes]()
-    buckets = SimpleNamespace(map=SplitMap())
+    buckets = SimpleNamespace(map=SplitMap(), refresh=AsyncMock())
 
     async def one(account: bytes, _: float) -> None:
         split.append(account)

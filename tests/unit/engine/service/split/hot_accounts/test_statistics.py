@@ -7,19 +7,23 @@ import numpy as np
 import pytest
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy, parse_config
+from engine.core.accounts.controls import CONTROLLED_FLAG
 from engine.core.bounds import SLOTS
+from engine.core.cross_group.states import Step
 from engine.core.formats.records import LINKED_BIT, AccountFlag, Kind, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.split.buckets import share_id
 from engine.exit_codes import EngineStopped
 from engine.service.split.hot_accounts.sketch import AccountActivity
 from engine.service.split.hot_accounts.statistics import (
+    HAS_HAD_LIMITS,
     NS_PER_S,
     ActivityWindow,
     HotAccountStatistics,
     SplitAdvice,
+    Streak,
     advise,
-    find_hot_accounts,
+    extend_streaks,
 )
 from tests.support.paths import ROOT
 
@@ -40,7 +44,7 @@ def window(*accounts: AccountActivity, transfers: int = 10_000, seconds: int = 1
 
 
 def said(seen: ActivityWindow, windows: int = 2, *, groups: int = 2, flags: int = 0) -> list[SplitAdvice]:
-    hot, flagged = ({one.account: number for one in seen.accounts} for number in (windows, flags))
+    hot, flagged = ({one.account: number for one in seen.accounts} for number in (Streak(windows), flags))
     return list(advise(seen, hot, flagged, groups, POLICY))
 
 
@@ -109,7 +113,7 @@ def test_splitting_advice_covers_only_the_configured_number_of_hottest_accounts(
 
 def test_time_window_without_transfers_yields_no_hot_accounts_and_no_split_advice() -> None:
     empty = ActivityWindow(0, 0, 0, ())
-    assert find_hot_accounts(empty, POLICY) == []
+    assert extend_streaks({}, empty, POLICY) == {}
     assert said(empty) == []
 
 
@@ -170,6 +174,44 @@ def test_account_in_one_leg_of_every_long_chain_is_hot() -> None:
         leader.heat.record_rows(rows)
     leader.later(1)
     assert [advice.activity.account for advice in leader.heat.report(10).advice if advice.split] == [account(1)]
+
+
+@pytest.mark.parametrize("crossing_per_s_min", [1, 0])
+def test_default_policy_advises_small_merchants_but_not_equally_busy_customers(crossing_per_s_min: int) -> None:
+    leader, rng = Leader(HotAccountsConfig(crossing_per_s_min=crossing_per_s_min)), np.random.default_rng(1)
+    merchants, rows = np.arange(1, 61), np.zeros((120, 16), "u8")
+    rows[:, 15] = 1 | Kind.POST << 16 | Step.DECIDE << 61
+    for _ in range(3):
+        for _ in range(12):
+            rows[::2, 15] |= LINKED_BIT  # Each sale passes a fee on.
+            rows[::2, 2], rows[::2, 4], rows[1::2, 2] = rng.integers(10_000, 1 << 40, 60), merchants, merchants
+            rows[1::2, 4] = rng.integers(10_000, 1 << 40, 60)
+            leader.heat.record_rows(rows.copy())
+            rows[::2, 15] ^= LINKED_BIT
+            for _ in range(3):
+                rows[:, [2, 4]] = rng.integers(1000, 1200, (120, 2))
+                leader.heat.record_rows(rows.copy())
+        leader.later(10)
+    advised = {advice.activity.account for advice in leader.heat.report(100, only_unsplit=True).advice if advice.split}
+    assert advised == ({account(number) for number in range(1, 61)} if crossing_per_s_min else set())
+
+
+@pytest.mark.parametrize(
+    ("streak", "flags", "is_advised"),
+    [
+        (Streak(2, 2, 22), AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, True),
+        (Streak(2, 3, 22), 0, False),
+        (Streak(2, 0, 23), 0, False),
+        (Streak(2, 0, 24), HAS_HAD_LIMITS, False),
+        (Streak(2, 0, 24), CONTROLLED_FLAG, False),
+        (Streak(2, 0, 24), AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS, False),
+        (Streak(2, 24, 0), AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, False),
+        (Streak(2, 24, 0), 0, True),
+    ],
+)
+def test_small_account_is_advised_only_if_no_bucket_would_run_dry(streak: Streak, flags: int, is_advised: bool) -> None:
+    (advice,) = advise(window(counted(1, 6, 6, 10)), {account(1): streak}, {account(1): flags}, 2, POLICY)
+    assert advice.split == is_advised
 
 
 def test_split_is_advised_after_enough_consecutive_hot_windows() -> None:
