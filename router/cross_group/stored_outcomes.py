@@ -24,10 +24,11 @@ from engine.core.cross_group.step_record import Sides, StepRecord, build_batched
 from engine.core.cross_group.step_responses import OTHER_TRANSACTION, StepResponses
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.routing.row_copies import mask_undecided
 from engine.rpc.cross_group.items import QueriesItem
 from engine.rpc.faults import CallFailed
 from engine.rpc.messages.responses import Results, empty_results
-from router.posting.batch_results import BatchResults, mask_undecided
+from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes
 from router.posting.network import BatchContext
 

@@ -18,7 +18,7 @@ from engine.core.cross_group.runs.routing import Phase
 from engine.core.formats.records import RECORD_WORDS
 from engine.core.outcomes import Outcome
 from engine.core.routing.batch_routing import partition_unlinked
-from engine.core.routing.row_copies import gather_transfers, scatter_results
+from engine.core.routing.row_copies import gather_transfers, mask_undecided, scatter_results
 from engine.rpc.cross_group.items import AwaitedItem, RunsItem, TransferOptions, TransfersItem, TransfersReply
 from engine.rpc.cross_group.origin import Origin
 from engine.rpc.cross_group.runs import Numbers, PhaseRequest, PlainPosts
@@ -27,7 +27,7 @@ from engine.rpc.cross_group.transaction import mark_in_progress
 from engine.rpc.faults import Fault
 from engine.rpc.messages.responses import empty_results
 from router.posting.array_rounds import ArrayRounds, can_take_part
-from router.posting.batch_results import BatchResults, mask_undecided
+from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes, split_by_key
 from router.posting.local_driver import is_worth_resending
 from router.posting.network import BatchContext
@@ -63,6 +63,8 @@ class ArrayPoster:
         """A mask of the local transfers that were sent tentatively."""
         self._fault_numbers, self._faults = np.zeros(len(self._sides), np.int32), list[Fault]()
         """For each transfer, 0 or one more than the index of its fault."""
+        self._posted_rows = list[RowIndexes]()
+        """The cross-group transfers that are decided, but have no entries in the results yet."""
         self._rounds = ArrayRounds[tuple[AwaitedItem[Any], PhaseRequest]](self._lanes)
         """The items in the lanes. Local transfers have the phase ORDINARY."""
 
@@ -110,6 +112,7 @@ class ArrayPoster:
             item = RunsItem(self._origin, posts.build_request(phase, rows), is_open=phase is not Phase.RESERVE)
             if phase is Phase.SETTLE:
                 self._lanes.background.schedule(group, item, len(rows))
+                self._posted_rows.append(rows)
             else:
                 self._put(item, request)
 
@@ -124,8 +127,6 @@ class ArrayPoster:
             self._may_be_logged[rows] = True
         if isinstance(response, RunResults):
             self._posts.record(phase, rows, response)
-            if phase is Phase.DECIDE:
-                self._store_posted(np.delete(rows, response.skipped) if len(response.skipped) else rows, group)
             return rows
         self._is_unreported[rows] = True
         if isinstance(response, TransfersReply):
@@ -139,16 +140,19 @@ class ArrayPoster:
             self._fault_numbers[rows] = len(self._faults)
         return rows[:0]
 
-    def _store_posted(self, rows: RowIndexes, coordinator: int) -> None:
-        results = empty_results(len(rows))
+    def _store_posted(self, rows: RowIndexes) -> None:
+        results, coordinators = empty_results(len(rows)), self._sides[:, 1].take(rows)
         results["position"], results["timestamp"] = self._posts.decided_positions[rows], self._posts.decided_ns[rows]
-        results["outcome"], results["group"] = Outcome.POSTED.value, coordinator
+        results["outcome"], results["group"] = Outcome.POSTED.value, coordinators
         scatter_results(results, rows, self._results)
         self._is_unreported[rows] = True
 
     def _report(self) -> None:
         """Pass the transfers that have left the array to their calls."""
-        indexes = np.flatnonzero(self._is_unreported)
+        if self._posted_rows:
+            self._store_posted(np.concatenate(self._posted_rows))
+            self._posted_rows.clear()
+        indexes = self._is_unreported.nonzero()[0]
         results = self._results if len(indexes) == len(self._results) else self._results.take(indexes)
         is_undecided, edges = mask_undecided(results), [0, *indexes.searchsorted(self._ends).tolist()]
         self._is_unreported[:], has_undecided = False, is_undecided.any()

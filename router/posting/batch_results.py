@@ -1,7 +1,7 @@
 """Collects the result of each transfer of a batch: an outcome, a fault, or a mark that it must be routed again."""
 
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -17,13 +17,12 @@ from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
 from engine.core.formats.words import LOW_64_BITS
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, FIRST_CONFLICT, LAST_CONFLICT, Outcome, ResultFlag
-from engine.core.routing.row_copies import scatter_results
+from engine.core.routing.row_copies import UNDECIDED_FLAGS, mask_undecided, scatter_results
 from engine.rpc.faults import Fault, Logged, Reason, after_unknown, with_item_index
 from engine.rpc.messages.responses import BatchResponse, Results, empty_results
 from router.posting.classify import RowIndexes
 from router.posting.network import LocalPostResponse
 
-_UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
 _POSTED, _REPLAYED, _RELEASE = int(Outcome.POSTED), int(ResultFlag.REPLAYED), int(Kind.RELEASE)
 
 
@@ -139,7 +138,7 @@ class BatchResults:
 
     def store_if_all_decided(self, group: int, rows: RowIndexes, response: LocalPostResponse) -> bool:
         """Store a group's results if it decided every transfer, which is the usual case, and return whether it did."""
-        if response.faults or self.faults or (response.results["flags"] & _UNDECIDED_FLAGS).any():
+        if response.faults or self.faults or (response.results["flags"] & UNDECIDED_FLAGS).any():
             return False
         self.store_outcomes(rows, response.results)
         self.note_log_index(group, response.log_index)
@@ -238,12 +237,6 @@ class BatchResults:
         """Record, for several groups, the log index by which this batch's outcomes have been applied."""
         for group, log_index in by_group.items():
             self.note_log_index(group, log_index)
-
-
-def mask_undecided(results: Results) -> npt.NDArray[np.bool_]:
-    """Return which results are no outcomes."""
-    is_undecided: npt.NDArray[np.bool_] = (results["outcome"] == 0) | (results["flags"] & _UNDECIDED_FLAGS != 0)
-    return is_undecided
 
 
 class UndecidedRows(NamedTuple):

@@ -25,6 +25,7 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import Words
 from engine.core.outcomes import Outcome
 from engine.core.routing.batch_routing import HAS_INTERNAL_ACCOUNT, partition_unlinked
+from engine.core.routing.row_copies import mask_undecided
 from engine.core.settings import ChainRouting
 from engine.rpc.cross_group.runs import Numbers
 from engine.rpc.cross_group.steps import StepRequestOptions
@@ -41,10 +42,11 @@ from router.posting.array_transactions import TransactionArray, divide_into_arra
 from router.posting.background_work import (
     BackgroundRow,
     PostingWork,
+    RunningPart,
     start_parts,
 )
 from router.posting.batch_order import DeferredPoster, mask_cross_group_posts, plan_tentative_pass
-from router.posting.batch_results import BatchResults, mask_undecided
+from router.posting.batch_results import BatchResults
 from router.posting.classify import (
     ClassifiedBatch,
     RowIndexes,
@@ -231,16 +233,27 @@ class BatchDispatcher:
         classified_batch = exclude_rows(classify_batch(self._transfers, self.sides), already_running)
         claim, groups_to_check, contested_rows = self._claim_ids(already_running)
         running_parts = start_parts(self._plan_work(exclude_rows(classified_batch, contested_rows)))
-        for running_part in running_parts:
-            running_part.task.add_done_callback(partial(self._end_part, claim, running_part.rows))
+        # The parts of a shared batch usually end together, and one release is cheaper than a release per part.
+        if releases_early := until_s is not None or len(contested_rows) > 0:
+            self._release_after_each(claim, running_parts)
         if len(contested_rows):
             groups = {*self.sides[contested_rows].flat}.union(*groups_to_check.values())
             posting = self._post_contested(classified_batch, contested_rows, groups_to_check)
             running_parts += start_parts([PostingWork(contested_rows, groups, posting)])
         report_partial = None if on_partial is None else partial(on_partial, self._results)
-        return await self._state.unfinished.wait_for_parts(
-            self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
-        )
+        try:
+            return await self._state.unfinished.wait_for_parts(
+                self._transfers, self._results, running_parts, earlier_rows, report_partial, until_s=until_s
+            )
+        finally:
+            if not releases_early and all(part.task.done() for part in running_parts):
+                claim.release(None, self._rows_in_doubt())
+            elif not releases_early:
+                self._release_after_each(claim, running_parts)
+
+    def _release_after_each(self, claim: IdClaim, parts: Iterable[RunningPart]) -> None:
+        for part in parts:
+            part.task.add_done_callback(partial(self._end_part, claim, part.rows))
 
     async def _post(self, classified_batch: ClassifiedBatch) -> None:
         await _run_concurrently([work.run for work in self._plan_work(classified_batch)])

@@ -15,11 +15,12 @@ import numpy.typing as npt
 
 from engine.core.cross_group.plan import PlannedTransaction, chain_starts
 from engine.core.formats.records import Words
+from engine.core.routing.row_copies import mask_undecided
 from engine.rpc.cross_group.items import TransferOptions, TransfersItem
 from engine.rpc.cross_group.transaction import RECALL_UNAVAILABLE
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.messages.responses import empty_results
-from router.posting.batch_results import BatchResults, mask_undecided
+from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes, list_accounts
 from router.posting.network import BatchContext, LocalPostResponse
 
@@ -65,6 +66,8 @@ class LocalDriver:
             has_company = len(rows) < len(context.transfers) or not lane.is_idle
             if has_company and context.origin.can_combine:
                 rows = await self._post_in_lane(group, rows)
+                if not len(rows):
+                    return
                 if self.is_tentative:
                     rows = self.results.defer_validated(rows)
                 self.results.store_outcomes(rows, empty_results(len(rows)))

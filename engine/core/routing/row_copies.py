@@ -14,9 +14,16 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, cached_jit
 from engine.core.compiler.prefetch import prefetch
 from engine.core.formats.records import LAST_WORD, RECORD_WORDS, Words
+from engine.core.formats.words import LOW_16_MASK
+from engine.core.outcomes import ResultFlag
 
 _RESULT_WORDS: Final = RESULT_DTYPE.itemsize // 8
+_STATUS_WORD: Final = 2
+"""The word of a result that holds its outcome, its flags and its group."""
+UNDECIDED_FLAGS: Final = np.uint16(ResultFlag.DECIDED_ELSEWHERE | ResultFlag.SHORT | ResultFlag.IN_DOUBT)
+_UNDECIDED_BITS: Final = np.uint64(int(UNDECIDED_FLAGS) << 16)
 _PREFETCH_DISTANCE: Final = 8
+_RESULT_WORDS_TYPE: Final = types.Array(types.uint64, 1, "C", readonly=True, aligned=False)
 _INDEXES_TYPE: Final = types.Array(types.int64, 1, "A", readonly=True)
 
 
@@ -44,7 +51,7 @@ def gather_transfers(transfers: Words, indexes: npt.NDArray[np.int64], target: W
             target[target_index, word] = transfers[source_index, word]
 
 
-@cached_jit((types.Array(types.uint64, 1, "C", readonly=True, aligned=False), _INDEXES_TYPE, types.uint64[::1]))
+@cached_jit((_RESULT_WORDS_TYPE, _INDEXES_TYPE, types.uint64[::1]))
 def _scatter_words(
     results: npt.NDArray[np.uint64], indexes: npt.NDArray[np.int64], target: npt.NDArray[np.uint64]
 ) -> None:
@@ -64,4 +71,18 @@ def scatter_results(
     results: npt.NDArray[np.void], indexes: npt.NDArray[np.int64], target: npt.NDArray[np.void]
 ) -> None:
     """Copy `n` results to `n` indexes of `target`. Both are contiguous, with `RESULT_DTYPE`. Raises `IndexError`."""
-    _scatter_words(results.view(np.uint64), indexes, target.view(np.uint64))
+    # `view` would check a structured dtype in Python, which takes longer than copying hundreds of results.
+    _scatter_words(np.frombuffer(results, np.uint64), indexes, np.frombuffer(target, np.uint64))
+
+
+@cached_jit((_RESULT_WORDS_TYPE, types.boolean[::1]))
+def _mark_undecided(results: npt.NDArray[np.uint64], is_undecided: npt.NDArray[np.bool_]) -> None:
+    for index in range(len(is_undecided)):
+        status = results[_RESULT_WORDS * index + _STATUS_WORD]
+        is_undecided[index] = not status & LOW_16_MASK or status & _UNDECIDED_BITS != 0
+
+
+def mask_undecided(results: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+    """Return which results are no outcomes. `results` is contiguous, with `RESULT_DTYPE`."""
+    _mark_undecided(np.frombuffer(results, np.uint64), is_undecided := np.empty(len(results), np.bool_))
+    return is_undecided

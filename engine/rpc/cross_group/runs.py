@@ -1,7 +1,7 @@
 """Follows an array of plain posts through runs and settlements (`engine.core.cross_group.runs`)."""
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -23,6 +23,7 @@ from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import RECORD_WORDS, Words
 
 Numbers = npt.NDArray[np.uint64]
+_PHASES: Final = tuple(Phase)
 
 
 class PhaseRequest(NamedTuple):
@@ -50,12 +51,12 @@ class PlainPosts:
     def divide(self, rows: Indexes) -> Iterator[PhaseRequest]:
         """Divide transfers into one request per phase and group. Those in the ORDINARY phase stay together in order."""
         group_count, sorted_rows = self._group_count, np.empty(len(rows), np.int64)
-        ends, scratch = np.zeros(len(Phase) * group_count, np.int64), np.zeros(group_count + len(rows), np.int64)
+        ends, scratch = np.zeros(len(_PHASES) * group_count, np.int64), np.zeros(group_count + len(rows), np.int64)
         sort_into_requests(rows, self.phases, self._sides, scratch, sorted_rows, ends)
         start = 0
         for request, end in enumerate(ends.tolist()):
             if end > start:
-                yield PhaseRequest(Phase(request // group_count), request % group_count, sorted_rows[start:end])
+                yield PhaseRequest(_PHASES[request // group_count], request % group_count, sorted_rows[start:end])
                 start = end
 
     def build_request(self, phase: Phase, rows: Indexes) -> RunRequest:

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
-from engine.core.routing.row_copies import gather_transfers, scatter_results
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.core.routing.row_copies import gather_transfers, mask_undecided, scatter_results
 
 
 @pytest.mark.parametrize("count", [0, 1, 30])
@@ -20,6 +21,13 @@ def test_compiled_gather_and_scatter_match_numpy_indexing(count):
     scatter_results(unaligned_results, indexes, scattered)
     expected[indexes] = unaligned_results
     assert scattered.tobytes() == expected.tobytes()
+
+
+def test_result_is_undecided_without_an_outcome_or_with_a_provisional_flag():
+    statuses = [(Outcome.POSTED, 0), (Outcome.INSUFFICIENT_FUNDS, ResultFlag.REPLAYED), (0, 0)]
+    statuses += [(Outcome.POSTED, ResultFlag[name]) for name in ("DECIDED_ELSEWHERE", "SHORT", "IN_DOUBT")]
+    results = np.array([(7, 8, *status, 1023) for status in statuses], RESULT_DTYPE)
+    assert mask_undecided(results).tolist() == [False, False, True, True, True, True]
 
 
 @pytest.mark.parametrize("indexes", [[0, 5], [-1, 0], [0], [0, 1, 2]])
