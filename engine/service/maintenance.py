@@ -160,7 +160,7 @@ class Maintenance:
     def _expire_due(self) -> None:
         """Log an empty record if a reservation is due and the leader is idle, so that it expires without traffic."""
         replica = self._replica
-        if not replica.is_leader or replica.batcher.in_flight or replica.is_stopping:
+        if not replica.is_leader or replica.batcher.in_flight or replica.is_stopping or replica.clock.is_joining:
             return
         due_ns = replica.machine.ledger_state.next_deadline_ns()
         if due_ns is not None and due_ns <= replica.clock.stamp_ns():

@@ -632,6 +632,7 @@ class SingleMachineClock(GroupClock):
 
     def __init__(self) -> None:
         super().__init__(time.time_ns, steady_ns=since_boot_ns)
+        self.can_share = False
 
     def stamp_ns(self, remote_ns: int = 0, /) -> int:
         """Return the later of the wall clock and `remote_ns`, unless `remote_ns` is too far ahead."""

@@ -16,6 +16,7 @@ from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.messages.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.activity import Activity
+from engine.service.cross_group.clock_exchange import ClockExchange
 from engine.service.cross_group.recovery.deadlocks import DeadlockPreventer
 from engine.service.cross_group.reused_ids.checker import IdChecker
 from engine.service.cross_group.reused_ids.findings import ReusedIdFindings
@@ -73,7 +74,7 @@ class Replica(ReplicaCore):
         """
         super().__init__(place, machine, log, failed, clock or GroupClock(clock_ns))
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
-        self.prepare_gate = PrepareGate(self.now_ns)
+        self.prepare_gate = PrepareGate(self.now_ns, lambda: self.clock.apart_groups)
         self.deadlocks = DeadlockPreventer(self.now_ns, self.prepare_gate)
         self.recalls = Recalls(self, BucketScanner(machine))
         self.batcher.context.has_buckets = lambda: self.recalls.buckets.has_buckets
@@ -96,7 +97,8 @@ class Replica(ReplicaCore):
         """Checks the ids that groups announce to this group. It is set by the process that owns the data folder."""
         self.reused_ids = ReusedIdFindings()
         self.activity = Activity()
-        self.maintenance = Maintenance(self, self.recalls.check_debts, self.activity)
+        self.clock_exchange = ClockExchange(self, self.activity)
+        self.maintenance = Maintenance(self, self._on_tick, self.activity)
         self._catch_up_task: asyncio.Task[None] | None = None
         self.before_first_record: Callable[[], None] | None = None
         """A callback that runs before a record of the group's own log is applied. It must reset this attribute."""
@@ -113,6 +115,10 @@ class Replica(ReplicaCore):
         self.log.on_role_change(self._role_changed)
         await self.log.start(self._deliver, self.machine.applied_index)
         self.maintenance.start()
+
+    def _on_tick(self) -> None:
+        self.recalls.check_debts()
+        self.clock_exchange.check()
 
     def _deliver(self, log_index: int, term: int, record: bytes | memoryview) -> None:
         if self.before_first_record is not None:
@@ -167,6 +173,7 @@ class Replica(ReplicaCore):
     async def stop(self) -> None:
         """Close the log, then apply and save the records that it has delivered."""
         self.maintenance.stop()
+        self.clock_exchange.stop()
         if self._catch_up_task is not None:
             self._catch_up_task.cancel()
         self.recalls.stop()
@@ -235,13 +242,20 @@ class Replica(ReplicaCore):
             self.role_since_s = asyncio.get_running_loop().time()
         self._role = role
         self.activity.record()
+        self.clock_exchange.stop()
+        if role is Role.LEADER:
+            self.clock_monitor.on_elected()
+            self.clock_exchange.check()
+        else:
+            self.clock.stop_sharing()
         self._is_taking_over = self.is_leader and (
-            self._may_have_unapplied_change() or self.machine.ledger_state.has_expiry_backlog(self.now_ns())
+            self.clock.is_joining
+            or self._may_have_unapplied_change()
+            or self.machine.ledger_state.has_expiry_backlog(self.now_ns())
         )
         self.update_write_refusal()
         self.applier.set_leading(role is Role.LEADER)
         if role is Role.LEADER:
-            self.clock_monitor.on_elected()
             self.cross_group_pause.restart_overdue_timer()
             self.maintenance.ensure_settings()
             if self._catch_up_task is not None:
@@ -266,6 +280,8 @@ class Replica(ReplicaCore):
 
     async def _catch_up(self) -> None:
         """Catch up as a new leader: apply earlier leaders' records and expire due reservations, then admit writes."""
+        while self.clock.is_joining:
+            await asyncio.sleep(LEADERSHIP_POLL_INTERVAL_S)
         while self._is_taking_over and self.is_leader:
             try:
                 await self.barrier()

@@ -20,7 +20,7 @@ from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.messages.page_tokens import make_token, read_token, resolve_page_size, token_arguments
 from engine.rpc.messages.texts import parse_metadata_filter, resolve_search_reference
-from engine.rpc.reads.home_records import has_passed, is_known_at_home
+from engine.rpc.reads.home_records import CLOCK_SKEW_NS_MAX, has_passed, is_known_at_home
 from engine.rpc.reads.queue import PAGES
 from engine.rpc.reads.read_checks import require_search_filter
 from engine.rpc.reads.state_filter import parse_state_filter
@@ -495,7 +495,9 @@ async def _choose_snapshot_time(
     results = await call_groups(call_group, "GetTransfers", groups, READ_BARRIER_REQUEST, response_type)
     if query.return_partial_success and any(isinstance(result, Fault) for result in results.values()):
         return 0  # The group may come back with transfers that are later than the others' time.
-    return max((point.as_of for result in require_all(results).values() for point in result.read_at), default=0)
+    latest_ns = max((point.as_of for result in require_all(results).values() for point in result.read_at), default=0)
+    # The groups' time may be ahead of this router's clock.
+    return query.to_time - 1 if latest_ns < query.to_time <= latest_ns + CLOCK_SKEW_NS_MAX else latest_ns
 
 
 class _PageFetcher(NamedTuple):

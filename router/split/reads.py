@@ -74,6 +74,8 @@ CLOCK_WAIT_THRESHOLD_S: Final = 0.1
 """If a snapshot read takes longer than this, a group may be waiting for its clock to reach the snapshot time."""
 READ_S_PER_ACCOUNT_MAX: Final = 0.0001
 """Raises `CLOCK_WAIT_THRESHOLD_S` for each account, because a large read is slow even if no group waits."""
+AWAITED_NS_MAX: Final = 10_000_000_000
+"""How far ahead of its own time a group still waits for a requested time."""
 _END_OF_TIME_NS: Final = 1 << 63
 _LINEARIZABLE_READ: Final = GetAccountsRequest()
 
@@ -83,6 +85,10 @@ T = TypeVar("T")
 _BalanceResponse = AccountAnswer | GetBalanceAtResponse
 _ResponsesByAccount = dict[bytes, dict[int, AccountAnswer]]
 """Account responses, keyed by account id and then by group."""
+_TIME_NOT_REACHED: Final = unavailable(
+    Reason.MOMENT_UNKNOWN,
+    "the groups' time is far behind this router's clock: correct the wrong clock",
+)
 _KEEPS_CHANGING: Final = unavailable(
     Reason.BUCKETS_CONTENDED, "the buckets of a split account kept changing while they were read; try again shortly"
 )
@@ -273,9 +279,10 @@ class SplitAccountReader:
         All groups are read at one snapshot time, because "now" would be a different moment in each group.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        responses = await self._read_group_balances(
-            request, 0 if is_stale else await self._choose_snapshot_time(request, request.time, call_group), call_group
-        )
+        snapshot_ns = 0 if is_stale else await self._choose_snapshot_time(request, request.time, call_group)
+        responses = await self._read_group_balances(request, snapshot_ns, call_group)
+        if snapshot_ns == request.time:
+            await self._require_reached(request.account, snapshot_ns, responses.values(), call_group)
         balances = [response.balance for response in responses.values()]
         debits = sum(unsigned(group_balance.debits_posted) for group_balance in balances)
         credits = sum(unsigned(group_balance.credits_posted) for group_balance in balances)
@@ -338,6 +345,8 @@ class SplitAccountReader:
             for group, cursor in open_cursors
         }
         pages = await _gather_from_buckets(requests, home)
+        if until_ns == request.to_time - 1 and not request.page_token:
+            await self._require_reached(request.account, until_ns, pages.values(), call_group)
         for group, page in sorted(pages.items(), reverse=request.newest_first):
             pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
@@ -387,6 +396,23 @@ class SplitAccountReader:
             {group: [request.account] for group in self._groups()}, time_request, call_group
         )
         return max(_read_times(responses[request.account].values()))
+
+    async def _require_reached(
+        self,
+        account: bytes,
+        snapshot_ns: int,
+        responses: Iterable[GetBalanceAtResponse | ListEntriesResponse],
+        call_group: CallGroup,
+    ) -> None:
+        """Raise `CallFailed` if a snapshot time has passed only on this router's clock.
+
+        Each group then returns its own present, so the responses are from different instants.
+        """
+        if all(response.read_at.as_of < snapshot_ns - AWAITED_NS_MAX for response in responses):
+            ids_by_group = {group: [account] for group in self._groups()}
+            current = await _read_from_groups(ids_by_group, _LINEARIZABLE_READ, call_group)
+            if max(_read_times(current[account].values())) < snapshot_ns:
+                raise CallFailed(_TIME_NOT_REACHED)
 
     async def _opening_cursors(
         self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, call_group: CallGroup

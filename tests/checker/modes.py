@@ -12,8 +12,12 @@ from tests.checker.arrays.routers import run_with_arrays
 from tests.checker.capacity import operator
 from tests.checker.capacity import planted_faults as capacity_faults
 from tests.checker.capacity import schedules as capacity
+from tests.checker.clocks import planted_faults as clock_faults
+from tests.checker.clocks import schedules as clocks
 from tests.checker.contention import planted_faults as contention_faults
 from tests.checker.contention import schedules as contention
+from tests.checker.controls import planted_faults as control_faults
+from tests.checker.controls import schedules as controls
 from tests.checker.direct import planted_faults as direct_faults
 from tests.checker.direct import schedules as direct
 from tests.checker.history import History
@@ -92,8 +96,17 @@ MODES.update(
 MODES.update(
     {f"array-{name}": Mode(mode.generate, partial(run_with_arrays, mode.run)) for name, mode in list(MODES.items())}
 )
+MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
+MODES.update(
+    {
+        f"clocks-{name}": Mode(partial(clocks.generate_scenario, MODES[name].generate), runner.sweep)
+        for name in ("contention", "direct-contention", "routes", "shared")
+    }
+)
 PLANTED_FAULTS: Final = {
     **array_faults.PLANTED_FAULTS,
+    **clock_faults.PLANTED_FAULTS,
+    **control_faults.PLANTED_FAULTS,
     **capacity_faults.PLANTED_FAULTS,
     **contention_faults.PLANTED_FAULTS,
     **direct_faults.PLANTED_FAULTS,

@@ -14,7 +14,7 @@ from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, sen
 from tests.checker.history import History, Request, Step, items_of
 from tests.checker.model import NS
 from tests.checker.responses import build_message, describe_attempt, describe_fault
-from tests.checker.scenario import Operation, RouteChains, Until, format_command
+from tests.checker.scenario import Clock, Operation, RouteChains, Until, format_command
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster
 from tests.equality.play import id_of, skip_periods
@@ -50,6 +50,8 @@ class Recorder:
         match command := request.operation.command:
             case Until(time_s):
                 await cluster.wait_until(time_s)
+            case Clock(group, ahead_s):
+                cluster.nodes[group].skew_s = ahead_s
             case Wait(seconds):
                 await cluster.wait_until(self._loop.time() + seconds)
             case Expire(periods):

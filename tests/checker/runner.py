@@ -10,6 +10,7 @@ from typing import Final
 from chaos.generator.operations import Wait
 from engine.exit_codes import EngineStopped
 from tests.checker.audit import Auditor
+from tests.checker.clocks.booking_times import check_booking_times, set_up_clocks
 from tests.checker.direct.client import DirectClient
 from tests.checker.history import History
 from tests.checker.order import check_order
@@ -42,11 +43,13 @@ def check(scenario: Scenario, seed: int) -> History:
             deterministic(cluster, seed),
             share_batches(cluster) if scenario.is_shared else nullcontext(),
         ):
+            set_up_clocks(cluster, scenario)
             if scenario.is_direct:
                 DirectClient(cluster, may_post=not scenario.unique_ids)
             cluster.loop.run_until_complete(_Run(cluster, history).play())
             cluster.judge_again()
         check_order(history)
+        check_booking_times(history)
     except Violation as violation:
         history.violation = violation
     except EngineStopped as error:

@@ -11,6 +11,7 @@ account pool home=1 limit=debits
 post pool shop 5 id=t1 @other       # the first attempt goes to the other router; retries alternate
 merge pool
 grow 1                              # a new group takes half of the accounts of group 1
+clock 1 -0.5                        # sets the error of group 1's wall clock; the first lines apply before the start
 until 14.7                          # waits until this many seconds after the start
 post pool shop 5 id=t2 ! kill 3     # an `Action` before the third call between servers; no number means each call
 & transfer t2 @other                # a rival, which runs during that interruption
@@ -43,6 +44,14 @@ class Until:
 
 
 @dataclass(frozen=True)
+class Clock:
+    """Sets the error of a group's wall clock. The groups of a scenario with this command share their time."""
+
+    group: int
+    ahead_s: float
+
+
+@dataclass(frozen=True)
 class Audit:
     """Reads all accounts and waits for open transactions if a write has failed, and then resolves that write."""
 
@@ -57,7 +66,7 @@ class Import:
     """Starts a lifecycle run from an import of the preceding accounts and transfers, whose requests become retries."""
 
 
-Command: TypeAlias = Act | Until | Audit | RouteChains | Import
+Command: TypeAlias = Act | Until | Clock | Audit | RouteChains | Import
 _WORDS: Final = {"audit": Audit(), "route-chains": RouteChains(), "import": Import()}
 
 
@@ -210,6 +219,8 @@ def format_command(command: Command) -> str:
     """Format a command as the start of a script line."""
     if isinstance(command, Until):
         return f"until {command.time_s}"
+    if isinstance(command, Clock):
+        return f"clock {command.group} {command.ahead_s}"
     return next((word for word, known in _WORDS.items() if known == command), None) or text_of(command)
 
 
@@ -271,4 +282,7 @@ def _parse_command(text: str) -> Command:
     word, _, argument = text.partition(" ")
     if word == "until":
         return Until(float(argument))
+    if word == "clock":
+        group, ahead_s = argument.split()
+        return Clock(int(group), float(ahead_s))
     return _WORDS.get(word) or read_lines(text)[0].act

@@ -15,6 +15,7 @@ import grpc
 
 from engine.rpc.faults import CallFailed, overloaded
 from engine.rpc.tcp_transport.frames import Metadata
+from engine.service.cross_group.clock_exchange import EXCHANGE_CLOCKS
 from engine.service.writing.request_queue import RequestQueue
 from tests.checker.scenario import Action
 from tests.equality.cluster import Cluster
@@ -110,7 +111,7 @@ class Scheduler:
     ) -> bytes:
         deliver = partial(self._deliver, caller, address, method, request, timeout_s, metadata)
         trap, method_name = self._trap, method.rpartition("/")[2]
-        if trap is None or caller == CLIENTS:
+        if trap is None or caller == CLIENTS or method == EXCHANGE_CLOCKS:
             return await deliver()
         if trap.sprung.is_set():
             if caller == trap.sender and trap.action in (Action.STOP, Action.KILL):

@@ -23,7 +23,8 @@ from engine.exit_codes import EngineStopped
 from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import CallFailed
 from engine.service.replica_identity import ReplicaIdentity
-from engine.service.writing.clock import CATCH_UP_RATE, CLOCK_SKEW_NS_MAX, NORMAL_RATE, SLOW_DOWN_RATE, GroupClock
+from engine.service.writing.clock import GroupClock
+from engine.service.writing.shared_time import CATCH_UP_RATE, CLOCK_SKEW_NS_MAX, NORMAL_RATE, SLOW_DOWN_RATE
 from engine.service.writing.submission import Caller
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine

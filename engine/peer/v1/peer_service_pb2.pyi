@@ -536,3 +536,49 @@ class SumAccountsResponse(_message.Message):
     lines: _containers.RepeatedCompositeFieldContainer[AccountSums]
     buckets: _containers.RepeatedCompositeFieldContainer[AccountSums]
     def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ...) -> None: ...
+
+class ClockCourse(_message.Message):
+    __slots__ = ("start", "offset", "target_offset")
+    START_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    TARGET_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    start: int
+    offset: int
+    target_offset: int
+    def __init__(self, start: _Optional[int] = ..., offset: _Optional[int] = ..., target_offset: _Optional[int] = ...) -> None: ...
+
+class ClockReading(_message.Message):
+    __slots__ = ("term", "monotonic", "wall", "time", "current", "announced", "is_joining")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    MONOTONIC_FIELD_NUMBER: _ClassVar[int]
+    WALL_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    CURRENT_FIELD_NUMBER: _ClassVar[int]
+    ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
+    IS_JOINING_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    monotonic: int
+    wall: int
+    time: int
+    current: ClockCourse
+    announced: ClockCourse
+    is_joining: bool
+    def __init__(self, term: _Optional[int] = ..., monotonic: _Optional[int] = ..., wall: _Optional[int] = ..., time: _Optional[int] = ..., current: _Optional[_Union[ClockCourse, _Mapping]] = ..., announced: _Optional[_Union[ClockCourse, _Mapping]] = ..., is_joining: _Optional[bool] = ...) -> None: ...
+
+class ExchangeClocksRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "sender_group", "reading")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SENDER_GROUP_FIELD_NUMBER: _ClassVar[int]
+    READING_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    sender_group: int
+    reading: ClockReading
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., sender_group: _Optional[int] = ..., reading: _Optional[_Union[ClockReading, _Mapping]] = ...) -> None: ...
+
+class ExchangeClocksResponse(_message.Message):
+    __slots__ = ("reading",)
+    READING_FIELD_NUMBER: _ClassVar[int]
+    reading: ClockReading
+    def __init__(self, reading: _Optional[_Union[ClockReading, _Mapping]] = ...) -> None: ...

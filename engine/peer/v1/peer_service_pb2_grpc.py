@@ -101,6 +101,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.FromString,
                 _registered_method=True)
+        self.ExchangeClocks = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ExchangeClocks',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksResponse.FromString,
+                _registered_method=True)
 
 
 class PeerServiceServicer:
@@ -205,6 +210,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExchangeClocks(self, request, context):
+        """Gives a leader the clock reading of another group's leader, and returns its own. A retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -272,6 +284,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.SumAccounts,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.SerializeToString,
+            ),
+            'ExchangeClocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExchangeClocks,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -627,6 +644,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/SumAccounts',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExchangeClocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ExchangeClocks',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -25,6 +25,7 @@ class PeerServiceStub:
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
+    ExchangeClocks: grpc.UnaryUnaryMultiCallable[messages.ExchangeClocksRequest, messages.ExchangeClocksResponse]
 
 @type_check_only
 class PeerServiceAsyncStub:
@@ -41,6 +42,7 @@ class PeerServiceAsyncStub:
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
+    ExchangeClocks: grpc.aio.UnaryUnaryMultiCallable[messages.ExchangeClocksRequest, messages.ExchangeClocksResponse]
 
 class PeerServiceServicer:
     def Step(
@@ -82,6 +84,9 @@ class PeerServiceServicer:
     def SumAccounts(
         self, request: messages.SumAccountsRequest, context: grpc.aio.ServicerContext[messages.SumAccountsRequest, messages.SumAccountsResponse]
     ) -> Awaitable[messages.SumAccountsResponse]: ...
+    def ExchangeClocks(
+        self, request: messages.ExchangeClocksRequest, context: grpc.aio.ServicerContext[messages.ExchangeClocksRequest, messages.ExchangeClocksResponse]
+    ) -> Awaitable[messages.ExchangeClocksResponse]: ...
 
 def add_PeerServiceServicer_to_server(
     servicer: PeerServiceServicer, server: grpc.Server | grpc.aio.Server

@@ -12,6 +12,8 @@ from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersResponse,
     ClaimIdsRequest,
     ClaimIdsResponse,
+    ExchangeClocksRequest,
+    ExchangeClocksResponse,
     FindIdsRequest,
     FindIdsResponse,
     KeepTextsRequest,
@@ -64,6 +66,7 @@ _Request: TypeAlias = (
     | ClaimIdsRequest
     | ChangeLedgersRequest
     | SumAccountsRequest
+    | ExchangeClocksRequest
 )
 
 RAW_PEER_METHODS: Final = frozenset({"Step"})
@@ -113,6 +116,11 @@ class PeerServicer:
         """Add up this group's accounts for a router's GetTotals."""
         self._require_same_cluster(request)
         return await self._sums.sum_accounts(request, deadline_s(context, self._default_timeout_s))
+
+    async def ExchangeClocks(self, request: ExchangeClocksRequest, _: Context) -> ExchangeClocksResponse:  # noqa: N802
+        """Record the clock reading of another group's leader, and return this leader's."""
+        self._require_same_cluster(request)
+        return self._replica.clock_exchange.respond(request)
 
     async def FindIds(self, request: FindIdsRequest, context: Context) -> FindIdsResponse:  # noqa: N802
         """Look up which ids this group has on record, with linearizable consistency and off the apply thread."""

@@ -8,13 +8,13 @@ from typing import Final
 
 from engine.replication.interface import ReplicatedLog
 from engine.replication.transport.transport import PeerAddress
-from engine.service.writing.clock import (
+from engine.service.writing.clock import NS_PER_S, GroupClock
+from engine.service.writing.shared_time import (
     CATCH_UP_RATE,
     CLOCK_SKEW_NS_MAX,
     NORMAL_RATE,
-    NS_PER_S,
     SLOW_DOWN_RATE,
-    GroupClock,
+    describe_apart_groups,
 )
 
 LOG: Final = logging.getLogger(__name__)
@@ -35,10 +35,12 @@ LAST_CONTACT_S_MAX: Final = 1.0
 
 
 class ClockProblem(Enum):
-    """A kind of clock problem: this replica's wall clock is wrong, or group time differs from clocks that agree."""
+    """A kind of clock problem."""
 
     CLOCK = "the clock of this replica"
     TIME = "the time of the group's records, by clocks that agree"
+    GROUPS = "the clock of another group"
+    APART = "the time of another group's records"
 
 
 class ClockMonitor:
@@ -96,6 +98,10 @@ class ClockMonitor:
     def _find_problem(self, *, leads: bool) -> ClockProblem | None:
         if self._clock.is_skewed:
             return ClockProblem.CLOCK
+        if self._clock.apart_groups:
+            return ClockProblem.APART
+        if self._clock.shared is not None and self._clock.shared.find_clock_ahead():
+            return ClockProblem.GROUPS
         return ClockProblem.TIME if leads and abs(self._clock.time_ahead_ns) > CLOCK_SKEW_NS_MAX else None
 
     def _format_warning(self, problem: ClockProblem | None) -> str:
@@ -107,6 +113,16 @@ class ClockMonitor:
                 f"the clock of replica {self._replica} is {_format_offset(clock.clock_ahead_ns)} the others of group "
                 f"{group}: correct the clock; until then it is not used for timestamps, and another replica leads if "
                 "possible"
+            )
+        if problem is ClockProblem.APART:
+            return (
+                f"{describe_apart_groups(group, min(clock.apart_groups))}; new transfers between them get faults until "
+                "the times meet again"
+            )
+        if problem is ClockProblem.GROUPS and clock.shared and (lead := clock.shared.find_clock_ahead()):
+            return (
+                f"the clock of group {lead[0]}'s leader is {lead[1] / NS_PER_S:,.1f} s ahead of the clock of group "
+                f"{group}'s leader: correct the wrong clock; until then, booking times and timeouts may follow either"
             )
         ahead_ns, pace = (
             clock.time_ahead_ns,

@@ -106,7 +106,8 @@ class AccountSumReader:
         before_ns = min(query.from_time - 1, query.time) if query.from_time else None
         period = Period(parse_basis(query.basis), before_ns, query.time, cutoff_ns)
         await advance_log_time(replica, cutoff_ns, deadline_s)
-        if await replica.read(Consistency(), deadline_s, lambda: replica.read_point().as_of) < cutoff_ns:
+        as_of_ns = await replica.read(Consistency(), deadline_s, lambda: replica.read_point().as_of)
+        if as_of_ns < cutoff_ns or replica.clock.apart_groups:
             raise CallFailed(_CLOCKS_APART._replace(group=replica.identity.group))
         await wait_until_decided(replica, cutoff_ns, deadline_s)
         pacer = _Pacer(deadline_s)

@@ -13,10 +13,13 @@ a new leader. It never jumps further:
 
 Each leader inherits group time from the previous leader. Only after all replicas have restarted is it taken from their
 wall clocks, regardless of the age of the last record.
+
+In a cluster of several groups, a leader does not follow its wall clock directly. It passes that clock to the time that
+all groups share (`engine.service.writing.shared_time`), and stamps its records with the shared time.
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
@@ -24,25 +27,24 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.replication.interface import ClockReading
+from engine.service.writing.shared_time import (
+    CATCH_UP_RATE,
+    CLOCK_SKEW_NS_MAX,
+    FOLLOWED_NS_MAX,
+    NEVER_NS,
+    NORMAL_RATE,
+    SLOW_DOWN_RATE,
+    LeaderReading,
+    SharedTime,
+)
 
 NS_PER_S: Final = 10**9
-CLOCK_SKEW_NS_MAX: Final = 10 * NS_PER_S
-"""Largest difference at which two clocks still agree."""
 REMOTE_TIME_AHEAD_NS_MAX: Final = CLOCK_SKEW_NS_MAX
 """Furthest that group time jumps forward to match a timestamp received from another group."""
 READING_AGE_NS_MAX: Final = 10 * NS_PER_S
 """How long a peer's clock reading stays valid."""
 ROUND_TRIP_NS_MAX: Final = NS_PER_S
 """Longest round trip for which a peer's clock reading is precise enough to use."""
-NORMAL_RATE: Final = 10
-"""Normal speed of the group clock, which timestamps log records, in tenths of a second per real second."""
-CATCH_UP_RATE: Final = 11
-"""Speed of the group clock while it lags the wall clocks, in tenths of a second per real second.
-
-It is only slightly fast, because the wall clocks may be wrong and an early expiry cannot be undone.
-"""
-SLOW_DOWN_RATE: Final = 5
-"""Speed of the group clock while it is ahead of the wall clocks, in tenths of a second per real second."""
 
 since_boot_ns: Final[Callable[[], int]] = partial(
     time.clock_gettime_ns, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -98,6 +100,12 @@ class GroupClock:
         """
         self.steady_ns = steady_ns or wall_ns
         self._wall_ns, self._quorum = wall_ns, replicas // 2 + 1
+        self.can_share = steady_ns is not None
+        """Whether this clock can take part in the shared time, which needs a monotonic clock."""
+        self.list_other_groups: Callable[[], Sequence[int]] = tuple
+        """Returns the groups with which a leader shares its time."""
+        self.shared: SharedTime | None = None
+        """The shared time, while this replica leads one of several groups."""
         self._peer_samples: dict[str, _PeerClockSample] = {}
         self._is_established = False
         """Whether group time has been established, either by a leader or by a quorum of agreeing clocks."""
@@ -116,10 +124,13 @@ class GroupClock:
         ignored if it is more than `REMOTE_TIME_AHEAD_NS_MAX` ahead, and the steps are still logged. The state machine
         ensures that record timestamps never decrease.
         """
-        if self._rate == NORMAL_RATE:  # fast path, because each post reads the clock twice
-            now_ns = self.steady_ns() + self._offset_ns
+        steady_ns = self.steady_ns()
+        if steady_ns < self._normal_until_ns:  # fast path, because each post reads the clock twice
+            now_ns = steady_ns + self._offset_ns
+        elif (shared := self.shared) is not None:
+            now_ns = shared.read(steady_ns)[0]
         else:
-            now_ns = self._since_ns + self._offset_ns + (self.steady_ns() - self._since_ns) * self._rate // NORMAL_RATE
+            now_ns = self._since_ns + self._offset_ns + (steady_ns - self._since_ns) * self._rate // NORMAL_RATE
         return remote_ns if now_ns < remote_ns <= now_ns + REMOTE_TIME_AHEAD_NS_MAX else now_ns
 
     # Called by the log when it exchanges clock readings with peers.
@@ -136,7 +147,7 @@ class GroupClock:
         read_ns = (asked_ns + now_ns) // 2
         group_ns = clock_reading.group_ns - read_ns if clock_reading.group_ns else None
         self._peer_samples[peer] = _PeerClockSample(now_ns, clock_reading.wall_ns - read_ns, group_ns)
-        if leads and group_ns is not None:
+        if leads and group_ns is not None and self.shared is None:
             self._is_established = True
             self._set_time(now_ns + group_ns, NORMAL_RATE)
 
@@ -148,6 +159,7 @@ class GroupClock:
         Continues from the latest known group time. If no replica knows it, uses the earliest wall clock that is not far
         behind the last record.
         """
+        self.stop_sharing()
         now_ns = self.steady_ns()
         group_times = [
             now_ns + sample.group_ns for sample in self._recent_samples(now_ns) if sample.group_ns is not None
@@ -160,7 +172,40 @@ class GroupClock:
         else:
             clocks, floor_ns = self._sorted_wall_clocks(now_ns), last_record_ns - CLOCK_SKEW_NS_MAX
             self._set_time(next((clock for clock in clocks if clock >= floor_ns), clocks[-1]), NORMAL_RATE)
+        if self.list_other_groups():
+            self.start_sharing(is_joining=not group_times and last_record_ns > 0)
         self.synchronize(last_record_ns, leads=True)
+
+    def start_sharing(self, *, is_joining: bool = False) -> SharedTime:
+        """Return this leader's view of the shared time, and start it from the group's time if it is missing."""
+        if self.shared is None:
+            wall_ns = self._wall_ns() - self.clock_ahead_ns * self.is_skewed
+            self.shared = SharedTime(self.steady_ns, self.stamp_ns(), wall_ns, is_joining=is_joining)
+            self._cache_shared_time(self.shared)
+        return self.shared
+
+    def stop_sharing(self) -> None:
+        """Continue from the shared time, because this replica's term as the leader has ended."""
+        if self.shared is not None:
+            self._set_time(self.stamp_ns(), NORMAL_RATE)
+            self.shared = None
+
+    def record_group_reading(self, group: int, reading: LeaderReading) -> None:
+        """Follow the reading of another group's leader."""
+        shared = self.start_sharing()
+        self._is_established |= shared.is_joining and not reading.is_joining
+        shared.record_reading(group, reading)
+        self._cache_shared_time(shared)
+
+    @property
+    def is_joining(self) -> bool:
+        """Whether this leader must not log records yet, because it still waits for another group's time."""
+        return self.shared is not None and self.shared.is_joining
+
+    @property
+    def apart_groups(self) -> frozenset[int]:
+        """The groups whose time differs too much from this leader's to be shared."""
+        return frozenset() if self.shared is None else self.shared.apart_groups
 
     def synchronize(self, last_record_ns: int, *, leads: bool) -> None:
         """Compare the replicas' clocks and, on the leader, steer group time towards them."""
@@ -168,13 +213,20 @@ class GroupClock:
         clocks = self._sorted_wall_clocks(steady_ns)
         low_ns, high_ns = clocks[(len(clocks) - 1) // 2], clocks[len(clocks) // 2]
         if leads and not self._is_established and self._has_quorum_near(clocks, low_ns):
-            self._is_established, time_ns = True, low_ns
+            self._is_established = True
+            if self.shared is None:
+                time_ns = low_ns
+            elif abs(time_ns - low_ns) > FOLLOWED_NS_MAX:
+                self.shared.set_time(time_ns := low_ns)
         agreed_ns = min(max(time_ns, low_ns), high_ns)
         wall_ns = self._wall_ns()
         self.clock_ahead_ns = wall_ns - agreed_ns
         # Hysteresis: recover only at half the limit, so that a clock near the limit does not flap.
         self.is_skewed = abs(self.clock_ahead_ns) > (CLOCK_SKEW_NS_MAX // 2 if self.is_skewed else CLOCK_SKEW_NS_MAX)
-        if leads:
+        if self.shared is not None:
+            self.shared.steer(agreed_ns if self.is_skewed else wall_ns, last_record_ns, self.list_other_groups())
+            self._cache_shared_time(self.shared)
+        elif leads:
             if last_record_ns > time_ns + REMOTE_TIME_AHEAD_NS_MAX:
                 time_ns = last_record_ns
             self._steer_towards(time_ns, agreed_ns if self.is_skewed else wall_ns)
@@ -201,7 +253,13 @@ class GroupClock:
 
     def _set_time(self, time_ns: int, pace: int) -> None:
         self._since_ns, self._rate = self.steady_ns(), pace
-        self._offset_ns = time_ns - self._since_ns
+        self._offset_ns, self._normal_until_ns = time_ns - self._since_ns, NEVER_NS if pace == NORMAL_RATE else 0
+
+    def _cache_shared_time(self, shared: SharedTime) -> None:
+        """Let `stamp_ns` take its fast path for as long as the shared time runs at the normal rate."""
+        self._normal_until_ns, steady_ns = 0, self.steady_ns()
+        time_ns, normal_ns = shared.read(steady_ns)
+        self._offset_ns, self._normal_until_ns = time_ns - steady_ns, steady_ns + normal_ns
 
     def _recent_samples(self, now_ns: int) -> list[_PeerClockSample]:
         """Return the peer clock readings that are still valid."""

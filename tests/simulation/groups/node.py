@@ -40,6 +40,7 @@ from engine.service.replica_identity import ReplicaIdentity
 from engine.service.resharding.cutover_driver import CutoverDriver
 from engine.service.resharding.journal_copy import SourceJournalPage
 from engine.service.resharding.peer_clients import build_resharding_tasks
+from engine.service.writing.clock import GroupClock
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.ids.index import IdIndexLimits
 from engine.storage.journal.pages import JournalCopyCursor as Saved
@@ -97,6 +98,8 @@ class Node:
 
     statements: Callable[[Replica, Path], Any] = NoStatements
     serves_short_calls = False
+    shares_time = False
+    """Whether the node exchanges clock readings, as real nodes do. Otherwise it follows its wall clock at once."""
 
     def __init__(
         self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[["Node"], Any]
@@ -134,6 +137,10 @@ class Node:
         """Return the node's wall clock, which includes its skew."""
         return BEGIN_NS + int((self.loop.time() + self.skew_s) * 1e9)
 
+    def _read_steady_ns(self) -> int:
+        """Return the node's monotonic clock, which has another origin in each group."""
+        return int((self.loop.time() + 1000 * (self.group + 1)) * 1e9)
+
     async def start(self) -> None:
         """Start a new process, which recovers the node's data and begins serving."""
         process = self.process = Process(self.address, self.loop)
@@ -146,8 +153,9 @@ class Node:
         self._close = lambda: (machine.abandon(), folder.close())  # type: ignore[func-returns-value]
         log = cast(ReplicatedLog, self._make_log(self))
         log = log if source is None else NewGroupLog(log, self.group)
+        clock = GroupClock(self.clock_ns, steady_ns=self._read_steady_ns if self.shares_time else None)
         replica = SimulatedReplica(
-            self.place, machine, log, failed=lambda stopped: self.failed(self, stopped), clock_ns=self.clock_ns
+            self.place, machine, log, failed=lambda stopped: self.failed(self, stopped), clock=clock
         )
 
         def watch(rows: Words) -> None:

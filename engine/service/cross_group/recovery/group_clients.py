@@ -49,12 +49,13 @@ class _OwnGroupClient:
 
 
 class PeerGroupClients:
-    """Holds one RPC client per group for sending two-phase commit steps. Connections are opened on first use."""
+    """Holds one RPC client per group for two-phase commit steps and clock readings. Connections open on first use."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._clients: dict[int, GroupClient] = {}
         self._refresh_task: asyncio.Task[None] | None = None
+        replica.clock_exchange.connect(self.client)
 
     def create_step_sender(self) -> RecoveryStepSender:
         """Return a sender that reaches this replica directly, and other groups through these clients."""

@@ -122,7 +122,7 @@ def build_read_frame(path: str, request: bytes) -> bytes:
 POSTING = "/postingengine.v1.PostingService/"
 PEER_METHODS = (
     *("Step", "MakeBuckets", "ReadBuckets", "MergeBuckets", "FindIds", "ReadReusedIds", "AnnounceIds"),
-    *("ReadFingerprints", "ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts"),
+    *("ReadFingerprints", "ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
 )
 GRPC_METHODS = {
     **{f"/postingengine.v1.{name}": describe_public_method(name) for name in CALLS},

@@ -1,0 +1,1 @@
+"""Gives each group of another mode its own wrong and jumping wall clock."""

@@ -1,0 +1,33 @@
+"""Adds wrong and jumping wall clocks to the scenarios of the other modes."""
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from chaos.generator.operations import Wait
+from engine.service.writing.shared_time import NOTICE_NS
+from tests.checker.scenario import Clock, Operation, Scenario, Start
+
+ERRORS_S: Final = (0.005, 0.05, 0.5, 4.0, 25.0)
+"""The sizes of the errors at the start. The groups can still share their time if two clocks err in opposite ways."""
+JUMPS_MAX: Final = 4
+NOTICE_S: Final = NOTICE_NS / 1e9
+
+
+def generate_scenario(generate: Callable[[int], Scenario], seed: int) -> Scenario:
+    """Return another mode's scenario with clocks. Some rounds run at about the time at which the groups turn."""
+    scenario, rng = generate(seed), random.Random(f"clocks {seed}")
+
+    def draw_clock(group: int) -> Operation:
+        return Operation(Clock(group, rng.choice((1, -1)) * rng.choice(ERRORS_S)))
+
+    starts = [index for index, operation in enumerate(scenario.operations) if operation.start is Start.NEW_ROUND]
+    jump_indexes = rng.sample(starts, min(len(starts), rng.randint(1, JUMPS_MAX)))
+    operations = list(map(draw_clock, range(len(scenario.layout().grows) + scenario.groups)))
+    for index, operation in enumerate(scenario.operations):
+        if index in jump_indexes:
+            wait_s = rng.choice((0.1, NOTICE_S + rng.randrange(8) / 20, NOTICE_S + 1))
+            operations += draw_clock(rng.randrange(scenario.groups)), Operation(Wait(wait_s))
+        operations.append(operation)
+    return replace(scenario, operations=tuple(operations))

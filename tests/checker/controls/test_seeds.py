@@ -1,0 +1,29 @@
+"""Runs controls against prepared transfers on fixed seeds, and checks that seeds alone find each planted fault."""
+
+import pytest
+
+from tests.checker.__main__ import main
+from tests.checker.controls.planted_faults import PLANTED_FAULTS
+from tests.checker.modes import MODES, plant
+from tests.support.seeds import seeds
+
+TRIED_SEEDS_MAX = 60
+
+
+@pytest.mark.quick_cases(1)
+@pytest.mark.parametrize("seed", seeds(4, 40, first=1))
+def test_controls_and_prepared_transfers_fit_one_serial_order(seed: int) -> None:
+    assert main(["controls", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_seeds_find_a_past_fault_of_controls_only_if_its_fix_is_reverted(name: str) -> None:
+    mode = MODES["controls"]
+    for seed in range(1, TRIED_SEEDS_MAX):
+        with plant(name):
+            history = mode.check(mode.generate(seed), seed)
+        if "fits no serial order" in str(history.violation):
+            assert mode.check(history.scenario, seed).violation is None
+            return
+    pytest.fail(f"no seed finds {name}")
