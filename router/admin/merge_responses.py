@@ -59,7 +59,6 @@ _RESERVATION_STATES: Final = {
     ReservationState.RESERVATION_STATE_EXPIRED: State.EXPIRED,
 }
 _POSTED: Final = int(Outcome.POSTED)
-_EXPIRED: Final = ReservationState.RESERVATION_STATE_EXPIRED
 _DECISION_STEPS: Final = frozenset({TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED})
 _APPLY_STEPS: Final = frozenset(
     {TransferStep.TRANSFER_STEP_HELD, TransferStep.TRANSFER_STEP_COMMITTED, TransferStep.TRANSFER_STEP_GIVEN_BACK}
@@ -389,7 +388,7 @@ def select_settled_result(results: Sequence[TransferAnswer]) -> TransferAnswer |
                 return None
             if (coordinator := stored.coordinator) != stored.group:
                 is_posted_elsewhere |= stored.outcome == _POSTED
-            elif stored.reservation_state != _EXPIRED or stored.expired_everywhere:
+            else:
                 settled, outcome = result, stored.outcome
     if settled is None:
         return results[0] if coordinator is None else None
@@ -410,10 +409,7 @@ def merge_transfer_records(
     for index, record in enumerate(records):
         if len(records) > 1:
             records[index] = record._replace(transfer_fields=serialize_transfer_fields(stored[index]))
-        # Use `expired_everywhere` if it is set, because a reservation on a bucket does not run in its accounts' home
-        # groups.
-        has_expired = record.reservation_state is State.EXPIRED and not stored[index].expired_everywhere
-        if has_expired or (record.outcome == Outcome.CHAIN_FAILED and stored[index].leg):
+        if record.outcome == Outcome.CHAIN_FAILED and stored[index].leg:
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
             records[index] = records[index]._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
     resolution = resolve_outcome(records, unresponsive)
@@ -426,15 +422,6 @@ def merge_transfer_records(
         best_record.ClearField("moved")
         is_refused = resolution.certainty is OutcomeCertainty.REFUSED
         best_record.chain_state = ChainState.CHAIN_STATE_REFUSED if is_refused else ChainState.CHAIN_STATE_OPEN
-    if resolution.still_reserved_index is not None:
-        reserving_record = stored[resolution.still_reserved_index]
-        best_record.remaining.CopyFrom(
-            reserving_record.given_back
-            if resolution.still_reserved_index == resolution.best
-            else reserving_record.remaining
-        )
-        best_record.reservation_state = ReservationState.RESERVATION_STATE_OPEN
-        best_record.ClearField("given_back")
     if _is_missing_amounts(best_record) and best_record.coordinator in unresponsive:
         return response, best_record.coordinator
     return response, resolution.waits_for

@@ -6,9 +6,9 @@ The coordinator validates the chain last, which matters in two ways:
 - Only the coordinator knows the amounts of all variable legs (`engine.core.cross_group.bounded_legs`). If a leg is
   checked against an account that an earlier bounded leg has used, that account must be in the coordinator.
 
-The second rule takes precedence. It depends on the accounts' limits, which the router reads if they can change the
-choice. For example, a payment from two sources credits the shop twice. The shop's group must coordinate only if the
-shop has a limit on credits, or if a later leg spends the money and the shop has a limit on debits.
+The second rule takes precedence. The router prefers a coordinator that obeys it whatever limits the accounts have,
+because an account can get a limit while the chain is on its way. For example, a payment from two sources credits the
+shop twice, so the shop's group coordinates. Only if no such group exists does the router read the accounts' limits.
 """
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
@@ -53,11 +53,13 @@ async def choose_coordinator(
     `is_fixed` means that the chain's original transfers determine the coordinator. Raises `CallFailed`.
     """
     coordinators = [transaction.coordinator] if is_fixed else _rank_coordinators(transaction)
-    flags_by_account = dict[bytes, int]()
+    candidates, flags_by_account = dict[int, set[_Obstacle]](), dict[bytes, int]()
     for coordinator in coordinators:
-        obstacles = _find_obstacles_by_shape(transaction, coordinator)
-        if _Obstacle() in obstacles:
-            continue
+        if not (obstacles := _find_obstacles_by_shape(transaction, coordinator)):
+            return _assign_coordinator(transaction, coordinator)
+        if _Obstacle() not in obstacles:
+            candidates[coordinator] = obstacles
+    for coordinator, obstacles in candidates.items():
         if accounts := {obstacle.account for obstacle in obstacles} - flags_by_account.keys():
             flags_by_account.update(await read_flags(accounts))
         if not any(flags_by_account[account] & flags for account, flags in obstacles):

@@ -65,6 +65,11 @@ UNDECIDED_S_MAX: Final = 1.0
 """How long GetTransfers waits for a transfer that is still undecided."""
 UNDECIDED_PAUSE_S: Final = 0.004
 """The first pause before an undecided transfer is read again. The pause doubles after each read."""
+LOOKUP_READS_MIN: Final = 4
+"""The number of reads after which a lookup may fail because no two of them agree."""
+_TRANSFERS_KEEP_CHANGING: Final = faults.unavailable(
+    Reason.MOMENT_UNKNOWN, "these transfers kept changing while their groups were read: retry, or look up fewer ids"
+)
 READ_BARRIER_REQUEST: Final = api.GetTransfersRequest(ids=[bytes(15) + b"\1"])
 """A dummy linearizable read that returns a group's current time after it has applied every committed record."""
 HistoryRequest = ListEntriesRequest | GetBalanceAtRequest
@@ -315,16 +320,18 @@ class ReadHandlers:
         """Look up transfers in every group, starting from `first_results` if the groups have already been queried.
 
         An undecided transfer is polled for up to `UNDECIDED_S_MAX`, because decisions normally take milliseconds.
-        Within the same time, transfers of several groups are read until two consecutive results are equal. All of those
-        results were then true between the two reads (`test_lookup_of_several_ids_shows_one_instant`).
+        Transfers of several groups are read until two consecutive results are equal. All of those results were then
+        true between the two reads (`test_lookup_of_several_ids_shows_one_instant`). Raises `CallFailed` if the results
+        keep changing for that time and for `LOOKUP_READS_MIN` reads.
         """
         call_group = self.bind_caller(caller)
         _check_item_count(query.ids)
         loop, pause_s = asyncio.get_running_loop(), UNDECIDED_PAUSE_S
         until_s = min(caller.deadline_s, loop.time() + UNDECIDED_S_MAX)
         if query.consistency.WhichOneof("level") == "stale":
-            until_s = 0.0
+            return await self.read_transfers(query, call_group, results=first_results)
         previous: api.GetTransfersResponse | None = None
+        read_count = 0
         while True:
             started_s = loop.time()
             response, first_results = await self.read_transfers(query, call_group, results=first_results), None
@@ -332,9 +339,12 @@ class ReadHandlers:
             is_atomic = is_from_one_instant(response) or (
                 previous is not None and previous.transfers == response.transfers
             )
-            if (is_atomic and not is_open) or 2 * loop.time() - started_s + pause_s >= until_s:
+            is_late, read_count = 2 * loop.time() - started_s + pause_s >= until_s, read_count + 1
+            if (is_atomic and (is_late or not is_open)) or (is_late and _has_unavailable_item(response)):
                 return response
-            if is_open or previous is not None:
+            if is_late and read_count >= LOOKUP_READS_MIN:
+                raise CallFailed(_TRANSFERS_KEEP_CHANGING)
+            if not is_late and (is_open or previous is not None):
                 await asyncio.sleep(pause_s)
                 pause_s *= 2
             previous = response
@@ -504,6 +514,10 @@ class ReadHandlers:
             if result.HasField("fault"):
                 faults.mark_status_unknown(result.fault)
         return group_response.results
+
+
+def _has_unavailable_item(response: api.GetTransfersResponse) -> bool:
+    return any(item.HasField("fault") and item.fault.code != faults.NOT_FOUND for item in response.transfers)
 
 
 def _item_status(fault: Fault, item: int) -> Status:

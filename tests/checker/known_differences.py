@@ -84,11 +84,6 @@ def _totals_race_with_renaming(mismatch: Mismatch) -> bool:
     return shown == expected
 
 
-def _payee_gets_maximum(mismatch: Mismatch) -> bool:
-    capped = {update.name for update in _list_concurrent_updates(mismatch) if isinstance(update.balance_max, int)}
-    return any(leg.flags & Flag.REMAINDER and leg.credit in capped for leg in legs_of(mismatch.command))
-
-
 def _has_split(mismatch: Mismatch) -> bool:
     return any(isinstance(command, Split) for command in mismatch.commands)
 
@@ -112,7 +107,6 @@ KNOWN_DIFFERENCES: Final = (
     KnownDifference("each-bucket-overflows-by-itself", "POSTED", f"{_ACCOUNT}_OVERFLOW", _uses_split_account),
     KnownDifference("two-groups-need-a-balanced-amount", ".*BALANCING_IN_CHAIN", ".*", _balances_inside_chain),
     KnownDifference("totals-show-current-names", ".*", ".*", _totals_race_with_renaming),
-    KnownDifference("a-new-maximum-refuses-several-sources", "refused", "POSTED.*", _payee_gets_maximum),
     KnownDifference(
         "one-call-at-a-time-starves-split-accounts",
         r"(request is late|\w+ fails): .*limit of 1 concurrent calls.*",

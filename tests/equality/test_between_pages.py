@@ -429,14 +429,14 @@ def test_transfer_history_and_state_agree_during_a_concurrent_commit(monkeypatch
     assert lived(TWO, "reserve a h 5 id=t", live) == ["POSTED, moved 5, open; t 5"]
 
 
-def test_history_shows_a_timed_out_reservation_as_open_while_its_group_is_down() -> None:
+def test_history_shows_the_coordinators_expiry_while_the_payers_group_is_down() -> None:
     async def live(caller: Caller) -> str:
         caller.cluster.nodes[0].crash()
         await asyncio.sleep(1.5)
         told = await caller.ask(GetTransferHistoryRequest(id=id_of("t")), GetTransferHistoryResponse)
         return caller._stored(told.transfer)
 
-    assert lived(TWO, "reserve a b 5 id=t timeout=1", live) == "POSTED, moved 5, open"
+    assert lived(TWO, "reserve a b 5 id=t timeout=1", live) == "POSTED, moved 5, expired"
 
 
 def test_group_day_report_is_unchanged_on_a_router_that_missed_a_cutover() -> None:

@@ -1,7 +1,9 @@
 """Tests that lookups and balances on several groups fit one serial order that respects real time."""
 
 import asyncio
+from itertools import count
 
+import grpc
 import pytest
 
 from engine.core.cross_group.states import Step
@@ -13,6 +15,7 @@ from postingengine.v1.posting_service_pb2 import (
     GetTransfersRequest,
     GetTransfersResponse,
 )
+from postingengine.v1.transfer_pb2 import RESERVATION_STATE_EXPIRED
 from tests.equality.cluster import OTHER_ROUTER
 from tests.equality.play import CALL_S, id_of
 from tests.support.router.split_cluster import run_scenario
@@ -97,3 +100,34 @@ def test_balance_never_shows_a_payment_without_an_earlier_one(id_count):
         return unsigned((await reading).accounts[0].state.balances.debits_posted)
 
     assert run_scenario(HOMES, HISTORY, scenario) == 611
+
+
+def test_lookup_of_transfers_that_keep_changing_fails_instead_of_mixing_instants():
+    async def scenario(cluster):
+        assert await cluster.send("reserve buyer fees 1000 id=big ; post shop other 1 id=far") == "POSTED, POSTED"
+        wire, numbers = cluster.simulated.wire, count()
+        deliver = wire.call
+
+        async def capture_before_each_read(caller, address, method, request, *arguments):
+            if address == cluster.simulated.nodes[0].address and id_of("far") in request:
+                await cluster.send(f"commit buyer fees 1 id=c{next(numbers)} of=big flags=KEEP_REST", OTHER_ROUTER)
+            return await deliver(caller, address, method, request, *arguments)
+
+        wire.call = capture_before_each_read
+        with pytest.raises(grpc.aio.AioRpcError, match="kept changing"):
+            await look_up(cluster, "big", "far")
+
+    run_scenario(HOMES, HISTORY, scenario)
+
+
+def test_lookup_shows_an_expiry_that_only_the_coordinator_has_applied():
+    async def scenario(cluster):
+        assert await cluster.send("reserve buyer shop 5 id=brief timeout=1") == "POSTED"
+        payer_node, payee_node = (node.address for node in cluster.simulated.nodes)
+        cluster.simulated.wire.cut |= {(payer_node, payee_node), (payee_node, payer_node)}
+        await asyncio.sleep(1.5)
+        (stored,) = await look_up(cluster, "brief")
+        assert (await cluster.send("read buyer")).startswith("no answer")
+        return stored.reservation_state
+
+    assert run_scenario(HOMES, HISTORY, scenario) == RESERVATION_STATE_EXPIRED

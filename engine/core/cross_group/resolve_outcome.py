@@ -2,7 +2,8 @@
 
 Only the coordinator knows whether an open transfer or reservation has ended. If a participant moved money or ended a
 reservation, the coordinator has done so before. If it refused, the transfer will never take effect, but the coordinator
-may record a different reason.
+may record a different reason. A reservation has expired as soon as its coordinator says so, because the other group's
+reads and payments wait for an overdue reservation.
 """
 
 from collections.abc import Collection, Sequence
@@ -32,7 +33,7 @@ class GroupRecord(NamedTuple):
     transfer_fields: bytes = b""
     """The transfer's fields as requested, which distinguish two different transfers that used the same id."""
     homes: tuple[int, ...] = ()
-    """The home groups of the transfer's accounts. They are needed for an expired reservation and a failed later leg."""
+    """The home groups of the transfer's accounts. They are needed for a failed later leg."""
 
     @property
     def is_posted(self) -> bool:
@@ -67,12 +68,6 @@ class ResolvedOutcome(NamedTuple):
     best: int
     """The index of the most authoritative record, which supplies the transfer's fields."""
     certainty: OutcomeCertainty
-    still_reserved_index: int | None
-    """The index of the group record that gives the amount that an expired reservation may still hold.
-
-    A group may still hold the money if it is unresponsive or has not applied the expiry. If the index equals `best`,
-    use the amount that the expiry returned. None if no money can still be held.
-    """
     other_posted: tuple[int, ...]
     """The indexes of the records of different transfers that took effect under the same id."""
     waits_for: int | None
@@ -86,7 +81,7 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
     """
     best_index = min(range(len(records)), key=lambda index: _authority_key(records[index]))
     record = records[best_index]
-    has_expired, certainty = record.reservation_state is State.EXPIRED, OutcomeCertainty.AS_SAID
+    certainty = OutcomeCertainty.AS_SAID
     if not record.is_posted and (record.outcome == Outcome.SECURED or not record.is_final):
         certainty = OutcomeCertainty.OPEN if record.outcome in UNDECIDED_OUTCOMES else OutcomeCertainty.REFUSED
     # An unresponsive group may have posted the first transfer.
@@ -97,18 +92,7 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
         certainty = OutcomeCertainty.OPEN
     if record.is_posted and record.reservation_state in _ENDED_STATES:
         unresponsive = [group for group in unresponsive if group != record.coordinator]
-    still_reserved_index = None
-    if has_expired:  # A group that has not applied the expiry, or is unresponsive, may still hold the money.
-        still_reserved_index = None if set(record.homes).isdisjoint(unresponsive) else best_index
-        home_records = (
-            index
-            for index, other_record in enumerate(records)
-            if other_record.transfer_fields == record.transfer_fields and other_record.group in record.homes
-        )
-        still_reserved_index = next(
-            (index for index in home_records if records[index].reservation_state is State.HELD), still_reserved_index
-        )
-    required_groups = set(record.homes) if has_expired else set(unresponsive if may_be_duplicate else ())
+    required_groups = set(unresponsive if may_be_duplicate else ())
     if record.coordinator is not None and (record.reservation_state is not None or not record.is_posted):
         required_groups.add(record.coordinator)
     other_posted_indexes = (
@@ -119,7 +103,6 @@ def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int
     return ResolvedOutcome(
         best_index,
         certainty,
-        still_reserved_index,
         tuple(other_posted_indexes),
         min(required_groups.intersection(unresponsive), default=None),
     )

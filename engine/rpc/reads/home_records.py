@@ -128,12 +128,8 @@ def is_final_at_home(stored: StoredTransfer, account: bytes) -> bool:
 
 
 def _is_coordinators_record(stored: StoredTransfer) -> bool:
-    """Return whether the group that stores a transfer has decided it, and every group has applied any expiry."""
-    return (
-        stored.HasField("coordinator")
-        and stored.coordinator == stored.group
-        and (stored.reservation_state != transfer_pb2.RESERVATION_STATE_EXPIRED or stored.expired_everywhere)
-    )
+    """Return whether the group that stores a transfer has decided it."""
+    return stored.HasField("coordinator") and stored.coordinator == stored.group
 
 
 def replace_page_token(query: ListTransfersRequest, page: ListTransfersResponse) -> bytes:

@@ -5,7 +5,22 @@ from typing import Final
 
 import numpy as np
 
+from router.cross_group import coordinator_choice
+
+
+async def _choose_by_current_limits(transaction, read_flags, *, is_fixed):
+    """Take the first coordinator that suits the limits which the accounts have now."""
+    for group in [transaction.coordinator] if is_fixed else coordinator_choice._rank_coordinators(transaction):
+        candidate = coordinator_choice._assign_coordinator(transaction, group)
+        if chosen := await coordinator_choice.choose_coordinator(candidate, read_flags, is_fixed=True):
+            return chosen
+    return None
+
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
+    "new-maximum-refuses-several-sources": {
+        "router.cross_group.planning.choose_coordinator": _choose_by_current_limits
+    },
     "controls-overtake-prepared-legs": {"engine.rpc.upgrade_gate.log_gate.UpgradeGate.allows": lambda *_: False},
     "update-shows-a-pending-freeze": {
         "engine.service.api.posting.mask_stopped": lambda _, rows: np.zeros_like(rows, bool)

@@ -49,20 +49,19 @@ silent   open     OPEN     other    decider
 """
 """Capitals: no outcome is told, only that much is known. `waits`: for whom, unless a part will do."""
 HOLDS = """
-decider    other    told       held-by  waits
-held       held     held       -        -
-held       silent   held       -        -
-committed  held     committed  -        -
-released   held     released   -        -
-expired    expired  expired    -        -
-expired    held     expired    other    -
-expired    silent   expired    decider  other
-silent     held     held       -        decider
-silent     expired  expired    -        -
-none       held     held       -        -
+decider    other    told       waits
+held       held     held       -
+held       silent   held       -
+committed  held     committed  -
+released   held     released   -
+expired    expired  expired    -
+expired    held     expired    -
+expired    silent   expired    -
+silent     held     held       decider
+silent     expired  expired    -
+none       held     held       -
 """
-"""A reservation that took effect. `held-by`: whose word tells how much of it still holds money, though it has expired;
-of one who says so itself, it is what was given back."""
+"""The states of a reservation that took effect."""
 
 
 def rows(table: str) -> list[Any]:
@@ -88,9 +87,9 @@ def test_records_of_two_groups_resolve_to_one_outcome(
     assert found.waits_for == (None if waits == "-" else DECIDER)
 
 
-@pytest.mark.parametrize(("decider", "other", "state", "held_by", "waits"), rows(HOLDS))
+@pytest.mark.parametrize(("decider", "other", "state", "waits"), rows(HOLDS))
 def test_reservation_state_is_resolved_from_the_records_of_both_groups(
-    decider: str, other: str, state: str, held_by: str, waits: str
+    decider: str, other: str, state: str, waits: str
 ) -> None:
     groups = {"decider": DECIDER, "other": OTHER}
     said = {DECIDER: decider, OTHER: other}
@@ -101,9 +100,6 @@ def test_reservation_state_is_resolved_from_the_records_of_both_groups(
     ]
     found = resolve_outcome(words, silent_in(decider=decider, other=other))
     assert words[found.best].reservation_state is State[state.upper()]
-    assert (None if found.still_reserved_index is None else words[found.still_reserved_index].group) == groups.get(
-        held_by
-    )
     assert found.waits_for == groups.get(waits)
 
 
@@ -113,14 +109,8 @@ def test_second_posted_transfer_with_the_same_id_is_reported() -> None:
         GroupRecord(0, 0, Outcome.POSTED, transfer_fields=b"5"),
         GroupRecord(1, 1, Outcome.POSTED, transfer_fields=b"7"),
     ]
-    assert resolve_outcome(two) == ResolvedOutcome(0, OutcomeCertainty.AS_SAID, None, (1,), None)
+    assert resolve_outcome(two) == ResolvedOutcome(0, OutcomeCertainty.AS_SAID, (1,), None)
     assert not resolve_outcome([two[0], GroupRecord(1, 0, Outcome.POSTED, transfer_fields=b"5")]).other_posted
-
-
-def test_reservation_record_copied_in_resharding_does_not_count_as_still_reserved() -> None:
-    """A group took it over with a journal, and has none of the accounts."""
-    expired = GroupRecord(1, 1, Outcome.POSTED, State.EXPIRED, homes=(0, 1))
-    assert resolve_outcome([expired, GroupRecord(2, 1, Outcome.POSTED, State.HELD)]).still_reserved_index is None
 
 
 def test_legacy_record_without_a_coordinator_is_final_unless_only_prepared() -> None:
