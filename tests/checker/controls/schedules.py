@@ -15,6 +15,7 @@ TRANSFERS: Final = (
     "reserve {w} shop 4 id=t{n}",
     "post {w} shop 3 id=t{n} + post far shop 1 id=u{n}",
     "post far {w} 4 id=t{n} + post {w} shop 4 id=u{n}",
+    "post {w} cafe 3 id=t{n} + post cafe shop 1 id=u{n}",
     "commit {w} shop 2 id=t{n} of=h{n}",
     "post {w} shop 3 id=t{n} flags=BALANCING_DEBIT",
 )
@@ -59,7 +60,7 @@ def _observe(rng: random.Random) -> list[str]:
 
 def _stop(rng: random.Random) -> list[str]:
     update = f"update {{w}} version=1 id=c{{n}} {rng.choice(STOPS)} {_BRIEFLY}"
-    split = ["split {w}"] * (rng.random() < 0.25)
+    split = ["split {w} @other"] * (rng.random() < 0.25)
     return _open_wallet() + split + _interrupt(rng, rng.choice(TRANSFERS), update, *_observe(rng))
 
 

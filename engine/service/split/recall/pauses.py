@@ -32,7 +32,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import DEBIT, Words, as_words
+from engine.core.accounts.controls import BUCKET_BLOCK_FLAGS
+from engine.core.formats.records import DEBIT, AccountFlag, Words, as_words
 from engine.core.split.buckets import (
     PAUSED_FLAG,
     PAUSING_FLAG,
@@ -50,6 +51,8 @@ from engine.service.split.recall.peers import BucketPeers, advance_past
 from engine.service.writing.submission import Caller, Submission
 
 LOG: Final = logging.getLogger(__name__)
+
+_STOP_FLAGS: Final = int(AccountFlag.FROZEN) | BUCKET_BLOCK_FLAGS
 
 POLL_S_MIN: Final = 0.02
 POLL_S_MAX: Final = 0.5
@@ -141,6 +144,8 @@ class Pauses:
         counts_before = self._pause_counts[account], replica.leader_changes
         response = await self._peers.read_group(self._peers.find_home(account), ReadBucketsRequest(ids=account))
         home_report = parse_bucket_report(view_bucket_states(response.buckets)[0])
+        if home_report.bucket.flags & _STOP_FLAGS:  # This bucket may refuse only after the home's prepared legs.
+            await self._peers.read_group(self._peers.find_home(account), ReadBucketsRequest(ids=account, whole=True))
         await advance_past(replica, response.as_of)
         # Without this comparison, the home could begin another update after its response, and have its pause
         # acknowledged before the record below ends that pause.
