@@ -18,8 +18,6 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 
 SHORT_PATH_VARIABLE: Final = "POSTING_ENGINE_SHORT_PATH"
-SINGLE_REQUEST_BYTES_MAX: Final = 640
-"""Largest log record that counts as holding a single transfer, step or description."""
 SMALL_RECORD_BYTES_MAX: Final = 32 << 10
 """Largest log record that may be applied in reused arrays (`engine.storage.apply.small_records`)."""
 _PROBABILITIES: Final = (0.0, 0.5, 0.5, 1.0, 1.0)

@@ -149,7 +149,6 @@ CALLER: Final = struct.Struct("<IIHHIQ")
 Its fields are the first row, the row count, the request's attempt number, the size of the caller's identity, the flags
 below, and the time at which the request was first seen (ns UTC).
 """
-_FIRST_CALLER_FLAGS_OFFSET: Final = HEADER_BYTES + 12
 IN_ORDER: Final = 1
 """The caller flag, from version 6 on, for rows that must stay in order."""
 TENTATIVE: Final = 2
@@ -339,30 +338,6 @@ def _encode_fixed_fields(
     header = HEADER.pack(0, version, kind, 1, 0, 1, len(name), padding, extra_bytes, 0, NO_DUPLICATES)
     entry = CALLER.pack(0, 1, min(attempt, 0xFFFF), len(name), 0, 0)
     return header[8:16], header[24 : -len(NO_DUPLICATES)], entry[:-8], name + bytes(padding)
-
-
-def read_single_transfer(data: bytes | memoryview) -> tuple[int, int] | None:
-    """Return the timestamp and the version of an intact EVENTS record that ends with its only row.
-
-    Returns None for any other bytes, and for records with marks, caller flags or special rules. Those records need
-    `decode_log_record`.
-    """
-    if len(data) < HEADER_BYTES:
-        return None
-    checksum, version, kind, rows, time_ns, callers, names_bytes, padding, extra_bytes, _, _ = HEADER.unpack_from(data)
-    has_marks = padding >= 8
-    if version == COMBINED_VERSION:
-        version, has_marks = PARTS.unpack_from(data, PARTS_OFFSET)[0], False
-    if (
-        rows != 1
-        or kind != _EVENTS
-        or extra_bytes
-        or len(data) != (HEADER_BYTES + callers * CALLER.size + names_bytes + padding + RECORD_BYTES)
-    ):
-        return None
-    if version != FORMAT_VERSION and (version != ROUTE_RULES or has_marks or data[_FIRST_CALLER_FLAGS_OFFSET]):
-        return None
-    return (time_ns, version) if xxhash.xxh3_64_intdigest(data[8:]) == checksum else None
 
 
 def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:

@@ -62,12 +62,12 @@ class ApplyCounters:
             self._rows[meta] = self._rows.get(meta, 0) + count
         self._buffered_rows += len(rows)
 
-    def add_results(self, seconds: float, results: "Results | None") -> None:
+    def add_results(self, seconds: float, results: Results) -> None:
         """Buffer one record's results for counting, and record how long it took to apply."""
         self.apply_times.observe(seconds)
         if isinstance(results, CombinedResults):
             results = results.transfers
-        if isinstance(results, np.ndarray):
+        if isinstance(results, np.ndarray) and len(results):
             self._buffered_results.append(words_of_results(results)[:, _OUTCOME_WORD])
         elif isinstance(results, StepResponses):
             self._buffered_responses.append(results.entries)

@@ -96,9 +96,9 @@ class MarkedQueue(RequestQueue[MarkedSubmission, MarkedSubmission]):
             marks=parts[0].marks,
         )
 
-    def _store_results(self, parts: list[MarkedSubmission], log_index: int, results: "Results | bytes") -> None:
+    def _store_results(self, parts: list[MarkedSubmission], log_index: int, results: Results) -> None:
         # The short path packs the result of a single transfer.
-        packed, start = results if isinstance(results, bytes) else cast(np.ndarray, results).tobytes(), 0
+        packed, start = cast(np.ndarray, results).tobytes(), 0
         for submission in parts:
             end = start + submission.count * RESULT_DTYPE.itemsize
             submission.store_results(0, packed[start:end], log_index)

@@ -19,7 +19,7 @@ RecordFields = tuple[int, int, bytes | memoryview]
 """The fields of a `CommittedRecord` as a plain tuple, which is faster to build."""
 IndexedHashes = Sequence[tuple[int, bytes]]
 """The log index and state hash after each of some applied records."""
-RecordCounter = Callable[[int, "Results | None", float], None]
+RecordCounter = Callable[[int, Results, float], None]
 """Receives an applied record's size, its results and its duration in seconds."""
 
 
@@ -40,7 +40,7 @@ class AppliedStateMachine(Protocol):
         Return one `RESULT` per transfer or account command, or one response per two-phase commit step.
         """
 
-    def apply_without_responses(self, log_index: int, term: int, record: bytes | memoryview) -> "Results | None":
+    def apply_without_responses(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
         """Apply a record whose results no caller waits for. The returned results serve only for metrics."""
 
     def prepare(self, record: bytes | memoryview) -> None:
@@ -51,12 +51,6 @@ class AppliedStateMachine(Protocol):
 
     def finish_apply(self) -> None:
         """Run the second half of `apply`, which packs the record's rows for the journal."""
-
-    def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
-        """Do the work of `begin_apply` for a single new transfer and return its packed result, or else return None."""
-
-    def finish_apply_single(self, log_index: int, term: int) -> None:
-        """Do the work of `finish_apply` after `begin_apply_single` has returned a result."""
 
     def begin_apply_small(self, log_index: int, term: int, record: bytes | memoryview) -> "Results | None":
         """Do the work of `begin_apply` for a small record that needs no stored row, or else return None."""

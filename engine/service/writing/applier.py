@@ -34,7 +34,7 @@ from engine.service.writing.applied_state import (
 )
 from engine.service.writing.follower_backlog import FollowerBacklog
 from engine.service.writing.inline_applier import InlineApplier
-from engine.service.writing.submission import RecordResults, Results, SingleResult
+from engine.service.writing.submission import RecordResults, Results
 from engine.short_path import SMALL_RECORD_BYTES_MAX
 
 LOG: Final = logging.getLogger(__name__)
@@ -192,10 +192,10 @@ class Applier:
         """Called after a committed record has arrived, so that any later job sees the record."""
         self.on_save: list[Callable[[], None]] = []
         """Called on the apply thread after each save."""
-        self.on_apply: list[Callable[[float, Results | None], None]] = []
+        self.on_apply: list[Callable[[float, Results], None]] = []
         """Callbacks that receive each record's duration in seconds and its results, on the thread that applied it.
 
-        The results may be None for a single transfer with a new id, and a follower's may be incomplete.
+        A follower's results may be incomplete, and may be empty if every transfer was new.
         """
 
     def start(self) -> None:
@@ -231,7 +231,7 @@ class Applier:
         if not self._inline.apply(committed := CommittedRecord(log_index, term, record)):
             self._enqueue(committed)
 
-    def set_single_result_receiver(self, receive: Callable[[int, int, SingleResult], None]) -> None:
+    def set_single_result_receiver(self, receive: Callable[[int, int, Results], None]) -> None:
         """Register the callback for single transfers and steps. See `InlineApplier.on_single_result`."""
         self._inline.on_single_result = receive
 
@@ -441,7 +441,7 @@ class Applier:
         self._loop.call_soon_threadsafe(self._record_progress, *apply_burst(self._machine, records, self._count))
         _let_others_run()  # On a follower, logging the next record matters more than applying.
 
-    def _count(self, size_bytes: int, results: "Results | None", duration_s: float) -> None:
+    def _count(self, size_bytes: int, results: Results, duration_s: float) -> None:
         """Count an applied record as unsaved. Runs on the thread that holds the state machine."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0

@@ -53,7 +53,7 @@ from engine.service.writing.submission import (
     Proposal,
     ProposalTracker,
     RecordResults,
-    SingleResult,
+    Results,
     SingleSubmission,
     Submission,
     ends_in_open_chain,
@@ -529,7 +529,7 @@ class Batcher:
         """Return whether a record that this replica proposed still waits for its results."""
         return self._proposals.records > 0
 
-    def deliver_single_result(self, log_index: int, term: int, result: SingleResult) -> None:
+    def deliver_single_result(self, log_index: int, term: int, result: Results) -> None:
         """Deliver the result of a single transfer or step to its caller, if this replica proposed it.
 
         This proposes nothing itself, because the log is in the middle of delivering the record.

@@ -21,7 +21,7 @@ from engine.service.writing.applied_state import (
     RecordFields,
     apply_burst,
 )
-from engine.service.writing.submission import RecordResults, Results, SingleResult
+from engine.service.writing.submission import RecordResults, Results
 
 T = TypeVar("T")
 
@@ -74,7 +74,7 @@ class InlineApplier:
         self._unpacked: _UnpackedRecord | None = None
         self._pack_timer: asyncio.TimerHandle | None = None
         self._backoff_records = self._disk_reads = 0
-        self.on_single_result: Callable[[int, int, SingleResult], None] = lambda *_: None
+        self.on_single_result: Callable[[int, int, Results], None] = lambda *_: None
         """Receives the log index, term and result of each record of `apply_single`. It must not propose a record."""
 
     def prepare(self, record: bytes) -> None:
@@ -105,18 +105,15 @@ class InlineApplier:
             return False
         machine, started_s = self._machine, time.perf_counter()
         try:
-            result = machine.begin_apply_single(log_index, record) or machine.begin_apply_small(log_index, term, record)
+            result = machine.begin_apply_small(log_index, term, record)
             if result is None:
                 return False
             duration_s = time.perf_counter() - started_s
             self.on_single_result(log_index, term, result)
-            started_s, responses = time.perf_counter(), None if isinstance(result, bytes) else result
-            if responses is None:
-                machine.finish_apply_single(log_index, term)
-            else:
-                machine.finish_apply()
+            started_s = time.perf_counter()
+            machine.finish_apply()
             duration_s += time.perf_counter() - started_s
-            self._count(len(record), responses, duration_s)
+            self._count(len(record), result, duration_s)
         except Exception as error:
             self._loop.call_soon(self._on_failure, error)
             return True

@@ -164,7 +164,7 @@ class RequestQueue(ABC, Generic[Request, Part]):
     def _pop_next(self) -> Request:
         return self._pop(self._urgent or self._ordinary)
 
-    def _on_applied(self, parts: list[Part], log_index: int, results: "Results | bytes") -> None:
+    def _on_applied(self, parts: list[Part], log_index: int, results: Results) -> None:
         self._in_flight -= 1
         self._store_results(parts, log_index, results)
 
@@ -182,7 +182,7 @@ class RequestQueue(ABC, Generic[Request, Part]):
         """Encode a log record."""
 
     @abstractmethod
-    def _store_results(self, parts: list[Part], log_index: int, results: "Results | bytes") -> None:
+    def _store_results(self, parts: list[Part], log_index: int, results: Results) -> None:
         """Pass the results of an applied record to its requests."""
 
     @abstractmethod

@@ -460,8 +460,6 @@ Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | Combin
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
 two-phase commit step, or the results of runs or of id claims.
 """
-SingleResult: TypeAlias = "bytes | Results"
-"""The packed result of a single transfer, or the results of another small record."""
 
 
 NOT_LOGGED: Final = (0, 0)
@@ -481,12 +479,11 @@ class Proposal:
     __slots__ = ("entry", "on_applied", "on_failure", "proposed_s", "record", "settled")
 
     def __init__(
-        self, record: bytes, answered: Callable[[int, "Results | bytes"], None], failed: Callable[[Fault], None]
+        self, record: bytes, answered: Callable[[int, Results], None], failed: Callable[[Fault], None]
     ) -> None:
         """Wrap a record.
 
-        `answered` receives its log index and results after it is applied, or `failed` receives a fault. The result of a
-        record with a single transfer may come as packed bytes.
+        `answered` receives its log index and results after it is applied, or `failed` receives a fault.
         """
         self.record = record
         """The encoded record. It is cleared after the log has accepted it."""
@@ -501,7 +498,7 @@ class Proposal:
 def join_proposals(record: bytes, first: Proposal, second: Proposal) -> Proposal:
     """Return the proposal of a combined record. Both of its parts receive its results or its fault."""
 
-    def deliver(log_index: int, results: "Results | bytes") -> None:
+    def deliver(log_index: int, results: Results) -> None:
         first.on_applied(log_index, results)
         second.on_applied(log_index, results)
 
@@ -581,7 +578,7 @@ class ProposalTracker:
                 self._settle(proposal)
                 proposal.on_applied(log_index, results)
 
-    def deliver_single_result(self, log_index: int, term: int, result: SingleResult) -> bool:
+    def deliver_single_result(self, log_index: int, term: int, result: Results) -> bool:
         """Pass the result of a single transfer or step to its proposal, and return whether this leader proposed it."""
         proposal = self._by_entry.get((log_index, term))
         if proposal is None:

@@ -354,14 +354,12 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             duplicates=self._context.duplicates.take(),
         )
 
-    def _store_results(self, parts: list[SubmissionSlice], log_index: int, results: "Results | bytes") -> None:
+    def _store_results(self, parts: list[SubmissionSlice], log_index: int, results: Results) -> None:
         rows = parts[-1].record_row + parts[-1].rows
         self._rows_in_flight -= rows
         if isinstance(results, CombinedResults):
             results = results.transfers
-        if isinstance(results, bytes):
-            parts[0].submission.store_results(parts[0].first_row, results, log_index)
-        elif isinstance(results, np.ndarray):
+        if isinstance(results, np.ndarray):
             for call_slice in parts:
                 packed_results = results[call_slice.record_row : call_slice.record_row + call_slice.rows].tobytes()
                 call_slice.submission.store_results(call_slice.first_row, packed_results, log_index)
@@ -370,12 +368,10 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         if not self._in_flight:
             self._returning.record_answered(rows, self._loop.time() - self._alone_since_s, len(parts))
 
-    def _on_single_applied(self, submission: Submission, log_index: int, results: "Results | bytes") -> None:
+    def _on_single_applied(self, submission: Submission, log_index: int, results: Results) -> None:
         self._in_flight -= 1
         self._rows_in_flight -= 1
-        if isinstance(results, bytes):
-            submission.store_results(0, results, log_index)
-        elif isinstance(results, np.ndarray):
+        if isinstance(results, np.ndarray):
             submission.store_results(0, results.tobytes(), log_index)
 
     def _fail_part(self, part: SubmissionSlice, fault: Fault) -> None:

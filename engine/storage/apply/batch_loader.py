@@ -30,7 +30,6 @@ from engine.core.formats.records import (
     copy_word_pairs,
     extract_kinds,
 )
-from engine.core.kernel.arrays import WorkArrays
 from engine.core.ledger_state import LedgerState
 from engine.storage.apply.loader_loops import (
     copy_reservations,
@@ -143,21 +142,6 @@ class BatchLoader:
         if from_journal.reserved_ns is not None:
             fields.append(np.pad(from_journal.reserved_ns, (0, len(positions))))
         return PreloadedRows(loaded.id_row, loaded.original_row, *fields)
-
-    def load_open_reservation(self, work: WorkArrays) -> bool:
-        """Preload the reservation that a batch's only transfer refers to, if it is open and only in this group.
-
-        `work` must have been allocated with `build_reservation_preload`. Returns whether the reservation was found.
-        """
-        (dependents, entries), _ = self._find_local_reservations(work.batch, _ANY_KEY)
-        if not len(dependents):
-            return False
-        copy_reservations(
-            self._ledger_state.tables.reservations, entries, dependents, work.preloaded_rows, work.preloaded_requested
-        )
-        work.preloaded_positions[0] = entries.item(1)
-        work.preloaded_sides[:] = work.preloaded_coordinator[:] = self._ledger_state.group
-        return True
 
     def _load_matches(
         self, batch: Words, lookup: BatchLookup, originals: IndexMatches, steps: StepRecord | RunRequest | None = None
@@ -385,13 +369,7 @@ class BatchLoader:
 
 
 _NO_INDEXES: Final = np.empty(0, np.int64)
-_ANY_KEY: Final = np.ones(1, np.uint64)
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
-
-
-def build_reservation_preload() -> PreloadedRows:
-    """Build preloaded rows for a batch of one new transfer whose original is an open reservation, still to be set."""
-    return _allocate_reservations(np.full(1, -1, np.int64), np.zeros(1, np.int64), np.zeros(1, np.uint64), 0)
 
 
 def _allocate_reservations(

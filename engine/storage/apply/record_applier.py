@@ -7,6 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import (
+    NO_RESULTS,
     advance_time,
     apply_change,
     apply_settings,
@@ -94,10 +95,6 @@ class RecordApplier:
         if loaded is not None:
             self.preloaded = PreloadedRecord(data, head, loaded)
 
-    def has_preloaded(self, data: bytes | memoryview) -> bool:
-        """Return whether `preload` has last loaded this record object."""
-        return self.preloaded is not None and self.preloaded.data is data
-
     def apply(self, log_index: int, term: int, data: bytes | memoryview, responds: bool) -> Results:
         """Apply a committed record. Responses that need stored state are completed only if `responds` is true."""
         if self.preloaded is not None and self.preloaded.is_valid_for(data, self._writer.head):
@@ -114,7 +111,8 @@ class RecordApplier:
         except (LogRecordDamaged, StepsDecodeError) as error:
             raise _build_damage_error(log_index, error) from error
         if record.kind == RecordKind.EVENTS:
-            return self._apply_events(log_index, term, load_events(self._loader, self._ids, record))
+            events = load_events(self._loader, self._ids, record)
+            return self._apply_events(log_index, term, events, responds=responds)
         apply = self._apply_claims if record.kind == RecordKind.CLAIMS else self._apply_control_record
         return apply(log_index, term, record)
 
@@ -147,12 +145,15 @@ class RecordApplier:
         self._writer.append(PendingBlock(log_index, term, record.preamble, record.extra, result))
         return result.results
 
-    def _apply_events(self, log_index: int, term: int, loaded: LoadedEvents, *, was_preloaded: bool = False) -> Results:
+    def _apply_events(
+        self, log_index: int, term: int, loaded: LoadedEvents, *, responds: bool = True, was_preloaded: bool = False
+    ) -> Results:
         record, buffer, lookup, staged = loaded
         if record.version >= MARK_RULES:
             staged = attach_marks(self._ledger_state, staged, read_encoded_marks(record.preamble))
         result = apply_staged_batch(self._ledger_state, staged, record.timestamp_ns, record.version)
-        return self.finish_events(log_index, term, record, result, buffer, lookup, was_preloaded=was_preloaded)
+        results = self.finish_events(log_index, term, record, result, buffer, lookup, was_preloaded=was_preloaded)
+        return results if responds or not is_entire_batch(result.rows, lookup) else NO_RESULTS
 
     def finish_events(
         self,

@@ -34,13 +34,13 @@ from engine.core.apply.array_loops import measure_steps, spread_amounts
 from engine.core.apply.batch import (
     MISSING_ROW_MESSAGE,
     NO_RESULTS,
+    TIMESTAMP_MAX,
     advance_position,
     advance_time,
     build_batch_result,
     replace_preloaded_rows,
 )
 from engine.core.apply.batch_io import RESULT_DTYPE
-from engine.core.apply.single_transfer import start_single_record
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.apply_steps import StagedSteps, build_step_result, collect_step_amounts
 from engine.core.cross_group.kernel.step_payload import decode_step_runs
@@ -82,11 +82,15 @@ from engine.core.formats.log_record import (
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind, Words
 from engine.core.kernel.apply import apply_batch
 from engine.core.kernel.arrays import (
+    DEADLINE_COUNT,
     FIRST_POSITION,
+    FIRST_TIMESTAMP,
     GROUP,
     HAS_AMOUNT_DIFFERENCES,
     HAS_ORIGINS,
     INCONSISTENT,
+    LAST_TIMESTAMP,
+    NEXT_POSITION,
     RECORD_TIME,
     RULES_VERSION,
     StepArrays,
@@ -157,7 +161,15 @@ class SmallRecordApplier:
         counts, self._is_loaded, self._log_entry = self._arrays.counts, False, (log_index, term)
         if not self._row_count:
             return self._store_texts()
-        return self._execute(responds) if start_single_record(self._ledger_state, counts, self._timestamp_ns) else None
+        # This does the work of `start_batch` through memory views, which are several times faster than NumPy.
+        ledger_state, counters = self._ledger_state, self._ledger_state.counter_words
+        time_ns = max(self._timestamp_ns, counters[LAST_TIMESTAMP] + 1)
+        if time_ns >= TIMESTAMP_MAX or (counters[DEADLINE_COUNT] and ledger_state.tables.deadlines.item(0) <= time_ns):
+            return None
+        counts[RECORD_TIME] = counts[FIRST_TIMESTAMP] = time_ns
+        counts[FIRST_POSITION] = counters[NEXT_POSITION]
+        ledger_state.set_time(time_ns)
+        return self._execute(responds)
 
     def append_block(self) -> None:
         """Index the applied record's ids, and append its journal block."""
@@ -281,11 +293,11 @@ class SmallRecordApplier:
         self.has_pending_block = True
         return NO_RESULTS
 
-    def _execute_local(self, _: bool) -> Results:
+    def _execute_local(self, responds: bool) -> Results:
         ledger_state, work, counts = self._ledger_state, self._work, self._arrays.counts
         ledger_state.ensure_capacity(*self._room_needed)
         if self._finish_rows(stored_count := _apply_batch(ledger_state.tables, work)):
-            return np.frombuffer(bytearray(work.results.tobytes()), RESULT_DTYPE)
+            return np.frombuffer(bytearray(work.results), RESULT_DTYPE) if responds else NO_RESULTS
         rows = work.batch[:stored_count].copy()
         advance_position(ledger_state, rows, counts[RECORD_TIME], counts[RULES_VERSION])
         result = build_batch_result(work._replace(results=work.results.copy()), rows, stored_count, counts[RECORD_TIME])

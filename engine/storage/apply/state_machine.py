@@ -6,8 +6,7 @@ does that on another thread while more records are applied. A failure in applyin
 committed record must never be skipped and a half-applied record must never be built on.
 
 To cut the latency of a small record, `prepare` may load it before it is committed. `apply` may also be called in two
-halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call. For a record
-with a single new transfer, `begin_apply_single` and `finish_apply_single` do the same at a fraction of the cost.
+halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call.
 
 This module orders those calls. `SmallRecordApplier` or `RecordApplier` runs the kernel, `JournalWriter` appends the
 blocks, and `Saver` writes them to disk.
@@ -21,19 +20,16 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import NO_RESULTS
-from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import StepResponses
 from engine.core.formats.log_record import RecordKind
-from engine.core.formats.records import RECORD_BYTES, Words
+from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from engine.storage.accounts.account_metadata import list_metadata_changes
 from engine.storage.apply.batch_loader import BatchLoader
 from engine.storage.apply.block_replay import replay_span
-from engine.storage.apply.journal_writer import JournalWriter, PendingBlock
+from engine.storage.apply.journal_writer import JournalWriter
 from engine.storage.apply.record_applier import RecordApplier, Results, RetryObserver
-from engine.storage.apply.single_transfer import SingleTransferLoader
 from engine.storage.apply.small_records import SmallRecordApplier
 from engine.storage.apply.stored_state import StoredState
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
@@ -86,9 +82,6 @@ class StateMachine:
         """
         self.loader = BatchLoader(self.ledger_state, self._ids, self._store.journal)
         self.ledger_state.restore_locks(self.loader.transaction_states.prepared_state_at)
-        self._single = SingleTransferLoader(self.ledger_state, self.loader)
-        self._single_head: JournalHead | None = None
-        """The end of the journal when `prepare` loaded a single record, which is stale after the journal advances."""
         self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
         self._small = SmallRecordApplier(state, self.loader, self._writer, self._records)
         self.responder = self._records.responder
@@ -124,61 +117,19 @@ class StateMachine:
         record that was already applied, in this process or an earlier one, changes nothing and has no results. Raises
         `EngineStopped`, after which the state machine is unusable.
         """
-        if (packed_result := self.begin_apply_single(log_index, record)) is not None:
-            self.finish_apply_single(log_index, term)
-            self.report_rows()
-            return np.frombuffer(bytearray(packed_result), RESULT_DTYPE)
         results = self.begin_apply(log_index, term, record)
         self.finish_apply()
         self.report_rows()
         return results
 
-    def apply_without_responses(self, log_index: int, term: int, record: bytes | memoryview) -> Results | None:
+    def apply_without_responses(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
         """Do the work of `apply` for a record whose results no caller waits for, except for `report_rows`.
 
-        The results may be incomplete, and serve only for metrics. They may be None for a single transfer with a new id.
+        The results may be incomplete, and serve only for metrics. They may be empty if every transfer was new.
         """
-        if len(record) <= SINGLE_REQUEST_BYTES_MAX and self.begin_apply_single(log_index, record) is not None:
-            self.finish_apply_single(log_index, term)
-            return None
         results = self.begin_apply(log_index, term, record, responds=False)
         self.finish_apply()
         return results
-
-    def begin_apply_single(self, log_index: int, record: bytes | memoryview) -> bytes | None:
-        """Apply a committed record with a single new transfer to the ledger state, and return its packed result.
-
-        Call `finish_apply_single` next. Returns None, having applied nothing, if the record needs `begin_apply`.
-        """
-        single = self._single
-        if log_index <= self._writer.head.log_index or self._failed or record is self._small.record:
-            return None
-        if (single.record is not record or self._single_head is not self._writer.head) and (
-            self._records.has_preloaded(record) or not single.load(record)
-        ):
-            return None
-        self._failed, self._single_head = True, None
-        if single.is_reservation:
-            self.ledger_state.ensure_capacity(0, 1)
-        packed_result = single.batch.apply(single.timestamp_ns)
-        self._failed = packed_result is not None
-        return packed_result
-
-    def finish_apply_single(self, log_index: int, term: int) -> None:
-        """Append the journal block of the transfer that `begin_apply_single` has applied.
-
-        The `on_rows` callbacks receive its row later, at the latest in `report_rows`.
-        """
-        single = self._single
-        row = single.batch.finish()
-        if isinstance(row, bytes):
-            position = self._writer.head.next_position
-            self._ids.add_single(single.batch.work.batch, position, single.keys, is_dependent=single.is_dependent)
-            self._writer.append_small(log_index, term, single.batch.time_ns, bytes(single.record[:-RECORD_BYTES]), row)
-        else:
-            self._writer.append(PendingBlock(log_index, term, bytes(single.record[:-RECORD_BYTES]), b"", row))
-        self._failed = False
-        self._continue_upkeep()
 
     def begin_apply_small(
         self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True
@@ -233,9 +184,7 @@ class StateMachine:
         object and nothing was applied in between. Raises `EngineStopped`.
         """
         self._require_not_failed()
-        if self._single.load(record):
-            self._single_head = self._writer.head
-        elif not self._small.load(record):
+        if not self._small.load(record):
             self._records.preload(record)
 
     def begin_apply(self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True) -> Results:

@@ -126,8 +126,8 @@ def probe_segments(
         hits[index] = _probe_key(previous, key, False) | _probe_key(current, key, should_insert)
 
 
-_probe_single: Final = skip_type_checks(probe_segments)
-_insert_single: Final = skip_type_checks(insert_keys)
+_probe_segments: Final = skip_type_checks(probe_segments)
+_insert_keys: Final = skip_type_checks(insert_keys)
 
 
 class RecentIdFilter:
@@ -146,8 +146,8 @@ class RecentIdFilter:
         self._current, self._previous, self._next = self._next, self._current, self._current
 
     def insert(self, keys: npt.NDArray[np.uint64]) -> None:
-        """Add `keys`, shape (n,), to the filter."""
-        insert_keys(self._current, keys)
+        """Add `keys`, a C-contiguous uint64 array of shape (n,), to the filter."""
+        _insert_keys(self._current, keys)
 
     def probe(self, keys: npt.NDArray[np.uint64], *, should_insert: bool = False) -> npt.NDArray[np.uint8]:
         """Return 1 for each of `keys`, shape (n,), that may be in the filter, and 0 for the others."""
@@ -155,13 +155,9 @@ class RecentIdFilter:
         probe_segments(self._current, self._previous, keys, hits, should_insert)
         return hits
 
-    def insert_single(self, keys: npt.NDArray[np.uint64]) -> None:
-        """Do the work of `insert` without checking that `keys` is a C-contiguous uint64 array."""
-        _insert_single(self._current, keys)
-
-    def probe_single(self, keys: npt.NDArray[np.uint64], hits: npt.NDArray[np.uint8]) -> None:
+    def probe_into(self, keys: npt.NDArray[np.uint64], hits: npt.NDArray[np.uint8]) -> None:
         """Write the result of `probe` for a C-contiguous uint64 array into a uint8 array of that shape."""
-        _probe_single(self._current, self._previous, keys, hits, False)
+        _probe_segments(self._current, self._previous, keys, hits, False)
 
 
 def allocate_segment(key_capacity: int) -> npt.NDArray[np.uint64]:

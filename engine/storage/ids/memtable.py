@@ -161,7 +161,7 @@ def _extract_sorted(slots: Words, entries: Words) -> None:
             target -= 1
 
 
-_insert_one_id: Final = skip_type_checks(_insert_ids)
+_insert_ids_unchecked: Final = skip_type_checks(_insert_ids)
 
 
 class Memtable:
@@ -185,14 +185,10 @@ class Memtable:
     def insert_ids(self, keys: npt.NDArray[np.uint64], first_position: int) -> None:
         """Add an (id hash, journal position) entry for each nonzero id hash in `keys`, shape (n,).
 
-        The keys belong to consecutive journal rows from `first_position`.
+        `keys` must be a C-contiguous uint64 array. They belong to consecutive journal rows from `first_position`.
         """
         self._ensure_capacity(len(keys))
-        self.count += _insert_ids(self._slots, self._shift, keys, np.uint64(first_position))
-
-    def insert_single_id(self, keys: npt.NDArray[np.uint64], position: int) -> None:
-        """Add an entry for the id hash in a uint64 array of shape (1,). `count` must be below `entries_max`."""
-        self.count += _insert_one_id(self._slots, 65 - self._home_slots.bit_length(), keys, position)  # type: ignore[arg-type]
+        self.count += _insert_ids_unchecked(self._slots, self._shift, keys, np.uint64(first_position))
 
     def find(
         self, keys: npt.NDArray[np.uint64], key_indexes: npt.NDArray[np.int64], matches: Words, match_count: int

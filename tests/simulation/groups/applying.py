@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from engine.core.cross_group.runs.request import NO_ROWS
-from engine.core.formats.log_record import read_single_transfer
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord
@@ -144,8 +143,6 @@ class SimulatedApplier:
                 results = self._machine.apply(*item)
                 if is_new:
                     self.watched(self._process, self._machine, item, results)
-                if item.log_index % 2 and read_single_transfer(item.record) and len(results):
-                    results = results.tobytes()  # The short path delivers a single result in this form.
                 answers.append(RecordResults(item.log_index, item.term, results))
                 hashes.append((self._machine.applied_index, self._machine.state_hash))
             else:

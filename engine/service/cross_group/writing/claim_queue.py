@@ -51,7 +51,7 @@ class ClaimQueue(RequestQueue[ClaimSubmission, ClaimSubmission]):
             RecordKind.CLAIMS, b"", timestamp_ns=now_ns, callers=[], extra=payload, version=CLAIMS_VERSION
         )
 
-    def _store_results(self, parts: list[ClaimSubmission], log_index: int, results: "Results | bytes") -> None:
+    def _store_results(self, parts: list[ClaimSubmission], log_index: int, results: Results) -> None:
         conflicts, start = cast(ClaimResults, results).conflicts, 0
         for submission in parts:
             end = start + len(submission.claims) // CLAIM_BYTES

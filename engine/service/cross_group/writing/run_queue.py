@@ -121,7 +121,7 @@ class RunQueue(RequestQueue[RunSubmission, RunSubmission]):
             duplicates=self._context.duplicates.take(),
         )
 
-    def _store_results(self, parts: list[RunSubmission], log_index: int, results: "Results | bytes") -> None:
+    def _store_results(self, parts: list[RunSubmission], log_index: int, results: Results) -> None:
         if isinstance(results, CombinedResults):
             results = results.runs
         if isinstance(results, RunResults):

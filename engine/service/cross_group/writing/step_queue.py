@@ -290,7 +290,7 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
             marks=first.marks,
         )
 
-    def _store_results(self, parts: list[_StepRun], log_index: int, results: "Results | bytes") -> None:
+    def _store_results(self, parts: list[_StepRun], log_index: int, results: Results) -> None:
         if isinstance(results, StepResponses):
             _trigger_failpoints(FAILPOINTS_AFTER_LOGGING, parts)
             counts = [part.last - part.first for part in parts]

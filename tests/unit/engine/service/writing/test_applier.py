@@ -18,14 +18,13 @@ from engine.service.writing import follower_backlog, inline_applier
 from engine.service.writing.applier import Applier
 from engine.service.writing.follower_backlog import BACKLOG_BYTES_MAX, BULK_BYTES_MIN, BURST_BYTES, BURST_RECORDS_MAX
 from engine.service.writing.submission import RecordResults
-from engine.short_path import SINGLE_REQUEST_BYTES_MAX
 from tests.support.service.scripted_log import ScriptedLog
 
 HANDED = 5
 SINGLE = b"single"
 POST = b"single post"
 STEP = b"step"
-SMALL, LARGE = bytes(SINGLE_REQUEST_BYTES_MAX + 1), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
+SMALL, LARGE = bytes(1024), bytes(inline_applier.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
 
@@ -101,9 +100,8 @@ class Noting:
         self.finish_apply()
         return results
 
-    def apply_without_responses(self, log_index: int, term: int, record: bytes) -> str | None:
-        results = self.apply(log_index, term, record.removeprefix(SINGLE))
-        return None if record.startswith(SINGLE) else results
+    def apply_without_responses(self, log_index: int, term: int, record: bytes) -> str:
+        return self.apply(log_index, term, record.removeprefix(SINGLE))
 
     def prepare(self, record: bytes) -> None:
         assert self.judged is None
@@ -125,17 +123,9 @@ class Noting:
                 raise EngineStopped(ExitCode.APPLY_FAILED, "not packed")
             self.applied_index, self.judged = self.judged[0], None
 
-    def begin_apply_single(self, log_index: int, record: bytes) -> bytes | None:
-        if not record.startswith(SINGLE):
-            return None
-        self.begin_apply(log_index, 1, record.removeprefix(SINGLE))
-        return b"result"
-
-    def finish_apply_single(self, log_index: int, term: int) -> None:
-        self.finish_apply()
-
     def begin_apply_small(self, log_index: int, term: int, record: bytes) -> str | None:
-        return self.begin_apply(log_index, term, record) if record == STEP else None
+        is_small = record == STEP or record.startswith(SINGLE)
+        return self.begin_apply(log_index, term, record.removeprefix(SINGLE)) if is_small else None
 
     def report_rows(self) -> None:
         self.reported_index = self.applied_index
@@ -543,7 +533,7 @@ async def test_a_follower_discards_the_results_of_posts_only_if_no_caller_waits(
         bench.put(POST, STEP, POST, SINGLE)
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 4
         assert (responses, bench.applier._queued_bytes) == (expected_responses, 0)
-        assert [results for _, results in counted] == [None, "done", None, None]
+        assert [results for _, results in counted] == ["done"] * 4
 
 
 async def test_follower_applies_buffered_single_transfers_and_other_records_in_log_order():

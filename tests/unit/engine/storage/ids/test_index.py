@@ -226,7 +226,8 @@ def test_next_bloom_filter_segment_is_paged_in_before_rotation() -> None:
 
 
 def is_certainly_new(ids: Ids, row: np.ndarray) -> bool:
-    return ids.known.is_certainly_new(row[None].copy(), np.zeros(1, np.uint64))
+    id_words = row[None, :2].copy()
+    return ids.known.are_all_new(id_words, ids.known._fingerprint_ids(id_words), np.zeros(1, np.uint8))
 
 
 @pytest.mark.long
@@ -251,10 +252,10 @@ def test_idempotency_index_finds_every_id_while_ids_age_out_of_the_bloom_filter(
 
 
 def test_ids_added_one_at_a_time_are_still_found_after_aging_out_of_the_bloom_filter(ids: Ids) -> None:
-    rows, keys = ordered_rows(1, 900), np.zeros(1, np.uint64)
+    rows = ordered_rows(1, 900)
     for position in range(len(rows)):
-        ids.known.is_certainly_new(rows[position : position + 1], keys)
-        ids.known.add_single(rows[position : position + 1], position, keys, is_dependent=False)
+        id_words = rows[position : position + 1, :2].copy()
+        ids.known.add_hashed(id_words, position, ids.known._fingerprint_ids(id_words), None)
     assert ids.known.stored_runs.first_recent_generation > 5
     assert not any(is_certainly_new(ids, row) for row in rows)
 

@@ -10,7 +10,6 @@ from engine import short_path
 from engine.core.checks.validation import SingleTransferValidator, faults_of
 from engine.core.formats.log_record import (
     BUCKET_RULES,
-    FORMAT_VERSION,
     NO_DUPLICATES,
     Caller,
     RecordKind,
@@ -18,9 +17,9 @@ from engine.core.formats.log_record import (
     encode_log_record,
     encode_single_step,
     encode_single_transfer,
-    read_single_transfer,
 )
 from engine.core.formats.records import Flag, Kind, Words
+from engine.core.outcomes import ResultFlag
 from engine.exit_codes import EngineStopped
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.verify.verify import verify
@@ -43,17 +42,19 @@ def make_retried_records(seed: int) -> list[bytes]:
     return [record for number, record in enumerate(records, 1) for _ in range(1 if number % 11 else 2)] + records[2:]
 
 
+def is_new_single_transfer(machine: StateMachine, record: bytes) -> bool:
+    return len(decode_log_record(record).rows) == 1 and machine._small.load(record)
+
+
 def apply_as_a_node(machine: StateMachine, record: bytes, kinds: Counter[int]) -> bytes:
     """Apply a record as a node's event loop does, count its kind if it took the short path, and return its results."""
     log_index = machine.applied_index + 1
     if log_index % 3:
         machine.prepare(record)
-    packed_result = machine.begin_apply_single(log_index, record)
-    if packed_result is not None:
-        machine.finish_apply_single(log_index, 1)
+    if (results := machine.begin_apply_small(log_index, 1, record)) is None:
+        results = machine.begin_apply(log_index, 1, record)
+    elif len(results) == 1:
         kinds[record[KIND_BYTE - 128]] += 1
-        return packed_result
-    results = machine.begin_apply(log_index, 1, record)
     machine.finish_apply()
     assert isinstance(results, np.ndarray)
     return results.tobytes()
@@ -86,17 +87,28 @@ def test_fast_and_batch_apply_of_a_single_transfer_give_the_same_results_and_jou
     assert all(kinds[kind] for kind in (Kind.POST, Kind.RESERVE, Kind.COMMIT))
 
 
+@pytest.mark.parametrize("switch", [short_path.ALWAYS, short_path.NEVER], ids=["small", "general"])
+def test_follower_builds_results_only_if_the_metrics_need_them(tmp_path: Path, switch) -> None:
+    records = make_single_records(1)
+    with opened(tmp_path) as machine:
+        apply_all(machine, records[:2])
+        record = next(record for record in records[2:] if is_new_single_transfer(machine, record))
+        with short_path.using(switch):
+            first, retry = (machine.apply_without_responses(index, 1, bytes(bytearray(record))) for index in (3, 4))
+    assert (len(first), retry["flags"].tolist()) == (0, [ResultFlag.REPLAYED])
+
+
 @pytest.mark.long
 def test_prefetched_duplicate_check_is_redone_if_another_log_record_uses_the_transfer_id(tmp_path: Path) -> None:
     records = make_single_records(1)
     with opened(tmp_path) as machine:
         apply_all(machine, records[:2])
-        record = next(record for record in records[2:] if machine._single.load(record))
+        record = next(record for record in records[2:] if is_new_single_transfer(machine, record))
         machine.prepare(record)
         with short_path.using(short_path.NEVER):
             apply_all(machine, [bytes(bytearray(record))])
         position = machine.head.next_position
-        assert machine.begin_apply_single(machine.applied_index + 1, record) is None
+        assert machine.begin_apply_small(machine.applied_index + 1, 1, record) is None
         apply_all(machine, [record])
         assert machine.head.next_position == position
 
@@ -106,7 +118,7 @@ def test_corrupt_single_transfer_log_record_stops_the_replica(tmp_path: Path) ->
     records = make_single_records(1)
     with opened(tmp_path) as machine:
         apply_all(machine, records[:2])
-        damaged = bytearray(next(record for record in records[2:] if machine._single.load(record)))
+        damaged = bytearray(next(record for record in records[2:] if is_new_single_transfer(machine, record)))
         damaged[-80] ^= 1
         with pytest.raises(EngineStopped, match="checksum"):
             apply_all(machine, [bytes(damaged)])
@@ -119,7 +131,6 @@ def test_a_single_transfer_is_encoded_like_a_batch_of_one(identity: str) -> None
     assert record == encode_log_record(
         RecordKind.EVENTS, row, timestamp_ns=GENESIS_NS, callers=callers, duplicates=NO_DUPLICATES
     )
-    assert read_single_transfer(record) == (GENESIS_NS, FORMAT_VERSION)
 
 
 @pytest.mark.parametrize("identity", ["", "12345678", "zürich"])
