@@ -20,6 +20,7 @@ _ZERO_CELLS: Final = frozenset({"", "-", "−"})
 """CSV cell values that mean an amount of zero. Accounting formats in spreadsheets show zero as a dash."""
 SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+", re.IGNORECASE)
 """Matches the scientific notation to which a spreadsheet shortens a long number."""
+_EXPONENT: Final = re.compile(r"[0-9][0-9.]*[eE][-+]?[0-9]+")
 _FORMATTED_COUNTER: Final = re.compile(r"([0-9]{1,3}(?:[., '’][0-9]{3})+|[0-9]+)(?:[.,]0+)?", re.ASCII)
 DECIMAL_SEPARATORS: Final = (".", ",")
 THOUSAND_DIGITS: Final = 3
@@ -71,6 +72,8 @@ def parse_units(text: str, scale: int, decimal: str = ".") -> int:
     """
     plain_text = "" if decimal != "." and "." in text else text.strip().replace(decimal, ".")
     if not _PLAIN.fullmatch(plain_text):
+        if _EXPONENT.fullmatch(text):
+            raise ValueError(f"{text!r} is in scientific notation, which may be rounded: export plain numbers")
         raise ValueError(f"{text!r} is not an amount: expected a number such as 12.50")
     integer_part, _, fraction = plain_text.partition(".")
     # The fast path, taken by nearly all rows.

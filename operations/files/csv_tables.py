@@ -5,17 +5,18 @@ import io
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice
+from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 from operations.files.amounts import CURRENCIES
-from operations.files.decoding import FileText, get_first_chunk, split_into_chunks, split_into_lines
+from operations.files.decoding import FileText, get_first_chunk, split_into_lines
 from operations.files.errors import MatchingError
 from postingengine.texts import fitted
 
 SEPARATORS: Final = ",;\t|"
 HEADER_ROWS_MAX: Final = 30
 """Number of leading rows that are searched for the header row."""
+LINE_END: Final = re.compile(r"\r\n|\r|\n")
 QUOTE_MODES: Final = ("csv", "text")
 SPLIT_AMOUNT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
 """Matches two adjacent cells that may be one amount that was split at an unquoted comma."""
@@ -90,7 +91,8 @@ def list_header_candidates(text: FileText, dialect: CsvDialect) -> Iterator[Head
     """
     head = list(islice(io.StringIO(get_first_chunk(text), newline=""), HEADER_ROWS_MAX))
     for separator in SEPARATORS:
-        rows = [list(map(str.strip, row)) for _, row in _split_lines(head, separator, dialect, is_strict=False)]
+        splitter = RowSplitter(head, separator, dialect, is_strict=False)
+        rows = [list(map(str.strip, row)) for row in splitter.read(HEADER_ROWS_MAX)[1]]
         for index, row in enumerate(rows):
             yield HeaderRow(separator, index, row, list(filter(any, rows[index + 1 :])), dialect)
 
@@ -111,10 +113,30 @@ def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -
     return bool(named_currencies)
 
 
-def split_rows(text: FileText, separator: str, dialect: CsvDialect) -> Iterator[tuple[int, list[str]]]:
-    """Yield each row of a file with the number of the line on which it ends. Raises `MatchingError`."""
-    lines = chain.from_iterable(io.StringIO(chunk, newline="") for chunk in split_into_chunks(text))
-    return _split_lines(lines, separator, dialect, is_strict=True)
+class RowSplitter:
+    """Splits lines of CSV text into rows of cells."""
+
+    def __init__(self, lines: Iterable[str], separator: str, dialect: CsvDialect, *, is_strict: bool = True) -> None:
+        quoting: Final = csv.QUOTE_NONE if dialect.quotes == "text" else csv.QUOTE_MINIMAL
+        self._reader = csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=is_strict)
+
+    def read(self, rows_max: int) -> tuple[Sequence[int], list[list[str]]]:
+        """Return the number of the line on which each of the next rows ends, and the rows. Raises `MatchingError`."""
+        first_line = self._reader.line_num + 1
+        try:
+            rows = list(islice(self._reader, rows_max))
+        except csv.Error as error:
+            reason = str(error).replace("\t", "\\t")
+            if "field limit" in reason:
+                reason = f"a cell has more than {csv.field_size_limit()} characters"
+            raise MatchingError(
+                f"line {self._reader.line_num}: {reason}: look for a stray or missing quote, or pass --quotes text if "
+                "quotes are ordinary characters"
+            ) from error
+        if len(lines := range(first_line, self._reader.line_num + 1)) == len(rows):
+            return lines, rows
+        line_counts = (len(LINE_END.findall(" ".join(cells))) + 1 for cells in rows)
+        return list(accumulate(line_counts, initial=first_line - 1))[1:], rows
 
 
 class SplitAmountDetector:
@@ -164,21 +186,3 @@ class SplitAmountDetector:
 
     def _join_cells(self, row: CsvRow) -> str:
         return f"{row.cell(self._amount)},{row.cell(self.next_title)}"
-
-
-def _split_lines(
-    lines: Iterable[str], separator: str, dialect: CsvDialect, *, is_strict: bool
-) -> Iterator[tuple[int, list[str]]]:
-    quoting: Final = csv.QUOTE_NONE if dialect.quotes == "text" else csv.QUOTE_MINIMAL
-    reader = csv.reader(lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=is_strict)
-    try:
-        for cells in reader:
-            yield reader.line_num, cells
-    except csv.Error as error:
-        reason = str(error).replace("\t", "\\t")
-        if "field limit" in reason:
-            reason = f"a cell has more than {csv.field_size_limit()} characters"
-        raise MatchingError(
-            f"line {reader.line_num}: {reason}: look for a stray or missing quote, or pass --quotes text if quotes are "
-            "ordinary characters"
-        ) from error

@@ -22,6 +22,7 @@ _TIME_OF_DAY: Final = re.compile(
     r"(?:[.,](?P<fraction>[0-9]+))?)?)? ?(?P<half>[AP]M)? ?(?:(?P<utc>Z|UTC|GMT)|(?P<offset>[+-][0-9:]{2,8}))?",
     re.ASCII,
 )
+_SERIAL_NUMBER: Final = re.compile(r"[0-9]{5}(?:[.,][0-9]+)?")
 _MONTH_NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _FIRST_SHORT_YEAR: Final = 1969
 """The earliest year that two digits can mean, as in POSIX."""
@@ -82,6 +83,8 @@ def _split_day(text: str, order: str) -> tuple[date, str]:
         month = _parse_month(match[2], text)
     elif match := _MONTH_FIRST.fullmatch(bare):
         month, day, year = _parse_month(match[1], text), match[2], match[3]
+    if _SERIAL_NUMBER.fullmatch(bare):
+        raise ValueError(f"{text!r} is not a date, but may be a spreadsheet's day number: format that column as a date")
     if match is None or len(year) < 2 or len(day) > 2:
         raise ValueError(f"{text!r} is not a date: expected a date such as 2026-12-17")
     full_year = _FIRST_SHORT_YEAR + (int(year) - _FIRST_SHORT_YEAR) % 100 if len(year) == 2 else int(year)

@@ -5,23 +5,22 @@ This module adds the checks that a valid CSV file can still fail: rows hidden in
 second header, a truncated last row, and markers for null.
 """
 
-import re
+import io
 from array import array
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import compress, islice, zip_longest
+from itertools import chain, compress, zip_longest
 from typing import Final, NamedTuple
 
 from operations.files.cell_kinds import NULL_MARKER, NULL_WORDS, SUBTOTAL_LABEL, CellKind, classify_cell
-from operations.files.csv_tables import CsvDialect, CsvRow, HeaderRow, normalize_whitespace, split_rows
-from operations.files.decoding import FileText, get_last_character
+from operations.files.csv_tables import LINE_END, CsvDialect, CsvRow, HeaderRow, RowSplitter, normalize_whitespace
+from operations.files.decoding import FileText, get_last_character, split_into_chunks
 from operations.files.errors import MatchingError
 
 CHUNK_ROWS: Final = 2048
 CELL_CACHE_SIZE: Final = 1000
 """Number of distinct CSV cell values that are cached, so that rows with equal cells share one string in memory."""
-_LINE_END: Final = re.compile(r"\r\n|\r|\n")
 _BOM: Final = "\ufeff"
 
 
@@ -59,14 +58,16 @@ class RowChunk(NamedTuple):
 
 def clear_nulls(cells: list[str], lines: Sequence[int], title: str, dialect: CsvDialect, *, is_text: bool) -> list[str]:
     """Return a column with its null markers emptied. Raises `MatchingError` for a text that may be such a marker."""
+    markers = {NULL_MARKER, *filter(None, dialect.nulls)}
+    if (NULL_WORDS | markers).isdisjoint(cells):
+        return cells
     if is_text and not dialect.nulls and not NULL_WORDS.isdisjoint(cells):
         line, word = next((line, cell) for line, cell in zip(lines, cells, strict=True) if cell in NULL_WORDS)
         raise MatchingError(
             f"line {line}: {word!r} under {title!r} could mean an empty cell or that text: pass --null '{word}' if it "
             "is empty, and --null '' if it is text"
         )
-    markers = {NULL_MARKER, *filter(None, dialect.nulls)}
-    return cells if markers.isdisjoint(cells) else ["" if cell in markers else cell for cell in cells]
+    return ["" if cell in markers else cell for cell in cells]
 
 
 class TableReader:
@@ -100,17 +101,17 @@ class TableReader:
 
         Single rows are examined only in a chunk that has an irregular row, which keeps large files fast.
         """
-        numbered_rows = split_rows(self._text, self._header.separator, self._header.dialect)
-        self._skip_heading(islice(numbered_rows, self._header.number + 1))
-        last_width = self._width
-        while chunk := list(islice(numbered_rows, CHUNK_ROWS)):
-            lines, rows = zip(*chunk, strict=True)
+        text_lines = chain.from_iterable(io.StringIO(part, newline="") for part in split_into_chunks(self._text))
+        splitter, last_width = RowSplitter(text_lines, self._header.separator, self._header.dialect), self._width
+        self._skip_heading(zip(*splitter.read(self._header.number + 1), strict=True))
+        while (chunk := splitter.read(CHUNK_ROWS))[1]:
+            lines, rows = chunk
             last_width, columns = len(rows[-1]), None
             if lines[-1] - self.line_count == len(rows) and set(map(len, rows)) == {self._width}:
                 columns = self._select_columns(rows)
             if columns is None or self._may_have_other_lines(rows, columns):
-                is_kept = [self._check_row(line, cells, report) for line, cells in chunk]
-                lines, rows = tuple(compress(lines, is_kept)), tuple(compress(rows, is_kept))
+                is_kept = [self._check_row(line, cells, report) for line, cells in zip(lines, rows, strict=True)]
+                lines, rows = list(compress(lines, is_kept)), list(compress(rows, is_kept))
                 columns = self._select_columns(rows)
             else:
                 self.line_count, self._previous_width = lines[-1], self._width
@@ -224,19 +225,23 @@ class TableReader:
     def _require_no_hidden_rows(self, first_line: int, last_line: int, cells: list[str]) -> None:
         """Refuse a cell of several lines if those lines also make sense as rows, because its quotes may be text."""
         separator = self._header.separator
-        first, *others = (line.split(separator) for line in _LINE_END.split(separator.join(cells)) if line.strip())
+        first, *others = (line.split(separator) for line in LINE_END.split(separator.join(cells)))
+        others = [other for other in others if any(other)]
         kinds = list(map(classify_cell, first))
         indexes = [index for index, kind in enumerate(kinds) if kind is CellKind.DATE]
         indexes = indexes[:1] or [index for index, kind in enumerate(kinds) if kind.is_number]
 
         def resembles_row(other: list[str]) -> bool:
-            if not indexes or len(other) <= max(1, *indexes):
+            is_complete = min(len(first), len(other)) >= self._width
+            if not is_complete and (not indexes or len(other) <= max(1, *indexes)):
                 return False
-            pairs = ((kinds[index], classify_cell(other[index])) for index in indexes)
-            return all(kind is other_kind or (kind.is_number and other_kind.is_number) for kind, other_kind in pairs)
+            pairs = ((kinds[index], classify_cell(other[index])) for index in indexes if index < len(other))
+            return all(
+                kind is other_kind or (kind.is_number and other_kind.is_number) or (is_complete and not other_kind)
+                for kind, other_kind in pairs
+            )
 
-        is_complete = len(first) >= self._width and any(len(other) >= self._width for other in others)
-        if others and (is_complete or any(map(resembles_row, others))) and self._header.dialect.quotes is None:
+        if any(map(resembles_row, others)) and self._header.dialect.quotes is None:
             raise MatchingError(
                 f"line {last_line} ends a quoted cell that starts in line {first_line}, so these lines could be "
                 f"one row or {len(others) + 1} rows: remove the stray opening quote, or pass --quotes text if "

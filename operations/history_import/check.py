@@ -215,13 +215,12 @@ class BatchCheck:
         return np.arange(first_number, len(self._times))
 
     def _store_texts(self, encoded: EncodedRows) -> None:
+        """Give each group the texts of its rows. The rows must be the last that `_add_rows` has added, or accounts."""
         if not (encoded.texts and len(encoded.rows)):
             return
         debit_groups, credit_groups = locate_rows(encoded.rows, self._settings)
-        # Every group of a chain stores all of its legs.
-        is_linked = as_records(encoded.rows)["flags"] & Flag.LINKED != 0
-        is_linked &= as_records(encoded.rows)["kind"] < Kind.CREATE_ACCOUNT
-        is_leg = is_linked | np.append(self._links[-len(is_linked) - 1 :][:1] == b"\1", is_linked[:-1])
+        links = np.frombuffer(self._links[-len(debit_groups) - 1 :].rjust(len(debit_groups) + 1, b"\0"), np.bool_)
+        is_leg = links[1:] | links[:-1]  # Every group of a chain stores all of its legs.
         for group, texts in self._texts.items():
             is_needed = ((debit_groups == group) | (credit_groups == group) | is_leg).tolist()
             for column in encoded.texts:

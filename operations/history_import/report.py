@@ -82,7 +82,7 @@ class RowSources:
 
     def add_lines(self, lines: Sequence[int]) -> None:
         """Record the lines of the current file's next rows."""
-        self.lines.extend(lines)
+        self.lines.fromlist(list(lines))
         self.files[-1].numbers = range(self.files[-1].numbers.start, len(self.lines))
 
     def locate(self, number: int) -> str:

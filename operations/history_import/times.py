@@ -26,6 +26,8 @@ _QUARTER_HOUR_NS: Final = 900 * 10**9
 _YEARS: Final = range(1971, 2262)
 _ISO_SEPARATORS: Final = itemgetter(slice(4, 14, 3))
 _ISO_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+_SERIAL_DIGITS: Final = 5
+"""The length of a spreadsheet's day number, which `parse_time` explains."""
 _UTC_SUFFIXES: Final = ("Z", "UTC", "GMT")
 
 
@@ -146,7 +148,7 @@ class TimeColumn:
                     f"{self._field} {text!r} does not fit --dates {self._pattern}: correct either"
                 ) from error
             return parsed.replace(tzinfo=UTC) if not parsed.tzinfo and text.upper().endswith(_UTC_SUFFIXES) else parsed
-        if text.isdecimal() and len(text) != len("yyyymmdd"):
+        if text.isdecimal() and len(text) not in (_SERIAL_DIGITS, len("yyyymmdd")):
             raise ValueError(f"{self._field} {text!r} has an unknown format: pass a pattern such as --dates %y%m%d")
         if self._order is None and has_ambiguous_order(text):
             try:

@@ -823,7 +823,7 @@ def take_rows(session: MatchingSession, folder: Path, rows: str) -> str:
     [
         ("2027-01-02,1,250.00,,\n2027-01-02,20.00,7,b", "line 2: 1,250.00 could be one amount"),
         ("2027-01-02,1,250.00,x\n2027-01-02,20.00,,b", "line 2: 1,250.00 could be one amount"),
-        ('2027-01-02,10.00,,"screen\n2027-01-03,-3.50,,tv 27"', "line 3 ends a quoted cell that contains other rows"),
+        ('2027-01-02,10.00,,"screen\n2027-01-03,-3.50,,tv 27"', "line 3 ends a quoted cell that starts in line 2"),
     ],
 )
 def test_csv_rows_corrupted_by_stray_commas_or_quotes_are_rejected(

@@ -70,6 +70,8 @@ def test_journals_of_three_groups_match_the_reference_model(tmp_path: Path) -> N
         ("2,1994-01-12,bank,customer:1,1", "before the previous row"),
         ("2,2200-01-12,bank,customer:1,1", "in the future"),
         ("2,940114,bank,customer:1,1", "--dates"),
+        ("2,45296,bank,customer:1,1", "spreadsheet's day number"),
+        ("2,1994-01-14,bank,customer:1,1e+05", "scientific notation"),
         ("2,,bank,customer:1,1", "booked_at is empty"),
         ("2,1994-01-14,bank,nobody,1", "'nobody' is in no file"),
         ("2,1994-01-14,bank,late,1", "opens after"),
