@@ -200,6 +200,11 @@ class AccountChanges:
         return _convert_commands(encode_updates(updates, {}))
 
 
+def derive_update_id(account: bytes, version: int) -> bytes:
+    """Return the id of the imported update that changes this version of an account."""
+    return custom(blake3(_UPDATE_HASH_PREFIX + account + version.to_bytes(4)).digest())
+
+
 def _lift_state(fields: AccountFields) -> AccountFields:
     return replace(fields, **OPEN_STATE._asdict())
 
@@ -215,7 +220,7 @@ def _overlay(current: AccountFields, new: AccountFields, file_fields: Collection
 
 def _build_update(id: bytes, version: int, old: AccountFields, new: AccountFields) -> AccountUpdate:
     update = AccountUpdate(
-        id=custom(blake3(_UPDATE_HASH_PREFIX + id + version.to_bytes(4)).digest()),
+        id=derive_update_id(id, version),
         account=id,
         ledger=old.ledger,
         expected_version=version,

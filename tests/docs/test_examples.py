@@ -27,6 +27,7 @@ from tests.support.manual.examples import (
     run_examples,
 )
 from tests.support.paths import ROOT
+from tests.support.ports import free_port
 from tests.support.processes.cluster import run as run_command
 from tests.support.seeds import seeds
 from tests.support.servers.postgres_server import postgres_server
@@ -120,6 +121,32 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
         # Balances printed along the way differ in a second run, because the later steps have already happened.
         run_examples([example for example in examples if example.language != "clock"], cluster, environment)
         assert read_totals(cluster) == totals
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(page, marks=[pytest.mark.extra_seed] * (page.stem != "month-end")) for page in RECIPES],
+    ids=page_name,
+)
+def test_cookbook_example_prints_the_same_output_after_an_import(page: Path, cluster: ExampleCluster) -> None:
+    folder, examples = cluster.working_directory, read_examples(page)
+    (folder / "old-accounts.csv").write_text(
+        "id,ledger,code,status\nold-a,EUR,900,\nold-b,EUR,900,frozen\nold-c,EUR,900,\n"
+    )
+    lines = "".join(f"J1,2019-03-04,old-{line}\n" for line in ("a,3,", "b,,2", "c,,1"))
+    (folder / "old-entries.csv").write_text("entry,date,account,debit,credit\n" + lines)
+    shutil.rmtree(folder / "data")
+    files = [f"--{kind}={folder}/old-{kind}.csv" for kind in ("accounts", "entries")]
+    shape = ["--ledger=EUR:2", "--ledger=USD:2", "--groups=2", "--replicas=1", f"--port={free_port()}"]
+    run_command("import", "history", f"--to={folder}/data", *shape, *files).check_returncode()
+    if examples[0].language != "clock":
+        start_for(cluster, examples)
+    with ExitStack() as stack:
+        uses_database = "$DATABASE_URL" in page.read_text()
+        environment = {"DATABASE_URL": stack.enter_context(postgres_server()).url} if uses_database else {}
+        differences = run_examples(examples, cluster, environment)
+    assert not differences, "\n".join(differences)
 
 
 @pytest.mark.long

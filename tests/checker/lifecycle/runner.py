@@ -49,7 +49,7 @@ def find_violation(scenario: Scenario, seed: int) -> Violation | None:
         try:
             history = list(scenario.commands())
             if imported := select_imported(history):
-                import_history(cluster, imported, scenario.initial_routing)
+                imported |= import_history(cluster, imported, scenario.initial_routing)
             cluster.loop.run_until_complete(_Run(cluster, imported).play(history))
             cluster.judge_again()
         except Violation as violation:
@@ -181,7 +181,7 @@ class _Run:
         ages = range(IMPORTED_DAYS if self._imported else 0, -1, -1)
         dates = [str(date.fromisoformat(DATE) - timedelta(age)) for age in ages]
         require_equal("closed days", [day.date for day in days.closed], dates)
-        times_ns = [time_ns for item, time_ns in self._imported.items() if isinstance(item, tuple)]
+        times_ns = [time_ns for item, time_ns in self._imported.items() if isinstance(item, tuple) for _ in item]
         for previous, day in pairwise(days.closed[:-1]):
             groups = (await call(self._cluster, ROUTER, ReportDayRequest(date=day.date))).groups
             observed = sum(line.count for group in groups for line in group.counts)

@@ -55,10 +55,12 @@ def test_every_response_and_event_matches_the_model_with_account_controls(seed):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "seed", [20_003, 20_021, *(pytest.param(seed, marks=pytest.mark.extra_seed) for seed in (20_005, 20_008, 20_026))]
+    "seed", [20_003, 20_030, *(pytest.param(seed, marks=pytest.mark.extra_seed) for seed in (20_005, 20_008, 20_018))]
 )
 def test_every_response_and_event_matches_the_model_after_an_import(seed):
-    assert any(isinstance(item, tuple) for item in select_imported(list(generate_scenario(seed).commands())))
+    assert any(
+        isinstance(item, tuple) and item[1:] for item in select_imported(list(generate_scenario(seed).commands()))
+    )
     assert main(["lifecycle", "--seed", str(seed)]) == 0
 
 

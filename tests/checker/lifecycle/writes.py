@@ -94,7 +94,8 @@ class WriteChecker:
         """Apply imported items with their booking times, so that sending one of them is a retry."""
         for item, time_ns in times_ns.items():
             self.model.advance(self.model.time_ns + 1)
-            self.acknowledged[item] = Acknowledgement(self.model.apply(item, [time_ns]), (time_ns,), self.model.time_ns)
+            booked_ns = tuple(range(time_ns, time_ns + len(list_ids(item))))
+            self.acknowledged[item] = Acknowledgement(self.model.apply(item, booked_ns), booked_ns, self.model.time_ns)
 
     def note_closed_day(self) -> None:
         """Close the business day in the model."""
