@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import as_kernel_array
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.id_claims import decode_claims
 from engine.core.cross_group.step_record import step_words
 from engine.core.formats.log_record import RecordKind
@@ -139,6 +140,9 @@ _NO_FAMILY_MATCHES: Final = {
 NO_MATCHES: Final = _NO_FAMILY_MATCHES[EntryFamily.IDS]
 
 
+_fingerprint_single: Final = skip_type_checks(fingerprint_batch)
+
+
 class IdempotencyIndex:
     """Maps every transfer id in one journal to its position. Use it only on the apply thread."""
 
@@ -167,6 +171,9 @@ class IdempotencyIndex:
             self._memtables[EntryFamily.IDS],
             self._memtables[EntryFamily.FOLLOWED],
         )
+        self._unused_keys = np.empty(1, np.uint64)
+        self._single_scope = np.zeros(1, np.uint8)
+        self._single_scope_view = self._single_scope.data
         self._entries_max = limits.newest_entries
         self._end_position = self.stored_runs.covered_position
         self._backlog_start = 0
@@ -223,6 +230,19 @@ class IdempotencyIndex:
             self._memtables[EntryFamily.SETTLED].insert(entries, count)
             self._has_settled_ranges = True
         return keys
+
+    def is_certainly_new(self, batch: Words, keys: npt.NDArray[np.uint64]) -> bool:
+        """Hash the id of a single transfer into `keys`, and return true only if the index does not have that id.
+
+        The arguments must be C-contiguous uint64 arrays of the shapes (1, 16) and (1,).
+        """
+        _fingerprint_single(batch, self._seed, keys, self._unused_keys)
+        self._filter.probe_into(keys, self._single_scope)
+        if self.stored_runs.first_recent_generation:
+            self._ranges.mark_old_single(batch, keys, self._single_scope)
+        if (scope := self._single_scope_view[0]) == OLD:
+            return not self.stored_runs.find(EntryFamily.IDS, keys, self._single_scope, *NO_MATCHES)
+        return not scope
 
     def are_all_new(self, ids: Words, keys: npt.NDArray[np.uint64], scopes: npt.NDArray[np.uint8]) -> bool:
         """Return whether no nonzero hash in `keys` has an entry. `ids` has shape (n, 2), and `scopes` is scratch space.

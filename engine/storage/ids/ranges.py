@@ -93,6 +93,7 @@ def _raise_ceilings(ceilings: Words, key_indexes: npt.NDArray[np.int64], entries
 
 
 _record_unchecked: Final = skip_type_checks(_record)
+_mark_single: Final = skip_type_checks(_mark_old)
 
 
 class IdRanges:
@@ -111,6 +112,7 @@ class IdRanges:
         self._entries, self._count = np.empty((0, RANGE_WORDS), np.uint64), 0
         self._cache = np.zeros((CACHED_CEILINGS, 3), np.uint64)
         """Each used row has a range's first four bytes plus 1, and the high and low word of its ceiling."""
+        self._single_index = np.empty(1, np.int64)
 
     def record(self, rows: Words, word: int = 0) -> None:
         """Note that the current generation has entries for these ids. Rows without a transfer id are skipped."""
@@ -140,6 +142,11 @@ class IdRanges:
             prefixes, prefix_indexes = np.unique(high >> SHIFT_32, return_inverse=True)
             _, ceiling_high, ceiling_low = self._load_ceilings(prefixes)[prefix_indexes].T
             scopes[uncached_rows[(high < ceiling_high) | ((high == ceiling_high) & (low <= ceiling_low))]] |= OLD
+
+    def mark_old_single(self, rows: Words, keys: npt.NDArray[np.uint64], scopes: npt.NDArray[np.uint8]) -> None:
+        """Do the work of `mark_old` for C-contiguous arrays of the shapes (1, 16), (1,) and (1,)."""
+        if _mark_single(rows, 0, keys, self._cache, scopes, self._single_index):
+            self.mark_old(rows, 0, keys, scopes)
 
     def _load_ceilings(self, prefixes: npt.NDArray[np.uint64]) -> Words:
         """Read the ceilings of ranges from the runs, cache them, and return them as rows of the cache."""

@@ -227,7 +227,9 @@ def test_next_bloom_filter_segment_is_paged_in_before_rotation() -> None:
 
 def is_certainly_new(ids: Ids, row: np.ndarray) -> bool:
     id_words = row[None, :2].copy()
-    return ids.known.are_all_new(id_words, ids.known._fingerprint_ids(id_words), np.zeros(1, np.uint8))
+    is_new = ids.known.is_certainly_new(row[None].copy(), keys := np.zeros(1, np.uint64))
+    assert ids.known.are_all_new(id_words, keys, np.zeros(1, np.uint8)) or not is_new
+    return is_new
 
 
 @pytest.mark.long
