@@ -238,13 +238,26 @@ class RecordApplier:
             return self.finish_runs(log_index, term, record.preamble, applied, buffer, lookup)
         local = execute_staged_batch(ledger_state, local_transfers, record.timestamp_ns, record.version)
         applied = continue_with_runs(ledger_state, request, batch, stored_rows, local.timestamp_ns, local.rows)
-        if is_entire_batch(rows := applied.batch.rows, lookup):
+        return self.finish_combined(log_index, term, record.preamble, local, applied, buffer, lookup)
+
+    def finish_combined(
+        self,
+        log_index: int,
+        term: int,
+        preamble: bytes,
+        local: BatchResult,
+        applied: AppliedRuns,
+        buffer: BlockBuffer | None = None,
+        lookup: BatchLookup | None = None,
+    ) -> CombinedResults:
+        """Do the rest of `apply` after the kernel has run on local transfers, and then on runs and settlements."""
+        rows = applied.batch.rows
+        if buffer is not None and lookup is not None and is_entire_batch(rows, lookup):
             rows = buffer.rows
         else:
             self._report_retried_transfers(local.results, log_index)
         applied = applied._replace(batch=local._replace(rows=rows))
-        run_results = self.finish_runs(log_index, term, record.preamble, applied, buffer, lookup)
-        return CombinedResults(local.results, run_results)
+        return CombinedResults(local.results, self.finish_runs(log_index, term, preamble, applied, buffer, lookup))
 
     def finish_runs(
         self,

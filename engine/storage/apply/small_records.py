@@ -4,7 +4,7 @@
 transfers, that takes many times as long as the kernel.
 
 **The steps.** The record may hold local transfers and chains, ordinary steps, runs with settlements, or texts.
-Local reversals, and local transfers that are combined with runs, take the general path.
+Runs may follow local posts and reservations (`small_record_prefix`). Local reversals take the general path.
 
 1. `load` copies the record into the arrays. One compiled pass resets them, hashes the ids, and takes the RESERVE rows
    of final steps and settlements from a ring of recent rows. The id index must not know any other id. Commits and
@@ -54,7 +54,7 @@ from engine.core.cross_group.runs.request import (
     count_settled,
     encode_runs,
 )
-from engine.core.cross_group.runs.results import RunResults
+from engine.core.cross_group.runs.results import CombinedResults, RunResults
 from engine.core.cross_group.step_layout import are_ascending_rows
 from engine.core.cross_group.step_record import (
     PAYLOAD_HEADER,
@@ -104,7 +104,9 @@ from engine.storage.apply.record_loader import LoadedSteps
 from engine.storage.apply.small_record_arrays import PAYLOAD_BYTES_MAX, ROWS_MAX, SmallRecordArrays
 from engine.storage.apply.small_record_loops import RecordIds, finish_rows, stage_steps, stage_transfers
 from engine.storage.apply.small_record_originals import preload_local_originals, preload_step_originals
+from engine.storage.apply.small_record_prefix import LocalPrefix
 from engine.storage.apply.stored_state import StoredState
+from engine.storage.cross_group.run_loader import copy_cached_ranges
 
 _EVENTS, _STEPS, _TEXTS = int(RecordKind.EVENTS), int(RecordKind.STEPS), int(RecordKind.TEXTS)
 _RESERVE, _REVERSE = int(Kind.RESERVE), int(Kind.REVERSE)
@@ -141,6 +143,7 @@ class SmallRecordApplier:
     def __init__(self, state: StoredState, loader: BatchLoader, writer: JournalWriter, general: RecordApplier) -> None:
         self._ledger_state, self._index, self._store, self._loader = state.ledger_state, state.ids, state.store, loader
         self._writer, self._general, self._arrays = writer, general, SmallRecordArrays(state.ids.stored_runs.seed)
+        self._prefix, self._local_count = LocalPrefix(state), 0
         self.record: bytes | memoryview = b""
         """The latest record that `load` has examined."""
         self._head, self._is_loaded, self._reshard_view = writer.head, False, state.ledger_state.reshard_view
@@ -174,7 +177,13 @@ class SmallRecordApplier:
     def append_block(self) -> None:
         """Index the applied record's ids, and append its journal block."""
         counts, rows, applied, self.has_pending_block = self._arrays.counts, b"", None, False
-        if self._row_count:
+        if self._local_count:
+            prefix, first_position = self._prefix, counts[FIRST_POSITION] - self._local_count
+            ids = np.concatenate((prefix.ids.ids, self._ids.ids))
+            keys = np.concatenate((prefix.ids.keys, self._ids.keys))
+            self._index.add_hashed(ids, first_position, keys, self._settled_ranges)
+            rows = prefix.work.batch.tobytes() + self._work.batch.tobytes()
+        elif self._row_count:
             self._index.add_hashed(self._ids.ids, counts[FIRST_POSITION], self._ids.keys, self._settled_ranges)
             if self._has_dependents:
                 self._index.add_dependent_entries(self._work.batch, counts[FIRST_POSITION])
@@ -193,11 +202,10 @@ class SmallRecordApplier:
         )
         start = HEADER_BYTES + callers * CALLER.size + names_bytes + padding
         end, arrays = start + row_count * RECORD_BYTES, self._arrays
+        transfer_rules = step_rules = self._local_count = 0
         if version == COMBINED_VERSION:
             transfer_rules, step_rules, texts_bytes = read_parts(data)
-            if transfer_rules and step_rules:
-                return False
-            version, padding = transfer_rules or step_rules, padding - texts_bytes
+            version, padding = step_rules or transfer_rules, padding - texts_bytes
         kinds = data[start + KIND_BYTE : end : RECORD_BYTES]
         other_kinds = kinds.translate(None, _INDEPENDENT_KINDS)
         if row_count > ROWS_MAX or padding > _PADDING_BYTES_MAX or other_kinds.strip(_DEPENDENT_KINDS):
@@ -205,7 +213,11 @@ class SmallRecordApplier:
         is_intact = end + extra_bytes == len(data) and xxhash.xxh3_64_intdigest(data[8:]) == checksum
         if not is_intact or version not in READABLE_VERSIONS:
             return False
-        self._preamble, arrays.rows[: end - start], self._extra = data[:start], data[start:end], data[end:]
+        self._preamble, self._extra = data[:start], data[end:]
+        if transfer_rules and step_rules:
+            is_usual = kind == _STEPS and version == RUN_RULES and callers <= ROWS_MAX and not other_kinds
+            return is_usual and self._stage_combined(data[start:end], transfer_rules)
+        arrays.rows[: end - start] = data[start:end]
         self._row_count, self._settled_ranges, self._has_dependents = row_count, None, bool(other_kinds)
         if kind == _STEPS and PAYLOAD_HEADER.size <= extra_bytes <= PAYLOAD_BYTES_MAX:
             arrays.payload[:extra_bytes] = self._extra
@@ -221,6 +233,21 @@ class SmallRecordApplier:
         if other_kinds and kind == _STEPS:
             self._load_step_originals()
         return True
+
+    def _stage_combined(self, rows: bytes, transfer_rules: int) -> bool:
+        arrays, payload = self._arrays, self._extra
+        if not PAYLOAD_HEADER.size <= len(payload) <= PAYLOAD_BYTES_MAX or transfer_rules not in READABLE_VERSIONS:
+            return False
+        self._row_count = PAYLOAD_HEADER.unpack_from(payload)[3]
+        self._settled_ranges, self._has_dependents = None, False
+        if (local_bytes := len(rows) - self._row_count * RECORD_BYTES) <= 0:
+            return False
+        arrays.rows[: len(rows) - local_bytes], arrays.payload[: len(payload)] = rows[local_bytes:], payload
+        if not (self._stage_runs() and self._index.are_all_new(self._ids.ids, self._ids.new_keys, self._ids.scopes)):
+            return False
+        arrays.counts[RULES_VERSION], self._local_count = RUN_RULES, local_bytes // RECORD_BYTES
+        self._execute = self._execute_combined
+        return self._prefix.stage(rows[:local_bytes], self._preamble, transfer_rules, self._ids)
 
     def _load_step_originals(self) -> None:
         tables, work = self._ledger_state.tables, self._work
@@ -247,8 +274,14 @@ class SmallRecordApplier:
             return False
         self._work, self._ids = self._arrays.view_transfers(self._row_count, 0, False)
         self._execute, self._request = self._execute_runs, RunRequest(self._work.batch[:row_count], runs, settlements)
-        is_valid = are_valid_runs(self._request.rows, runs, group)
-        return is_valid and _stage_transfers(self._work, self._ids, row_count, settlements, self._arrays.prepared)
+        if not are_valid_runs(self._request.rows, runs, group):
+            return False
+        work, prepared = self._work, self._arrays.prepared
+        if _stage_transfers(work, self._ids, row_count, settlements, prepared):
+            return True
+        # The general path does not fill the ring. Declining would send this record's own settlements there as well.
+        is_cached = copy_cached_ranges(self._store.journal, list_settled_ranges(settlements), work.batch[row_count:])
+        return is_cached and _stage_transfers(work, self._ids, row_count, NO_SETTLEMENTS, prepared)
 
     def _stage_steps(self, version: int) -> bool:
         """Stage ordinary steps if their payload is canonical, because the journal block repeats that payload."""
@@ -304,17 +337,36 @@ class SmallRecordApplier:
         return self._general.finish_events(*self._log_entry, decode_log_record(self.record), result)
 
     def _execute_runs(self, _: bool) -> Results:
-        work, request, run_arrays, counts = self._work, self._request, self._arrays.run_arrays, self._arrays.counts
+        work, request, run_arrays = self._work, self._request, self._arrays.run_arrays
         _accepted_count, stored_count, run_count = sizes = execute_runs(self._ledger_state, request, work, run_arrays)
         if not self._finish_rows(stored_count):
             work = work._replace(batch=work.batch.copy())
             applied = build_run_result(self._ledger_state, request, work, run_arrays, sizes, NO_ROWS)
             return self._general.finish_runs(*self._log_entry, self._preamble, applied)
-        self._extra = encode_runs(run_arrays.stored_runs[:run_count], stored_count)
-        if len(request.settlements):
-            self._preamble = renumber_caller_rows(self._preamble, stored_count, None)
-            self._settled_ranges = list_settled_ranges(request.settlements)
-        return RunResults(counts[FIRST_POSITION], counts[RECORD_TIME])
+        return self._finish_runs(stored_count, run_count)
+
+    def _execute_combined(self, _: bool) -> Results:
+        ledger_state, request, prefix = self._ledger_state, self._request, self._prefix
+        run_arrays = self._arrays.run_arrays
+        is_usual = prefix.execute(self._arrays.counts)
+        _accepted_count, stored_count, run_count = sizes = execute_runs(ledger_state, request, self._work, run_arrays)
+        if is_usual and self._finish_rows(stored_count):
+            ledger_state.counter_words[NEXT_POSITION] += self._local_count
+            results = np.frombuffer(bytearray(prefix.work.results.tobytes()), RESULT_DTYPE)
+            return CombinedResults(results, self._finish_runs(stored_count, run_count))
+        if self._arrays.counts[INCONSISTENT]:
+            raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+        local, work = prefix.copy_result(), self._work._replace(batch=self._work.batch.copy())
+        applied = build_run_result(ledger_state, request, work, run_arrays, sizes, local.rows)
+        return self._general.finish_combined(*self._log_entry, self._preamble, local, applied)
+
+    def _finish_runs(self, stored_count: int, run_count: int) -> RunResults:
+        """Describe the journal block of runs and settlements that were all stored, and return their results."""
+        self._extra = encode_runs(self._arrays.run_arrays.stored_runs[:run_count], stored_count)
+        if len(settlements := self._request.settlements):
+            self._preamble = renumber_caller_rows(self._preamble, self._local_count + stored_count, None)
+            self._settled_ranges = list_settled_ranges(settlements)
+        return RunResults(self._arrays.counts[FIRST_POSITION], self._arrays.counts[FIRST_TIMESTAMP])
 
     def _execute_steps(self, responds: bool) -> Results:
         ledger_state, work, arrays = self._ledger_state, self._work, self._step_arrays

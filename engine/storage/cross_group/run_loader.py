@@ -74,13 +74,13 @@ def _load_local_transfers(loader: BatchLoader, record: LogRecord, runs: LoadedRu
 
 def _copy_ranges(journal: Journal, ranges: Words, target: Words) -> None:
     """Copy the journal rows in ranges of (first position, count) to `target`, with zeros for rows past the end."""
-    if len(ranges) > SLICED_RANGES_MAX or not _copy_cached_ranges(journal, ranges, target):
+    if len(ranges) > SLICED_RANGES_MAX or not copy_cached_ranges(journal, ranges, target):
         positions = expand_ranges(ranges)
         is_stored = positions < np.uint64(journal.recent.end)
         target[~is_stored], target[is_stored] = 0, journal.rows_at(positions[is_stored])
 
 
-def _copy_cached_ranges(journal: Journal, ranges: Words, target: Words) -> bool:
+def copy_cached_ranges(journal: Journal, ranges: Words, target: Words) -> bool:
     """Copy the journal rows of ranges that each lie within one cached block, and return whether all of them do."""
     cached_blocks, start = journal.recent.cached, 0
     for position, count in ranges.tolist():

@@ -69,7 +69,7 @@ class SmallTraffic:
     def next_record(self) -> bytes:
         self._time_ns += self._random.choice((0, 1000, SECOND // 10))
         builders = self._steps, self._runs, self._local, self._local_dependents, self._texts, self._combined
-        record = self._random.choices(builders, (12, 3, 2, 2, 1, 1))[0]()
+        record = self._random.choices(builders, (12, 3, 2, 2, 1, 3))[0]()
         return attach_texts(record, self._draw_text()) if can_combine(record) and self._is_rare() else record
 
     def note_results(self, results: object) -> None:

@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import chain
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 
 from engine import short_path
 from engine.core.cross_group.plan import LegGroups
+from engine.core.cross_group.runs.results import CombinedResults
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import (
     RUN_RULES,
@@ -17,18 +19,22 @@ from engine.core.formats.log_record import (
     decode_log_record,
     encode_log_record,
 )
+from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import LAST_WORD, STEP_SHIFT, Kind, extract_kinds
 from engine.core.formats.texts import encode_texts
 from engine.exit_codes import EngineStopped
 from engine.storage.apply.state_machine import StateMachine
-from tests.support.core.step_histories import OURS
+from tests.support.core.histories import name
+from tests.support.core.run_requests import Run, Settlement, build_request, encode_run_record
+from tests.support.core.step_histories import FAR_ACCOUNTS, OURS
 from tests.support.seeds import seeds
 from tests.support.storage.histories import TINY
-from tests.support.storage.small_traffic import IN, LOCAL, OUT, SmallTraffic
+from tests.support.storage.small_traffic import ACCOUNTS, IN, LOCAL, OUT, SmallTraffic
 from tests.support.storage.step_histories import opened_group, plain_answer
 
 RECORDS = 600
 LABELS = {"EVENTS", "TEXTS", "declined", "unusual STEPS", "unusual RUNS", "STEPS HOLD", "STEPS RELEASE"}
+LABELS |= {"COMBINED", "unusual COMBINED"}
 LABELS |= {f"{kind} {step}" for kind in ("STEPS", "RUNS") for step in ("RESERVE", "DECIDE", "COMMIT")}
 
 
@@ -43,6 +49,8 @@ def apply_and_describe(machine: StateMachine, log_index: int, record: bytes) -> 
     decoded, is_usual = decode_log_record(record), machine._small.has_pending_block
     machine.finish_apply()
     kind = "RUNS" if decoded.version == RUN_RULES else decoded.kind.name
+    if isinstance(results, CombinedResults):
+        return results, "COMBINED" if is_usual else "unusual COMBINED"
     if not is_usual or decoded.kind == RecordKind.TEXTS:
         return results, kind if is_usual else f"unusual {kind}"
     last_row = machine.store.journal.rows_at(np.array([machine.head.next_position - 1], np.uint64))
@@ -121,6 +129,27 @@ def test_dependent_transfer_takes_the_small_path(
             assert (plain_answer(results), small.head) == (expected, general.head)
             labels.append(label)
     assert labels[-len(expected_labels) :] == expected_labels
+
+
+def test_settlement_takes_the_small_path_after_its_run_took_the_general_path(tmp_path: Path) -> None:
+    traffic, labels = SmallTraffic(0), []
+    with opened_group(tmp_path / "small", OURS, TINY) as small, opened_group(tmp_path / "all", OURS, TINY) as general:
+
+        def apply(record: bytes, switch: short_path.Switch) -> Any:
+            with short_path.using(short_path.NEVER):
+                expected = general.apply(general.applied_index + 1, 1, record)
+            with short_path.using(switch):
+                results, label = apply_and_describe(small, general.applied_index, record)
+            assert (plain_answer(results), small.head) == (plain_answer(expected), general.head)
+            labels.append(label)
+            return results
+
+        for record in traffic.list_first_records() + traffic.list_flow(OUT, Kind.REVERSE):
+            apply(record, short_path.ALWAYS)
+        post = pack(Event(name(1), Kind.POST, ACCOUNTS[1], FAR_ACCOUNTS[1], 5, ledger=1))
+        reserved = apply(encode_run_record(build_request(Run(Step.RESERVE, *OUT, [post])), 1), short_path.NEVER)
+        apply(encode_run_record(build_request(Settlement(*reserved[:2], reserved[1], 1)), 1), short_path.ALWAYS)
+    assert labels[-2:] == ["declined", "RUNS COMMIT"]
 
 
 def test_corrupt_small_record_stops_the_replica(tmp_path: Path) -> None:
