@@ -1,7 +1,7 @@
 """Delays the final steps of transactions whose callers already have their responses, so that they cost no log record.
 
 A final step joins the next request that has several steps for its group, and a settlement joins the next runs. A single
-step travels without them, because its leader can then use the short path. Steps that find no such request leave
+step travels without them, because they would delay its caller. Steps that find no such request leave
 together after `DELAY_S`, or as soon as a read or another transfer waits for them. A RELEASE is never delayed,
 because its payer is likely to try another payment.
 

@@ -108,9 +108,13 @@ class Lane:
         is_full = self._live.waiting_load + self._bulk.waiting_load >= WAITING_LOAD_MAX
         return self._build_overload_fault() if is_full else None
 
-    def put(self, item: Item) -> None:
-        """Queue an item. It ends by its deadline, but never before this method returns."""
+    def put(self, item: Item, *, at_once: bool = False) -> None:
+        """Queue an item. It ends by its deadline, but never before this method returns.
+
+        Set `at_once` if no other item can join the request. An idle lane then sends the item before returning.
+        """
         queue = self._queues[item.origin.is_bulk]
+        is_due = at_once and not (queue.waiting_load or queue.awaited_load or item.origin.is_cancelled)
         if not item.placement_epoch:
             queue.open_items.append(item)
         elif queue.waiting_load < WAITING_LOAD_MAX:
@@ -121,17 +125,10 @@ class Lane:
             return
         queue.waiting_load += item.load
         self._deadlines.add(item)
-        self._lanes.flush_soon(self)
-
-    def put_now(self, item: StepItem) -> None:
-        """Do the work of `put` for a step without texts, but send it before returning if the lane is idle."""
-        live = self._live
-        if live.waiting_load or live.awaited_load:
-            self.put(item)
+        if is_due and queue.can_send:
+            self._send(queue, self._loop.time(), None)
         else:
-            self.sender.send_step(item, partial(self._end_request, live, None, item.load, 0, self._loop.time()))
-            item.is_sent, live.awaited_load = True, item.load
-            live.requests += 1
+            self._lanes.flush_soon(self)
 
     def flush(self, now_s: float, shared_round: _Round) -> float | None:
         """Send the requests that may leave. Return the time at which to try again, or None if nothing waits."""
@@ -176,7 +173,7 @@ class Lane:
             LOG.exception("a cross-group request to group %d could not be sent: report this as a bug", self.group)
             self._loop.call_soon(on_end)
             for item in items:
-                self._end(item, build_bug_fault(self.group))
+                self._loop.call_soon(self._end, item, build_bug_fault(self.group))
 
     def _admit(self, item: Item, now_s: float) -> bool:
         """Return whether new work is still worth starting, and otherwise end it."""

@@ -6,7 +6,8 @@ from engine.rpc.cross_group.steps import StepRequestOptions
 from engine.rpc.groups.group_client import CALLER_KEY, IDS_CLAIMED, SEARCHES_ORIGINALS
 from engine.rpc.messages.texts import NO_TEXTS, Texts
 
-_COMBINABLE_MARKS: Final = frozenset({IDS_CLAIMED, SEARCHES_ORIGINALS})
+MARK_FIELDS: Final[dict[object, str]] = {IDS_CLAIMED: "ids_claimed", SEARCHES_ORIGINALS: "searches_originals"}
+"""The field of `RequestPart` that carries each mark of a call."""
 
 
 class Origin:
@@ -28,5 +29,5 @@ class Origin:
         self.identity = str(metadata.pop(CALLER_KEY, ""))
         self.marks = tuple(metadata.items())
         """The request metadata other than the caller's identity."""
-        self.can_combine = _COMBINABLE_MARKS.issuperset(self.marks)
+        self.can_combine = all(map(MARK_FIELDS.__contains__, self.marks))
         """False if the call has metadata that a combined request cannot carry, such as a trace context."""

@@ -3,7 +3,7 @@
 Items normally travel as the parts of one *combined request*, which a leader never holds. A plain Step request, which
 has one caller and may be held, is used in these cases:
 
-- The request is a single step on an idle lane, which the leader serves on its short path.
+- The request is a single step on an idle lane, so holding it delays nothing else.
 - The leader has reported that the part must wait.
 - The call is traced, or its texts are too large for one frame.
 
@@ -21,11 +21,11 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from google.rpc.status_pb2 import Status
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import encode_commands
 from engine.core.formats.texts import encode_texts
 from engine.failpoints import Failpoint, is_armed, reach
 from engine.peer.v1.peer_service_pb2 import PartResponse, StepRequest, StepResponse
 from engine.rpc.cross_group.items import Buffers, Item, StepItem
+from engine.rpc.cross_group.origin import MARK_FIELDS
 from engine.rpc.cross_group.steps import ANY_PLACEMENT
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import (
@@ -41,10 +41,8 @@ from engine.rpc.faults import (
     unavailable,
 )
 from engine.rpc.groups.group_client import (
-    IDS_CLAIMED,
     LINK_REQUEST_BYTES_MAX,
     RETRY_ELSEWHERE_REASONS,
-    SEARCHES_ORIGINALS,
     GroupClient,
 )
 from engine.rpc.messages.message_parts import MessageParts, count_bytes
@@ -114,7 +112,7 @@ class GroupSender:
     def send(self, items: Sequence[Item], on_end: Callable[[], None], *, is_idle: bool) -> None:
         """Send items, and call `on_end` after their shared request has ended, but never before returning."""
         if is_idle and len(items) == 1 and type(first := items[0]) is StepItem and not first.texts:
-            self.send_step(first, on_end)
+            self._start(_Request(items, None, self._encode_plain(items), first.deadline_s - DEADLINE_MARGIN_S, on_end))
             return
         combined_parts, separate_parts = list[Part](), list[Part]()
         for part in _divide_into_parts(items):
@@ -129,16 +127,6 @@ class GroupSender:
             task = self.spawn(self._send_separately(separate_parts))
             if not combined_parts:
                 task.add_done_callback(lambda _: None if task.cancelled() else on_end())
-
-    def send_step(self, item: StepItem, on_end: Callable[[], None]) -> None:
-        """Send one step without texts as a plain request, and then call `on_end` like `send`."""
-        rows, payload = encode_commands((item.command,), (item.time_ns,))
-        head, middle = encode_envelope(
-            self._cluster_id, self._group, item.placement_epoch, item.attempt, len(rows), len(payload)
-        )
-        self._start(
-            _Request((item,), None, head + rows + middle + payload, item.deadline_s - DEADLINE_MARGIN_S, on_end)
-        )
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Run a coroutine until it ends or the sender is closed."""
@@ -157,7 +145,7 @@ class GroupSender:
         if is_armed():
             _reach_failpoints(self._failpoints.before, request.items)
         request.deadline_s = self._loop.time() + UNWATCHED_S_MAX
-        if isinstance(request.message, bytes) and request.deadline_s < request.until_s:
+        if request.deadline_s < request.until_s:
             request.call = self._client.start_request(STEP, request.message, request.until_s, request.metadata)
         if request.call is None:
             self._wait_in_task(request)
@@ -299,6 +287,10 @@ class GroupSender:
             for identity, items in groupby(part, _get_identity) if rows or first.has_own_request else ():
                 callers.append(identity)
                 caller_rows.append(sum(map(_get_row_count, items)))
+            if texts := _join_texts(part):
+                fields["texts"] = encode_texts(texts.items())
+            for mark in first.origin.marks:
+                fields[MARK_FIELDS[mark]] = True
             message.parts.add(
                 kind=first.part_kind,
                 row_count=sum(caller_rows),
@@ -306,9 +298,6 @@ class GroupSender:
                 attempt=first.attempt,
                 callers=callers,
                 caller_rows=caller_rows,
-                texts=encode_texts(_join_texts(part).items()),
-                ids_claimed=IDS_CLAIMED in first.origin.marks,
-                searches_originals=SEARCHES_ORIGINALS in first.origin.marks,
                 **fields,
             )
         return prepend_row_buffers(all_rows, message)
@@ -357,6 +346,9 @@ def _divide_into_parts(items: Sequence[Item]) -> list[Part]:
         items_by_key.setdefault(key, []).append(item)
     parts = list[Part]()
     for similar_items in items_by_key.values():
+        if len(similar_items) == 1:
+            parts.append(similar_items)
+            continue
         start = size = 0
         for index, item in enumerate(similar_items):
             if index > start and (size + item.size > PART_SIZE_MAX or index - start >= PART_ITEMS_MAX):

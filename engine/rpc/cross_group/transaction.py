@@ -367,10 +367,8 @@ class TransactionDriver:
             self._has_made_way = True
         if self._is_reported:
             self.lanes.background.schedule(command.group, item, item.row_count)
-        elif self.is_alone and not item.texts:
-            lane.put_now(item)
         else:
-            lane.put(item)
+            lane.put(item, at_once=self.is_alone)
 
     # ---- Responses ----
 

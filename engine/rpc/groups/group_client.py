@@ -523,7 +523,9 @@ class GroupClient:
         """Send a read as a separate call, after its `attempt` in a frame if it had one. Raises `CallFailed`."""
         return (await self.request(method, read.request, read.deadline_s, read.metadata, attempt)).data
 
-    def start_request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata) -> StartedCall | None:
+    def start_request(
+        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata
+    ) -> StartedCall | None:
         """Send the first attempt of a write without waiting, or return None unless a healthy leader is connected.
 
         Unless the call gets a response promptly, its sender must pass it to `request`, which waits and retries.
@@ -531,7 +533,7 @@ class GroupClient:
         if self._links is None or self.responsiveness.is_suspected or self.outage.is_suspected or self._cut_off.address:
             return None
         connection = self._links.get_ready_connection(self._leader, method)
-        if connection is None:
+        if connection is None or count_bytes(request) > LINK_REQUEST_BYTES_MAX:
             return None
         timeout_s = min(deadline_s - time.monotonic(), self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf))
         return connection.start_call(method, request, timeout_s, metadata)

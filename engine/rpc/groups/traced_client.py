@@ -40,7 +40,9 @@ class TracedGroupClient(GroupClient):
         """Return False for a traced read, because its span must cover only that read."""
         return not get_traceparent(metadata) and super().can_send_frames(metadata)
 
-    def start_request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata) -> StartedCall | None:
+    def start_request(
+        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata
+    ) -> StartedCall | None:
         """Return None for a traced write, because only `request` records a span."""
         return None if get_traceparent(metadata) else super().start_request(method, request, deadline_s, metadata)
 

@@ -256,7 +256,7 @@ class _ReplicaConnection(FrameProtocol):
         finally:
             del self._part_receivers[number]
 
-    def start_call(self, method: str, request: bytes, timeout_s: float, metadata: Metadata) -> StartedCall:
+    def start_call(self, method: str, request: MessageParts, timeout_s: float, metadata: Metadata) -> StartedCall:
         """Send a request without waiting. The call has no timer, so its sender must soon await it or abandon it."""
         number = self._send(method, request, timeout_s, metadata)
         self._pending_calls[number] = call = StartedCall(self, number, self._key.address, time.monotonic())

@@ -12,6 +12,7 @@ import grpc
 from engine.rpc.faults import CallFailed, Fault, time_to_answer_s
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.grpc.server import CallLimiter, wrap_unary_handler
+from engine.rpc.messages.message_parts import MessageParts, join_parts
 from engine.rpc.short_calls import ShortCall, ShortHandler
 from engine.rpc.tcp_transport.client import StartedCall
 from engine.rpc.tcp_transport.frames import Metadata
@@ -231,9 +232,11 @@ class SimulatedClient(GroupClient):
         """Close the client, which has no real connections."""
         self._watch.close()
 
-    def start_request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata) -> StartedCall | None:
+    def start_request(
+        self, method: str, request: MessageParts, deadline_s: float, metadata: Metadata
+    ) -> StartedCall | None:
         """Send a first attempt over the simulated network without waiting."""
-        now_s = self.wire.loop.time()
+        now_s, request = self.wire.loop.time(), join_parts(request)
         task = asyncio.create_task(self.call_replica(self.leader, method, request, deadline_s - now_s, metadata))
         call = StartedCall(TaskCarrier(task), 0, self.leader, now_s)
         task.add_done_callback(lambda _: task.cancelled() or call.set_result(task.exception() or task.result()))
