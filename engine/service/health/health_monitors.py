@@ -128,8 +128,9 @@ class ClockMonitor:
             clock.time_ahead_ns,
             (SLOW_DOWN_RATE if clock.time_ahead_ns > 0 else CATCH_UP_RATE) / NORMAL_RATE,
         )
+        scope = "the group" if clock.shared is None else "all groups"
         at_once = (
-            "" if ahead_ns > 0 else "; to close the gap at once, stop all replicas of the group and start them again"
+            "" if ahead_ns > 0 else f"; to close the gap at once, stop all replicas of {scope} and start them again"
         )
         return (
             f"the time of group {group}'s records is {_format_offset(ahead_ns)} its clocks: correct the clocks if "
