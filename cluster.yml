@@ -60,9 +60,9 @@ hot_accounts:
   windows_min: 3             # consecutive hot windows before a split is recommended
   accounts_max: 10000        # maximum recommendations per group, and maximum automatic splits per cluster
 
-# Set this to true so that two different transfers under one id never both post, even with no group in common. With
-# several groups it costs each transfer one more round trip. It cannot be turned off again.
-unique_ids: false
+# Two different transfers under one id never both post, even with no group in common. A transfer whose id the client
+# did not generate costs one more round trip. The setting cannot be turned off after the first start.
+unique_ids: true
 
 # Without this section, ports use no TLS and do not authenticate callers, so keep them all on a private network.
 # With it, each process loads its certificate from this folder, which `posting-engine certs` fills.

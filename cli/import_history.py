@@ -21,7 +21,14 @@ from operations.files.amounts import DECIMAL_SEPARATORS
 from operations.files.csv_tables import CsvDialect
 from operations.files.dates import DATE_ORDERS
 from operations.local_cluster.kernels import compile_with_progress
-from operations.options.common import groups_option, ledger_option, port_option, replicas_option, routers_option
+from operations.options.common import (
+    groups_option,
+    ledger_option,
+    port_option,
+    replicas_option,
+    routers_option,
+    unique_ids_option,
+)
 from operations.options.tables import null_option, quotes_option
 
 Command = TypeVar("Command", bound=Callable[..., None])
@@ -115,7 +122,7 @@ def _report(message: str) -> None:
     help="Force the rows that exceed a balance limit. The limits then no longer reveal missing or misordered rows.",
 )
 @click.option("--dry-run", is_flag=True, help="Check the files, and import nothing.")
-@click.option("--unique-ids", is_flag=True, help="Set unique_ids, so that no group accepts a reused or imported id.")
+@unique_ids_option
 @ledger_option
 @groups_option
 @replicas_option

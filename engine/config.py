@@ -568,8 +568,8 @@ class ClusterConfig(_Section, frozen=True):
     unique_ids: bool = False
     """Whether two different transfers under one id are kept from both posting, even if they have no group in common.
 
-    With several groups, each transfer then costs one more log record and round trip, and depends on one more group.
-    Turn it on only after every process has been upgraded. It cannot be turned off again, because the groups log it.
+    `init`, `up` and the first `groups add` set it. With several groups, a transfer whose id the client did not
+    generate costs one more round trip, and depends on one more group. It cannot be turned off, because groups log it.
     """
     begun: bool = False
     """Whether the cluster has been bootstrapped, so that a group's only replica must not start on an empty folder.

@@ -101,12 +101,12 @@ class ClusterDirectory:
         self._known_epoch = 0
         """The epoch of the last placement that a node has sent."""
         self.clients = dict[int, GroupClient]()
+        self.unique_ids = config.unique_ids
+        """Whether cluster.yml or any node has reported the setting `unique_ids`."""
         self.add_groups(config)
         self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
         """The newest access-control roles that any node has reported, or None before the first report."""
-        self.unique_ids = config.unique_ids
-        """Whether cluster.yml or any node has reported the setting `unique_ids`."""
         self._too_old_message = ""
         """The error about the first replica that was too old for this router, or empty."""
         self.chain_routing = ChainRouting.OFF
@@ -124,6 +124,7 @@ class ClusterDirectory:
     def add_groups(self, config: ClusterConfig) -> None:
         """Adopt a reloaded cluster.yml, and create clients for its new groups."""
         self.config = config
+        self.unique_ids |= config.unique_ids
         for section in config.groups:
             if section.group not in self.clients:
                 self.clients[section.group] = self._make_client(config, section, self._security)
@@ -170,18 +171,12 @@ class ClusterDirectory:
         clients = list(self.clients.values())
         return clients[0].direct_post_addresses if len(clients) == 1 else []
 
-    @property
-    def direct_routes_metadata(self) -> Metadata:
-        """The stream header that lets clients post a transfer within one of several groups to that group's leader."""
-        return () if self.unique_ids else self.read_routes_metadata  # Only a router can claim an id.
-
-    @property
-    def read_routes_metadata(self) -> Metadata:
-        """The stream header that lets clients read from the leaders of several groups."""
+    def build_routes_metadata(self, *, is_for_posts: bool) -> Metadata:
+        """Return the stream header that lets clients post to the leaders of several groups, or read from them."""
         if not self.loaded.is_set():
             return ()
         addresses = {group: client.direct_post_addresses for group, client in self.clients.items()}
-        return build_routes_metadata(self.placement.settings, addresses)
+        return build_routes_metadata(self.placement.settings, addresses, claims_ids=is_for_posts and self.unique_ids)
 
     async def close(self) -> None:
         """Cancel pending status requests and close all group clients."""

@@ -34,7 +34,7 @@ from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.wire.post_requests import split_direct_posts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
-from router.cross_group.id_claims import IdClaimer
+from router.cross_group.id_claims import IdClaimer, expects_implicit_claims
 from router.cross_group.single_calls import SingleCallHandler
 from router.directory import ClusterDirectory
 from router.metrics import TransferCounters
@@ -273,10 +273,10 @@ class PostHandlers:
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
         """Post transfers to their groups, after claiming their ids if the cluster requires that."""
-        if self.needs_claims:
+        if self.needs_claims and not expects_implicit_claims(transfers, self.directory, self.buckets.map):
             return await self._claim_and_post(transfers, request, send_partial)
         results = await self._route_and_post(transfers, request, send_partial)
-        if results.stale:  # The router has just learned of the setting, or of a second group.
+        if results.stale:  # A group cannot claim these ids, or the router has just learned that they need claims.
             rows = np.array(sorted(results.stale))
             results.merge_retry(rows, await self._claim_and_post(transfers[rows], request))
         return results
@@ -285,6 +285,9 @@ class PostHandlers:
     def needs_claims(self) -> bool:
         """Whether ids must be claimed in their home groups before their transfers are posted."""
         return self.directory.unique_ids and self.directory.placement.single_group is None
+
+    def _is_missing_claims(self, request: _PostRequest) -> bool:
+        return self.needs_claims and IDS_CLAIMED not in request.caller
 
     async def _claim_and_post(
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
@@ -305,7 +308,7 @@ class PostHandlers:
         """Post transfers to their groups, and post again any that were routed by outdated information.
 
         Before each repeat, the router refreshes the assignment of accounts to groups and the map of split accounts.
-        Transfers are left in `BatchResults.stale` only if the refresh shows that their ids must be claimed first.
+        Transfers are left in `BatchResults.stale` only if their ids must be claimed first.
         """
         is_shared, epochs, started_s = request.batch.is_shared, self._epochs(), time.monotonic()
         dispatcher, is_strict = self._create_dispatcher(transfers, request), request.batch.has_strict_order
@@ -319,10 +322,11 @@ class PostHandlers:
         sides = dispatcher.sides.copy() if results.stale else dispatcher.sides
         while results.stale:
             rows = np.array(sorted(results.stale))
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(until_s):
-                    await asyncio.gather(self.directory.refresh_shared(), self.buckets.refresh())
-            if self.needs_claims and IDS_CLAIMED not in request.caller:
+            if not self._is_missing_claims(request):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(until_s):
+                        await asyncio.gather(self.directory.refresh_shared(), self.buckets.refresh())
+            if self._is_missing_claims(request):
                 break
             if self._epochs() == epochs:
                 if time.monotonic() >= until_s:

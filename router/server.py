@@ -205,7 +205,7 @@ class Router:
         transports = build_transport_metadata(
             self._link, self._config.cluster_id, self._directory.direct_post_addresses
         )
-        routes = self._directory.direct_routes_metadata if is_for_posts else self._directory.read_routes_metadata
+        routes = self._directory.build_routes_metadata(is_for_posts=is_for_posts)
         return (*transports, *routes, *self._identity.metadata, (READS_KEY, SHARES_CONNECTIONS))
 
     def _read_stream_metadata(self, is_limited: bool) -> Metadata:

@@ -207,6 +207,11 @@ def _collect_warnings(group: GroupDescription) -> list[str]:
                 f"{replica_name}: its disk has not finished a sync for {replica.sync_stall_ms // 1000} s: check the "
                 "disk and its I/O quota, and restart no other replica of the group"
             )
+    if reused_ids := max((member.reused_ids for member in group.replicas), default=0):
+        warnings.append(
+            f"group {group.group} and another group have posted different transfers under one id (ids: {reused_ids}): "
+            "list them with `posting-engine reconcile`, and make sure that cluster.yml has `unique_ids: true`"
+        )
     versions = sorted({member.version for member in group.replicas} - {""})
     version_warnings = [f"group {group.group} runs versions {' and '.join(versions)}: finish its upgrade"] * (
         len(versions) > 1
@@ -330,6 +335,7 @@ def _replica_to_json(replica: ReplicaDescription) -> dict[str, object]:
         "clock_ahead_ms": replica.clock_ahead_ms if is_described else None,
         "clock_warning": replica.clock_warning,
         "shortage": replica.shortage,
+        "reused_ids": replica.reused_ids,
         "capacities": _capacities_to_json(replica.capacities),
         "damage": replica.damage,
         "copying": replica.copying,

@@ -35,7 +35,7 @@ from operations.common.target import ClusterTarget
 from operations.common.values import NS_PER_S, format_timestamp, id_text
 from operations.local_cluster.kernels import compile_with_progress
 from operations.local_cluster.up_state import LOGS_FOLDER, find_supervisor_pid
-from operations.options.common import TIME, server_options, with_cluster, with_server
+from operations.options.common import TIME, server_options, unique_ids_option, with_cluster, with_server
 from postingengine import AccountFlag, AccountState, Client, Event, EventKind, Unavailable
 from postingengine.following import Wanted
 from postingengine.v1.admin_service_pb2 import (
@@ -201,6 +201,7 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     type=TIME,
     help=f"With --check, analyze up to {TRANSFERS_DEFAULT:,} transfers since this time.  [default: an hour ago]",
 )
+@unique_ids_option
 @json_option
 @server_options
 def add(
@@ -211,6 +212,7 @@ def add(
     wait: bool,
     check: bool,
     begin: int | None,
+    unique_ids: bool,
     as_json: bool,
 ) -> None:
     """Add a shard group to the running cluster.
@@ -243,11 +245,15 @@ def add(
     if misses_keys:
         print_line("run `posting-engine route-chains` before the reload, or this cluster will never use placement keys")
     replicas = replicas or len(group_config(config, source).replicas)
-    group = add_group(target.folder / FILE_NAME, source, replicas, share)
+    group = add_group(target.folder / FILE_NAME, source, replicas, share, unique_ids=unique_ids)
     portion = "half" if share == DEFAULT_SHARE else share
     print_line(
         f"group {group} is in {target.folder / FILE_NAME}, and will take over {portion} of group {source}'s accounts"
     )
+    if load_folder_config(target.folder).unique_ids != config.unique_ids:
+        print_line("the file now has `unique_ids: true`, so that a reused transfer id is rejected in every group")
+    elif not config.unique_ids:
+        print_note("without `unique_ids: true` in that file, two different transfers under one id can both post")
     certify_new_groups(config, target.folder)
     if wait:
         _reload_and_wait(target, group, count_share(source_slots, share))

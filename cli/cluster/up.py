@@ -73,6 +73,7 @@ from operations.options.common import (
     replicas_option,
     routers_option,
     secure_option,
+    unique_ids_option,
 )
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
@@ -98,6 +99,7 @@ router_processes_option = click.option(
 @router_processes_option
 @port_option
 @ledger_option
+@unique_ids_option
 @secure_option
 @click.option(
     "--http",
@@ -141,6 +143,7 @@ def up(
     router_processes: int,
     port: int | None,
     ledgers: tuple[str, ...],
+    unique_ids: bool,
     secure: bool,
     http_port: int | None,
     ready_file: Path | None,
@@ -166,7 +169,7 @@ def up(
     early_reloads = list[int]()
     # Otherwise an early reload would kill this process.
     signal.signal(RELOAD, lambda signal_number, _: early_reloads.append(signal_number))
-    shape = ClusterShape(groups, replicas, routers, port, router_processes, http_port, test_clock)
+    shape = ClusterShape(groups, replicas, routers, port, router_processes, http_port, test_clock, unique_ids)
     path, config = _load_or_create_config(folder, config_path, shape, ledgers)
     if test_clock:
         _prepare_test_clock(path, config)
@@ -332,10 +335,7 @@ def _load_or_create_config(
     if config_path is not None:
         return config_path, load_config(config_path)
     requested_ledgers = parse_ledgers(ledgers)
-    is_new = not exists(folder / FILE_NAME)
     config = load_or_create_config(folder, requested_ledgers or DEFAULT_LEDGERS, shape)
-    if is_new:
-        _warn_about_reused_ids(config, folder / FILE_NAME)
     existing_ledgers = {(ledger.code, ledger.scale) for ledger in config.ledgers}
     if new_ledgers := [
         f"{ledger.code}:{ledger.scale}"
@@ -348,17 +348,6 @@ def _load_or_create_config(
             err=True,
         )
     return folder / FILE_NAME, config
-
-
-def _warn_about_reused_ids(config: ClusterConfig, path: Path) -> None:
-    """Print a note if a new cluster has several groups, because each group knows only its own transfers' ids."""
-    if len(config.groups) > 1:
-        _print_safely(
-            f"note: with {len(config.groups)} groups, two different transfers that share an id by mistake can both "
-            f"post. A retry never posts twice. To reject every reused id, set `unique_ids: true` in {path} and restart "
-            "any running nodes, or create a cluster with --groups 1.",
-            err=True,
-        )
 
 
 def _announce_ready(supervisor: Supervisor, path: Path) -> None:
@@ -407,6 +396,7 @@ def _pluralize(number: int, noun: str) -> str:
 @router_processes_option
 @port_option
 @ledger_option
+@unique_ids_option
 def init(
     folder: Path,
     groups: int,
@@ -415,16 +405,16 @@ def init(
     router_processes: int,
     port: int | None,
     ledgers: tuple[str, ...],
+    unique_ids: bool,
 ) -> None:
     """Write a cluster.yml for this machine.
 
     The file gets free ports, a new cluster id and the ledgers that you name. An existing file is never overwritten.
     Start the cluster with `posting-engine up --folder FOLDER`.
     """
-    config = write_new_cluster(
+    write_new_cluster(
         folder,
         parse_ledgers(ledgers) or DEFAULT_LEDGERS,
-        ClusterShape(groups, replicas, routers, port, router_processes),
+        ClusterShape(groups, replicas, routers, port, router_processes, unique_ids=unique_ids),
     )
-    _warn_about_reused_ids(config, folder / FILE_NAME)
     click.echo(f"Wrote {folder / FILE_NAME}. Start it with: posting-engine up --folder {folder}")

@@ -14,9 +14,10 @@ from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.faults import Fault, InvalidItem, wrong_type
-from postingengine.ids import NO_ID, Id, new_id_bytes, new_returned_id
+from postingengine.ids import NO_ID, Id, IdBytes, as_id, new_id_bytes, new_returned_id
 from postingengine.metadata import NO_METADATA
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
+from postingengine.sending.routes import Routes
 from postingengine.sources import legs_from_sources
 from postingengine.texts import Reference
 from postingengine.transfers import (
@@ -64,6 +65,23 @@ class Posting(ABC):
     async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
         """Give each result that took effect its balances, or else its `balances_fault`."""
 
+    @abstractmethod
+    def _get_routes(self) -> Routes | None:
+        """Return the placement that a router has announced, if any."""
+
+    def new_id_for(self, debit: Id) -> IdBytes:
+        """Return a new time-ordered id that is cheap to check for a transfer from the account `debit`.
+
+        With `unique_ids` and several groups, such an id usually saves a round trip, because the group that stores the
+        transfer also checks the id. For every leg of a chain, pass the first leg's debit account. The id is valid for
+        any transfer. Methods with an `id` argument use this method by default.
+        """
+        return IdBytes(self._generate_id(debit))
+
+    def _generate_id(self, debit: Id) -> bytes:
+        routes = self._get_routes()
+        return routes.generate_id(as_id(debit, "debit")) if routes is not None and routes.claims_ids else new_id_bytes()
+
     async def post(
         self,
         debit: Id,
@@ -110,7 +128,7 @@ class Posting(ABC):
             minor, ledger_number = resolved or await self._resolve_amount(amount, ledger, deadline_s)
         record = pack(
             Kind.POST,
-            new_id_bytes() if id is None else id,
+            self._generate_id(debit) if id is None else id,
             debit,
             credit,
             minor,
@@ -197,7 +215,7 @@ class Posting(ABC):
             amount,
             ledger,
             Kind.RESERVE,
-            new_returned_id() if id is None else id,
+            self.new_id_for(debit) if id is None else id,
             flags,
             NO_ID,
             reference,
@@ -302,7 +320,7 @@ class Posting(ABC):
             credit,
             amount,
             ledger,
-            id,
+            self.new_id_for(debit) if id is None else id,
             code,
             reference,
             description,
@@ -347,7 +365,7 @@ class Posting(ABC):
             credit,
             new_amount,
             ledger,
-            id,
+            self.new_id_for(debit) if id is None else id,
             code,
             reference,
             description,
@@ -378,6 +396,7 @@ class Posting(ABC):
         key. The other arguments and the errors are those of `post`. A retry with the same `id` returns the original
         outcome.
         """
+        id = self.new_id_for(debit) if id is None else id
         release = follower(
             Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description, metadata=metadata
         )

@@ -27,7 +27,7 @@ from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
 from postingengine.faults import DeadlineExceeded, ErrorStatus, Fault, Unavailable, fault_of
 from postingengine.following import Begin, Wanted
-from postingengine.ids import ID_BYTES
+from postingengine.ids import ID_BYTES, Id, IdBytes
 from postingengine.ledger_codes import LedgerCache
 from postingengine.posting import Posting
 from postingengine.queries import Queries
@@ -38,6 +38,7 @@ from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_T
 from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAttempt, Submission, parse_direct_targets
 from postingengine.sending.endpoints import parse_addresses
 from postingengine.sending.retry import SHORT_ATTEMPT_S
+from postingengine.sending.routes import Routes
 from postingengine.shared import documented_as, run_without_loop
 from postingengine.subscriptions import CALL_S
 from postingengine.tracing import ClientTracing, Tracer
@@ -189,6 +190,10 @@ class Client:
         self._is_closed = False
         self._reset_state()
         forking.register_client(self)
+
+    def new_id_for(self, debit: Id) -> IdBytes:
+        """Return a new id that is cheap to check for a transfer from `debit`. See `AsyncClient.new_id_for`."""
+        return _BlockingCalls(self).new_id_for(debit)
 
     def _reset_state(self) -> None:
         self._client: AsyncClient = self._make_client()
@@ -534,6 +539,9 @@ class _BlockingCalls(Posting, Queries):
 
     def _deadline_s(self, timeout_s: float | None) -> float:
         return self._client._until_s(timeout_s)
+
+    def _get_routes(self) -> Routes | None:
+        return self._client._direct.routes or self._client._client._get_routes()
 
     _admit_post = _deadline_s  # The number of threads limits the posts of a blocking client.
 

@@ -1,6 +1,7 @@
 # The cluster of compose.yaml. Never use this file in production, because its id and hash seed are public.
 cluster_id: "1a9709c0c0de4c1a8d3e5b7f2a6c4e10"
 hash_seed: 7046029254386353131
+unique_ids: true
 ledgers:
   - {ledger: 1, code: EUR, scale: 2}
   - {ledger: 2, code: USD, scale: 2}

@@ -10,6 +10,7 @@ data:
   cluster.yml: |
     cluster_id: "6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90"
     hash_seed: 11400714819323198485
+    unique_ids: true
     # If a group has a single replica, add `begun: true` after all groups are serving. That replica cannot write its
     # marker into a ConfigMap, so it would start again with no data on a new volume.
     ledgers:

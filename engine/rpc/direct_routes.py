@@ -18,19 +18,22 @@ from typing import Final
 
 from engine.core.settings import KEYED_HASH_VERSION, UNKEYED_HASH_VERSION, Settings
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.wire import PLACEMENT_KEYS_KEY, ROUTES_KEY
+from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY, ROUTES_KEY
 
 HEADER_BYTES_MAX: Final = 6000
 """Larger routes are not advertised, because gRPC clients may reject a response with more than 8 KiB of headers."""
 
 
-def build_routes_metadata(settings: Settings, addresses: Mapping[int, Sequence[str]]) -> Metadata:
+def build_routes_metadata(
+    settings: Settings, addresses: Mapping[int, Sequence[str]], *, claims_ids: bool = False
+) -> Metadata:
     """Return the header that advertises direct routes (see `ROUTES_KEY`), or nothing if clients cannot use any.
 
-    `addresses` holds the `callers` addresses of each group's replicas.
+    `addresses` holds the `callers` addresses of each group's replicas. With `claims_ids`, the header has a key that
+    clients of earlier releases ignore, because the leaders would reject nearly all of their posts.
     """
     groups = sorted({slot_range.group for slot_range in settings.slots})
-    if len(groups) == 1 or not any(addresses.get(group) for group in groups):
+    if len(groups) == 1 or not (claims_ids or any(addresses.get(group) for group in groups)):
         return ()
     has_keys = settings.placement_hash == KEYED_HASH_VERSION
     hash_version = UNKEYED_HASH_VERSION if has_keys else settings.placement_hash
@@ -41,4 +44,5 @@ def build_routes_metadata(settings: Settings, addresses: Mapping[int, Sequence[s
     header = " ".join(fields)
     if len(header) > HEADER_BYTES_MAX or not header.isascii():
         return ()
-    return ((ROUTES_KEY, header), (PLACEMENT_KEYS_KEY, "1")) if has_keys else ((ROUTES_KEY, header),)
+    routes = CLAIM_ROUTES_KEY if claims_ids else ROUTES_KEY, header
+    return (routes, (PLACEMENT_KEYS_KEY, "1")) if has_keys else (routes,)

@@ -20,7 +20,13 @@ from engine.config import (
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.files import write_durably
-from operations.common.cluster_file import REPLICA_PORT_KEYS, find_free_ports, format_group_section, loopback_address
+from operations.common.cluster_file import (
+    REPLICA_PORT_KEYS,
+    append_unique_ids,
+    find_free_ports,
+    format_group_section,
+    loopback_address,
+)
 
 PORTS_PER_REPLICA: Final = len(REPLICA_PORT_KEYS)
 _PORT_PATTERN: Final = re.compile(r":[ \t]*(\d+)")
@@ -31,20 +37,32 @@ _TRAILING_COMMENTS: Final = re.compile(r"(\n[ \t]*(#.*)?)*\n?$")
 """Matches the blank lines and comments before the next key, which belong to that key."""
 
 
-def add_group(path: Path, splits: int, replicas: int, share: Fraction = DEFAULT_SHARE) -> int:
-    """Append a group with the next free number to cluster.yml, and return that number."""
+def add_group(
+    path: Path, splits: int, replicas: int, share: Fraction = DEFAULT_SHARE, *, unique_ids: bool = True
+) -> int:
+    """Append a group with the next free number to cluster.yml, and return that number.
+
+    With the second group, the file also gets `unique_ids`, unless it already states that setting.
+    """
     group = len(load_config(path).groups)
-    write_group(path, group, replicas, splits, share)
+    write_group(path, group, replicas, splits, share, unique_ids=unique_ids if group == 1 else None)
     return group
 
 
 def write_group(
-    path: Path, group: int, replicas: int, splits: int | None = None, share: Fraction = DEFAULT_SHARE
+    path: Path,
+    group: int,
+    replicas: int,
+    splits: int | None = None,
+    share: Fraction = DEFAULT_SHARE,
+    *,
+    unique_ids: bool | None = None,
 ) -> None:
     """Append a group to cluster.yml, using free local ports above those already in the file.
 
     `splits` is the source group, from which the new group takes a `share` of the accounts. Pass None if the group
-    already has accounts. If `EngineStopped` is raised, the file is unchanged.
+    already has accounts. `unique_ids` is added if the file has no such key. If `EngineStopped` is raised, the file is
+    unchanged.
     """
     config, text = load_config(path), path.read_text()
     # A configured port is reserved even if no process listens on it now.
@@ -65,6 +83,9 @@ def write_group(
             yaml.safe_load(section)[0], default_flow_style=True, sort_keys=False, width=sys.maxsize
         )
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}: {one_line.strip()}")
+    if unique_ids is not None and "unique_ids" not in yaml.safe_load(text):
+        new_text = append_unique_ids(new_text, is_on=unique_ids)
+        parse_config(new_text.encode(), folder=path.parent, name=str(path))
     write_durably(path, new_text.encode())
 
 

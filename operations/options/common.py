@@ -105,6 +105,12 @@ plain_option = click.option(
     "and post everything, so use it only on an isolated machine.",
 )
 archive_argument = click.argument("archive", type=click.Path(file_okay=False, path_type=Path))
+unique_ids_option = click.option(
+    "--unique-ids/--no-unique-ids",
+    default=True,
+    help="Set `unique_ids` in cluster.yml, if the file does not state it yet. Without that check, two different "
+    "transfers under one id can both post on several groups.  [default: on]",
+)
 groups_option = click.option(
     "--groups",
     type=click.IntRange(1, GROUPS_MAX),

@@ -9,9 +9,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.id_claims import build_claims
+from engine.core.cross_group.id_claims import build_claims, mask_time_ordered
 from engine.core.cross_group.plan import LegGroups, chain_starts, locate_accounts
-from engine.core.formats.records import Words
+from engine.core.cross_group.step_record import Sides
+from engine.core.formats.records import ID, LAST_WORD, LINKED_BIT, Words
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.peer.v1.peer_service_pb2 import ClaimIdsRequest, ClaimIdsResponse
@@ -22,14 +23,15 @@ from engine.rpc.messages.batch import SHARED_BATCH_WAIT_S
 from engine.rpc.tcp_transport.frames import CLAIM_IDS, Metadata
 from router.cross_group.claims import review_lost_claims
 from router.cross_group.refusals import record_unused_ids
-from router.directory import ClusterDirectory
+from router.directory import ClusterDirectory, Placement
 from router.posting.background_work import UNRESPONSIVE_RETRY_MS
 from router.posting.batch_results import BatchResults
 from router.posting.classify import RowIndexes, expand_to_chains, split_by_key
+from router.split.split_map import SplitMap
 
 STALE_PAUSE_S: Final = 0.02
 
-_ClaimTask = asyncio.Task[bytes | Fault]
+_ClaimTask = asyncio.Task[ClaimIdsResponse | Fault]
 
 
 class IdClaimer:
@@ -48,7 +50,7 @@ class IdClaimer:
         Returns the indexes of the transfers that may be posted, and results with a conflict or a fault for the others.
         """
         results = BatchResults(len(transfers))
-        conflicts, failures = await self._send_claims(
+        conflicts, failures, stored_rows = await self._send_claims(
             build_claims(transfers), origin.sent_as.caller, origin.deadline_s, is_shared
         )
         if not failures and not conflicts.any():
@@ -66,6 +68,7 @@ class IdClaimer:
         conflicts[is_blocked] = 0
         if conflicts.any():
             try:
+                conflicts[await _find_retries(transfers, stored_rows, is_blocked, lanes, origin)] = 0
                 is_blocked[await self._refuse(transfers, conflicts, results, lanes, origin)] = True
             except CallFailed as error:
                 fail(np.flatnonzero(conflicts), error.fault)
@@ -73,10 +76,13 @@ class IdClaimer:
 
     async def _send_claims(
         self, claims: Words, caller: Metadata, deadline_s: float, is_shared: bool
-    ) -> tuple[npt.NDArray[np.uint8], list[tuple[RowIndexes, Fault]]]:
-        """Return the conflict of each claim or 0, and the indexes of the claims that got a fault instead."""
+    ) -> tuple[npt.NDArray[np.uint8], list[tuple[RowIndexes, Fault]], dict[int, int]]:
+        """Return the conflict of each claim or 0, and the indexes of the claims that got a fault instead.
+
+        The third result has the claim group of each claim whose only conflict is that the group has stored its id.
+        """
         conflicts, failures = np.zeros(len(claims), np.uint8), list[tuple[RowIndexes, Fault]]()
-        rows = np.arange(len(claims))
+        rows, stored_rows = np.arange(len(claims)), dict[int, int]()
         while len(rows):
             placement, stale_rows = self._directory.placement, list[RowIndexes]()
             slots = compute_account_slots(claims, 0, placement.hash_seed, placement.placement_hash)
@@ -85,7 +91,9 @@ class IdClaimer:
             payloads = {group: claims.take(part, axis=0).tobytes() for group, part in parts.items()}
             for group, response in (await self._request_all(payloads, caller, deadline_s, is_shared)).items():
                 if not isinstance(response, Fault):
-                    conflicts[parts[group]] = np.frombuffer(response, np.uint8)
+                    conflicts[parts[group]] = np.frombuffer(response.conflicts, np.uint8)
+                    if response.stored_indexes:
+                        stored_rows |= dict.fromkeys(parts[group][response.stored_indexes[:]].tolist(), group)
                 elif response.reason != Reason.PLACEMENT_STALE:
                     failures.append((parts[group], response))
                 elif asyncio.get_running_loop().time() + STALE_PAUSE_S < deadline_s:
@@ -100,11 +108,11 @@ class IdClaimer:
                     await self._directory.refresh_shared()
             if self._directory.placement is placement:
                 await asyncio.sleep(STALE_PAUSE_S)
-        return conflicts, failures
+        return conflicts, failures, stored_rows
 
     async def _request_all(
         self, payloads: dict[int, bytes], caller: Metadata, deadline_s: float, is_shared: bool
-    ) -> dict[int, bytes | Fault]:
+    ) -> dict[int, ClaimIdsResponse | Fault]:
         """Send each group its claims. A shared batch does not wait for unresponsive groups after another responded."""
         if len(payloads) == 1:
             ((group, payload),) = payloads.items()
@@ -126,7 +134,9 @@ class IdClaimer:
     def _is_unresponsive(self, group: int) -> bool:
         return group in self._directory.clients and self._directory.client(group).is_unresponsive
 
-    async def _request(self, group: int, payload: bytes, caller: Metadata, deadline_s: float) -> bytes | Fault:
+    async def _request(
+        self, group: int, payload: bytes, caller: Metadata, deadline_s: float
+    ) -> ClaimIdsResponse | Fault:
         request = ClaimIdsRequest(cluster_id=self._directory.config.cluster_id, group=group, claims=payload)
         try:
             client = self._directory.client(group)
@@ -135,7 +145,7 @@ class IdClaimer:
         except CallFailed as error:  # Whatever happened to the claims, no transfer has been sent.
             is_unknown = error.fault.reason == Reason.FATE_UNKNOWN
             return _unresponsive_fault(group) if is_unknown else error.fault._replace(logged=Logged.NO)
-        return ClaimIdsResponse.FromString(response).conflicts
+        return ClaimIdsResponse.FromString(response)
 
     async def _refuse(
         self,
@@ -151,6 +161,8 @@ class IdClaimer:
         get its stored outcome, although another transfer has claimed its id since. For the same reason, a conflict is
         named after the logged transfer instead of the claim.
         """
+        if not conflicts.any():
+            return np.empty(0, np.int64)
         rows = expand_to_chains(transfers, np.flatnonzero(conflicts))
         logged_rows, logged_conflicts = await review_lost_claims(
             transfers[rows], np.flatnonzero(conflicts[rows]).tolist(), self._directory.groups, lanes, origin
@@ -163,16 +175,55 @@ class IdClaimer:
         placement = self._directory.placement
 
         async def record(legs: RowIndexes) -> None:
-            homes = locate_accounts(
-                transfers[legs], placement.group_of_slot, placement.hash_seed, placement.placement_hash
-            )
-            placement.pinned_accounts.correct_sides(transfers[legs], homes)
-            sides = [LegGroups(*side) for side in homes.tolist()]
+            sides = [LegGroups(*side) for side in _locate_homes(transfers[legs], placement).tolist()]
             results.store_refused_ids(legs, await record_unused_ids(lanes, origin, transfers[legs], sides))
 
         await asyncio.gather(*map(record, split_by_key(unused_rows, chain_numbers)))
         results.results["outcome"][rows] = outcomes
         return rows
+
+
+async def _find_retries(
+    transfers: Words, stored_rows: dict[int, int], is_blocked: npt.NDArray[np.bool_], lanes: Lanes, origin: Origin
+) -> list[int]:
+    """Return the `stored_rows` under whose ids their claim groups have no different transfer. Raises `CallFailed`."""
+    if not (doubted_rows := sorted(row for row in stored_rows if not is_blocked[row])):
+        return []
+    rows, groups = expand_to_chains(transfers, np.array(doubted_rows)), sorted(set(stored_rows.values()))
+    indexes = np.searchsorted(rows, doubted_rows).tolist()
+    _, conflicts = await review_lost_claims(transfers[rows], indexes, groups, lanes, origin)
+    return [row for row, index in zip(doubted_rows, indexes, strict=True) if index not in conflicts]
+
+
+def expects_implicit_claims(transfers: Words, directory: ClusterDirectory, splits: SplitMap) -> bool:
+    """Return whether the claim group of each id will probably be the first to store its transfer.
+
+    That is the group of a chain's first debit, if the chain has no other group than its coordinator. The groups check
+    this themselves (`engine.service.cross_group.writing.implicit_claims`).
+    """
+    if not mask_time_ordered(transfers).all():
+        return False
+    placement = directory.placement
+    hash_arguments = placement.hash_seed, placement.placement_hash
+    claim_groups = placement.group_of_slot.take(compute_account_slots(transfers, ID, *hash_arguments))
+    homes = _locate_homes(transfers, placement)
+    sides = splits.route_batch(transfers, homes, routes_chains=bool(directory.chain_routing)).sides
+    if not (transfers[:, LAST_WORD] & LINKED_BIT).any():
+        return bool((claim_groups == sides[:, 0]).all())
+    starts = chain_starts(transfers)
+    leg_counts = np.diff(starts, append=len(transfers))
+    first_groups, coordinators = (
+        sides[starts, 0].repeat(leg_counts),
+        sides[starts + leg_counts - 1, 1].repeat(leg_counts),
+    )
+    is_known_group = (sides == first_groups[:, None]) | (sides == coordinators[:, None])
+    return bool((claim_groups == first_groups).all() and is_known_group.all())
+
+
+def _locate_homes(transfers: Words, placement: Placement) -> Sides:
+    homes = locate_accounts(transfers, placement.group_of_slot, placement.hash_seed, placement.placement_hash)
+    placement.pinned_accounts.correct_sides(transfers, homes)
+    return homes
 
 
 def _unresponsive_fault(group: int) -> Fault:

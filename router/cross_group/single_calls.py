@@ -38,6 +38,7 @@ from engine.rpc.security.callers import denied_transfers, may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.wire.post_requests import FIRST_ATTEMPTS, SINGLE_RECORD_PREFIX
 from engine.rpc.wire.post_responses import serialize_log_index, serialize_single_result
+from postingengine.ids import is_time_ordered
 from router.cross_group.claims import IdClaim
 from router.directory import ClusterDirectory
 from router.posting.local_posts import mark_faults_in_doubt
@@ -54,6 +55,7 @@ HANDOVER_S: Final = 0.05
 _ROW_START: Final = len(SINGLE_RECORD_PREFIX)
 _ROW_END: Final = _ROW_START + RECORD_BYTES
 _DEBIT, _CREDIT, _ACCOUNTS, _KIND_AND_FLAGS = slice(16, 32), slice(32, 48), slice(16, 48), slice(122, 124)
+_ID_AND_DEBIT: Final = slice(0, 32)
 _ACCEPTED_KINDS: Final = (bytes((Kind.POST, 0)), bytes((Kind.RESERVE, 0)))
 _RESULT: Final = struct.Struct("<QQHHI")
 _POSTED, _REPLAYED = int(Outcome.POSTED), int(ResultFlag.REPLAYED)
@@ -101,7 +103,7 @@ class SingleCallHandler:
             and directory.loaded.is_set()
             and not (split_map.splits and (row[_DEBIT] in split_map or row[_CREDIT] in split_map))
             and not (pinned and (row[_DEBIT] in pinned or row[_CREDIT] in pinned))
-            and not directory.unique_ids
+            and (not directory.unique_ids or self._expects_implicit_claim(row))
         ):
             return None
         homes = self._locator.locate(
@@ -110,6 +112,14 @@ class SingleCallHandler:
         if homes is None or homes[0] == homes[1] or not self._validator.is_valid(row) or not short_path.is_taken():
             return None
         return SingleCall(self, data, context, *_plan_between(*homes))
+
+    def _expects_implicit_claim(self, row: bytes) -> bool:
+        """Do the work of `router.cross_group.id_claims.expects_implicit_claims` for one packed transfer."""
+        placement = self.posting.directory.placement
+        groups = self._locator.locate(
+            row[_ID_AND_DEBIT], placement.group_of_slot, placement.hash_seed, placement.placement_hash
+        )
+        return is_time_ordered(row) and groups is not None and groups[0] == groups[1]
 
 
 class SingleCall:

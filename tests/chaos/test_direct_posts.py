@@ -48,7 +48,11 @@ async def test_posts_that_bypass_the_router_apply_once_despite_leader_kill_and_r
 
     async def post_until(is_done: Callable[[], Any]) -> None:
         while not is_done():
-            transfers = [Transfer(*rng.sample(ACCOUNTS, 2), rng.randrange(1, 100), 1) for _ in range(2)]
+            transfers = [
+                Transfer(debit, credit, rng.randrange(1, 100), 1, id=sender.new_id_for(debit))
+                for sender in (blocking, client)
+                for debit, credit in [rng.sample(ACCOUNTS, 2)]
+            ]
             results = await asyncio.gather(
                 asyncio.to_thread(blocking.post_transfer, transfers[0]), client.post_transfer(transfers[1])
             )

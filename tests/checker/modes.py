@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final, NamedTuple
 from unittest import mock
 
-from tests.checker import runner
+from tests.checker import generated_ids, runner
 from tests.checker.arrays import planted_faults as array_faults
 from tests.checker.arrays.routers import run_with_arrays
 from tests.checker.capacity import operator
@@ -88,6 +88,15 @@ MODES: Final = {
 }
 MODES.update(
     {
+        f"generated-{name}": Mode(
+            partial(generated_ids.generate_scenario, mode.generate), partial(generated_ids.run, mode.run)
+        )
+        for name, mode in MODES.items()
+        if name != "placements"  # That mode runs each scenario under several layouts.
+    }
+)
+MODES.update(
+    {
         f"tiny-{name}": Mode(partial(capacity.generate_scenario, mode.generate), partial(operator.run, mode.run))
         for name, mode in MODES.items()
         if name != "placements"  # That mode compares responses, including their faults, with those of one group.
@@ -110,6 +119,7 @@ PLANTED_FAULTS: Final = {
     **capacity_faults.PLANTED_FAULTS,
     **contention_faults.PLANTED_FAULTS,
     **direct_faults.PLANTED_FAULTS,
+    **generated_ids.PLANTED_FAULTS,
     **interleaving_faults.PLANTED_FAULTS,
     **lifecycle_faults.PLANTED_FAULTS,
     **pin_faults.PLANTED_FAULTS,

@@ -151,6 +151,7 @@ def _describe_stored(stored: transfer_pb2.StoredTransfer) -> str:
     if not stored.transfer.id or stored.chain_state == transfer_pb2.CHAIN_STATE_OPEN:
         return NOT_FOUND  # An undecided transfer has not taken effect yet.
     is_linked = stored.leg or transfer_pb2.TRANSFER_FLAG_LINKED in stored.transfer.flags
+    is_linked = is_linked or stored.outcome == Outcome.CHAIN_FAILED  # After a conflict, each other leg is stored alone.
     is_omitted = stored.transfer.kind in (Kind.POST, Kind.COMMIT) and not stored.HasField("reversed")
     amounts = number(stored.moved), number(stored.remaining), "?" if is_omitted else number(stored.reversed)
     is_open = stored.reservation_state == transfer_pb2.RESERVATION_STATE_OPEN

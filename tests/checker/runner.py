@@ -45,7 +45,7 @@ def check(scenario: Scenario, seed: int) -> History:
         ):
             set_up_clocks(cluster, scenario)
             if scenario.is_direct:
-                DirectClient(cluster, may_post=not scenario.unique_ids)
+                DirectClient(cluster, claims_ids=scenario.unique_ids)
             cluster.loop.run_until_complete(_Run(cluster, history).play())
             cluster.judge_again()
         check_order(history)

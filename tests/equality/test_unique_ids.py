@@ -10,8 +10,10 @@ import pytest
 
 from engine.rpc.faults import Reason, fault_from_rpc_error
 from engine.rpc.tcp_transport.frames import POST_TRANSFERS
+from postingengine.sending.routes import Routes
 from postingengine.v1.admin_service_pb2 import ServedAt
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
+from postingengine.wire import ROUTES_KEY
 from router.post_handlers import PostHandlers
 from tests.equality.acts import Batch, read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
@@ -172,11 +174,12 @@ def test_outage_of_the_group_checking_id_uniqueness_blocks_only_the_affected_cal
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("unique_ids", [False, True])
-def test_routers_offer_direct_to_leader_posts_only_if_global_id_uniqueness_is_off(unique_ids: bool) -> None:
-    async def scenario(cluster: SplitCluster) -> bool:
+@pytest.mark.parametrize("unique_ids", [True, False])
+def test_clients_of_earlier_releases_get_routes_for_posts_only_without_unique_ids(unique_ids: bool) -> None:
+    async def scenario(cluster: SplitCluster) -> dict[str, str]:
         directory = cluster.buckets()._directory
         directory.client(0).set_replica_addresses("a", ServedAt(api=cluster.simulated.nodes[0].address, callers="c:1"))
-        return bool(directory.direct_routes_metadata)
+        return dict(directory.build_routes_metadata(is_for_posts=True))
 
-    assert run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=unique_ids) != unique_ids
+    headers = run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=unique_ids)
+    assert (ROUTES_KEY in headers, Routes.from_headers(headers).claims_ids) == (not unique_ids, unique_ids)

@@ -164,6 +164,11 @@ class DirectSender:
         """Disconnect if the client was never closed."""
         self.disconnect()
 
+    @property
+    def routes(self) -> Routes | None:
+        """The routes that a router has announced to this sender."""
+        return self._leaders.routes
+
     def try_acquire(self) -> bool:
         """Try to reserve this sender for the calling thread without blocking, and return whether that succeeded."""
         if not self._targets or self._resume_s > real_time.monotonic():

@@ -15,13 +15,20 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
 from postingengine import real_time, wire
-from postingengine.ids import ID_BYTES, KEY_MARKER
+from postingengine.ids import ID_BYTES, KEY_MARKER, is_time_ordered, new_id_bytes
 from postingengine.read_frames import STREAM_READS
 from postingengine.results import PACKED_RESULT
 from postingengine.sending.link import LEADERS_KEY, PORT_KEY, encode_greeting, is_read_stream
 from postingengine.transfers import FLAGS_AT, RECORD_BYTES, Flag, Kind
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from postingengine.wire import DIRECT_POST, PLACEMENT_KEYS_KEY, ROUTES_KEY, direct_posts_field, leader_greeting_number
+from postingengine.wire import (
+    CLAIM_ROUTES_KEY,
+    DIRECT_POST,
+    PLACEMENT_KEYS_KEY,
+    ROUTES_KEY,
+    direct_posts_field,
+    leader_greeting_number,
+)
 
 ONLY_GROUP: Final = 0
 """The key of the single entry in the routes of a cluster of one group."""
@@ -42,6 +49,8 @@ _DIRECT_CHAIN_KINDS: Final = frozenset(map(int, (Kind.POST, Kind.RESERVE)))
 _LINKED: Final = int(Flag.LINKED)
 _ROUTER_FLAGS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 """A transfer with one of these flags needs a router. Only a router can measure the balance of a split account."""
+ID_ATTEMPTS_MAX: Final = 256
+"""Bounds the search for an id in a group with very few slots. Any other id is correct too, and only costs a claim."""
 PAGE_ITEMS_MAX: Final = 1000
 """A larger page goes through a router, so that it cannot delay the posts on a leader's connection."""
 _PAGES: Final = frozenset({wire.LIST_TRANSFERS, wire.LIST_ENTRIES, wire.LIST_ACCOUNT_CHANGES})
@@ -83,15 +92,18 @@ class Routes:
     group_of_slot: list[int] = field(default_factory=list)
     """Empty if the cluster has one group, because its routers announce no placement."""
     is_read_only: bool = False
-    """Whether a stream of reads announced these routes. The caller's roles or `unique_ids` may rule out posts."""
+    """Whether a stream of reads announced these routes. The caller's roles may rule out posts."""
+    claims_ids: bool = False
+    """Whether the cluster has `unique_ids`, so that a leader accepts only the ids that `generate_id` makes for it."""
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, str]) -> Self | None:
         """Return the routes that a stream's response headers announce, or None."""
         is_read_only = is_read_stream(headers)
-        if header := headers.get(ROUTES_KEY):
+        if header := headers.get(ROUTES_KEY) or headers.get(CLAIM_ROUTES_KEY):
             routes = cls.parse(header, has_keys=PLACEMENT_KEYS_KEY in headers)
-            return None if routes is None else replace(routes, is_read_only=is_read_only)
+            claims_ids = CLAIM_ROUTES_KEY in headers
+            return None if routes is None else replace(routes, is_read_only=is_read_only, claims_ids=claims_ids)
         try:
             addresses = _parse_addresses(headers.get(LEADERS_KEY, ""))
         except ValueError:
@@ -142,9 +154,22 @@ class Routes:
                 return None
             debit_low, debit_high, credit_low, credit_high = _ACCOUNT_WORDS.unpack_from(packed, offset)
             groups |= {self._locate(debit_low, debit_high), self._locate(credit_low, credit_high)}
+            if self.claims_ids:
+                groups.add(
+                    self._locate(*_ID_WORDS.unpack_from(packed, offset)) if is_time_ordered(packed, offset) else None
+                )
             if len(groups) > 1:
                 return None
         return groups.pop()
+
+    def generate_id(self, debit: bytes) -> bytes:
+        """Return a new time-ordered id that hashes to an account's group. It tries one id per group on average."""
+        group, transfer_id = self._locate(*_ID_WORDS.unpack(debit)), new_id_bytes()
+        for _ in range(0 if group is None else ID_ATTEMPTS_MAX):
+            if self._locate(*_ID_WORDS.unpack(transfer_id)) == group:
+                break
+            transfer_id = new_id_bytes()
+        return transfer_id
 
     def group_of_accounts(self, accounts: list[bytes]) -> int | None:
         """Return the group that has all of these accounts, or None. A read without accounts needs every group."""

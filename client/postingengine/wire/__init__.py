@@ -63,6 +63,8 @@ ROUTES_KEY: Final = "postingengine-routes"
 The value holds the cluster id, the placement epoch, the hash seed, the hash version and one entry per group, separated
 by spaces. An entry such as `1/2048-3071,4000-4095/a:7301,b:7301` holds the group, its slots and its replicas.
 """
+CLAIM_ROUTES_KEY: Final = "postingengine-claim-routes"
+"""Replaces `ROUTES_KEY` with `unique_ids`. A leader then accepts only time-ordered ids that hash to its own slots."""
 PLACEMENT_KEYS_KEY: Final = "postingengine-placement-keys"
 """Key of the response header which says that ids with a placement key are an exception to the hash in `ROUTES_KEY`."""
 ACCEPTS_KEY: Final = "postingengine-stream"

@@ -12,10 +12,13 @@ Steps
 3. The group logs the claim. The first claim of an id in the log holds the id permanently.
 4. The router posts a chain only if its own claims hold all of its ids. Otherwise it reports a conflict.
 
+A transfer with a time-ordered id needs no claim if its claim group is the first group to store it
+(`engine.service.cross_group.writing.implicit_claims`).
+
 Invariant
 ---------
-Every transfer that is posted under an id has the digest of that id's first claim. Transfers with equal digests are
-retries of each other, and their own groups post them once.
+An id belongs to the first claim or transfer that its claim group stores under it, and only that transfer is posted.
+Transfers with equal digests are retries of each other, and their own groups post them once.
 
 After a crash
 -------------
@@ -84,6 +87,8 @@ _CONFLICTS: Final = np.array([*FIELD_CONFLICTS, Outcome.ID_REUSED_WITH_DIFFERENT
 _SEEDS: Final = (np.uint64(0x243F6A8885A308D3), np.uint64(0x13198A2E03707344))
 _ZERO: Final = np.uint64(0)
 _FIELD_HASH_SHIFT: Final = np.uint64(48)
+_TIME_ORDERED_MASK: Final = np.uint64(0xF0 << 48 | 0xFC)
+_TIME_ORDERED: Final = np.uint64(0x70 << 48)
 
 
 class ClaimResults(NamedTuple):
@@ -91,6 +96,8 @@ class ClaimResults(NamedTuple):
 
     conflicts: npt.NDArray[np.uint8]
     """For each claim, 0 if it holds its id, and otherwise the `Outcome` that names the conflict. Shape (n,)."""
+    stored_indexes: npt.NDArray[np.int64]
+    """The indexes of the claims under whose time-ordered ids the group may have stored a transfer."""
 
 
 @cached_jit(types.void(CONTIGUOUS_REQUEST_ROWS_TYPE, types.uint64[:, ::1]), nogil=True)
@@ -117,6 +124,12 @@ def build_claims(transfers: Words) -> Words:
     claims = np.zeros((len(transfers), CLAIM_WORDS), np.uint64)
     _fill_claims(np.require(transfers, requirements=("C", "A")), claims)
     return claims
+
+
+def mask_time_ordered(rows: Words) -> npt.NDArray[np.bool_]:
+    """Return which transfers or claims have a version 7 UUID from before the year 2109 as their id."""
+    is_time_ordered: npt.NDArray[np.bool_] = rows[:, 0] & _TIME_ORDERED_MASK == _TIME_ORDERED
+    return is_time_ordered
 
 
 def decode_claims(payload: bytes) -> Words:

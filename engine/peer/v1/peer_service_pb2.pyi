@@ -488,10 +488,12 @@ class ClaimIdsRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., claims: _Optional[bytes] = ...) -> None: ...
 
 class ClaimIdsResponse(_message.Message):
-    __slots__ = ("conflicts",)
+    __slots__ = ("conflicts", "stored_indexes")
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    STORED_INDEXES_FIELD_NUMBER: _ClassVar[int]
     conflicts: bytes
-    def __init__(self, conflicts: _Optional[bytes] = ...) -> None: ...
+    stored_indexes: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, conflicts: _Optional[bytes] = ..., stored_indexes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SumAccountsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "query", "cutoff")

@@ -34,8 +34,9 @@ def groups_health_name(config: ClusterConfig) -> str:
 def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
     """Return whether the only change between two versions of cluster.yml is new groups that will take over accounts."""
     groups, added_groups = after.groups[: len(before.groups)], after.groups[len(before.groups) :]
-    # An operator may set `begun` while the cluster runs.
-    is_same = msgspec.structs.replace(before, groups=after.groups, begun=after.begun) == after
+    # An operator may set `begun` while the cluster runs, and the first added group brings `unique_ids`.
+    unique_ids = before.unique_ids or after.unique_ids
+    is_same = msgspec.structs.replace(before, groups=after.groups, begun=after.begun, unique_ids=unique_ids) == after
     return (
         is_same
         and bool(added_groups)

@@ -419,6 +419,7 @@ class AdminServicer:
             clock_ahead_ms=round(replica.clock.clock_ahead_ns / MILLISECOND_NS),
             clock_warning=replica.clock_monitor.warning,
             shortage=replica.space_warning,
+            reused_ids=len(replica.reused_ids.report.reused_ids),
             damage=replica.damage,
             sync_stall_ms=round(status.sync_stall_s * 1000),
             capacities=build_capacity_messages(list_capacities(replica)),

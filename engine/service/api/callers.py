@@ -25,13 +25,11 @@ from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.rpc.upgrade_gate.levels import LEVEL_10
+from engine.service.cross_group.writing.implicit_claims import IDS_NOT_CLAIMED
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, RouteCheck
 from postingengine.read_frames import READ_PATHS
 
-IDS_NOT_CLAIMED: Final = stale_placement(
-    "this cluster has `unique_ids`, so transfers must come through a router of this release, which claims their ids"
-)
 ROUTER_OUTDATED: Final = stale_placement(
     "this cluster has chain routing, so transfers must come through a router of this release: upgrade the router"
 )
@@ -104,9 +102,7 @@ def require_placement(sender: RequestMetadata, replica: Replica) -> None:
 
 
 def check_router(sender: RequestMetadata, replica: Replica) -> None:
-    """Raise `CallFailed` (PLACEMENT_STALE) if a batch's router is outdated, or its ids should have been claimed."""
-    if is_missing_claims(sender, replica):
-        raise CallFailed(IDS_NOT_CLAIMED)
+    """Raise `CallFailed` (PLACEMENT_STALE) if a batch's router is outdated."""
     if sender.epoch is not None:
         require_current_router(sender.epoch, sender, replica)
 
@@ -155,15 +151,19 @@ def get_chain_routing(replica: Replica) -> ChainRouting:
     return replica.settings().chain_routing if replica.recalls.buckets.has_buckets else ChainRouting.OFF
 
 
-def is_missing_claims(sender: RequestMetadata, replica: Replica) -> bool:
-    """Return whether this group accepts only transfers whose ids were claimed, and the sender has not claimed them.
+def needs_implicit_claims(sender: RequestMetadata, replica: Replica) -> bool:
+    """Return whether this group must claim the ids of a sender's transfers. Raises `CallFailed` if it cannot yet.
 
     A cluster's only group needs no claims, because it sees every id, and every later group copies its journal.
     """
     settings = replica.machine.ledger_state.settings
     if sender.has_claimed_ids or settings is None or not (settings.unique_ids or replica.identity.config.unique_ids):
         return False
-    return not owns_all_slots(settings, replica.identity.group)
+    if owns_all_slots(settings, replica.identity.group):
+        return False
+    if not (settings.unique_ids and replica.gate.allows(LEVEL_10)):  # A later leader must know of such claims.
+        raise CallFailed(IDS_NOT_CLAIMED)
+    return True
 
 
 def require_epoch(epoch: int, replica: Replica) -> None:

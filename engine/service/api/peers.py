@@ -152,9 +152,7 @@ class PeerServicer:
         """Log id claims, and report those whose id belongs to a different transfer."""
         self._require_same_cluster(request)
         deadline = deadline_s(context, self._default_timeout_s)
-        return ClaimIdsResponse(
-            conflicts=await log_claims(self._replica, request.claims, caller_identity(context), deadline)
-        )
+        return await log_claims(self._replica, request.claims, caller_identity(context), deadline)
 
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
         """Log descriptions and text references, so that transfers that arrive later can refer to them by key."""

@@ -24,6 +24,7 @@ from engine.service.api.callers import (
     RequestMetadata,
     bind_to_placement,
     check_router,
+    needs_implicit_claims,
     parse_request_metadata,
     peer_address,
     truncate_identity,
@@ -79,7 +80,7 @@ def build_caller(
     *,
     is_shared: bool = False,
 ) -> Caller:
-    """Describe the caller of a batch whose `sender` has passed `check_router`."""
+    """Describe the caller of a batch whose `sender` has passed `check_router`. Raises `CallFailed`."""
     router_metadata = () if sender.epoch is None else context.invocation_metadata() or ()
     is_merged = MERGED_CALLS in router_metadata
     caller = Caller(
@@ -91,6 +92,7 @@ def build_caller(
         is_merged=is_merged,
         resends_waiting=is_merged or sender.resends_waiting,
         is_tentative=TENTATIVE_POST in router_metadata,
+        claims_implicitly=needs_implicit_claims(sender, replica),
     )
     return bind_to_placement(caller, replica)
 

@@ -21,6 +21,7 @@ import numpy as np
 from engine import short_path
 from engine.config import LimitsConfig
 from engine.core.apply.batch_io import RESULT_DTYPE
+from engine.core.cross_group.id_claims import CLAIM_WORDS
 from engine.core.formats.combined_record import can_combine, join_runs
 from engine.core.formats.log_record import FORMAT_VERSION, RecordKind, encode_log_record
 from engine.core.formats.log_record import Caller as LoggedCaller
@@ -41,6 +42,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.messages.texts import NO_TEXTS, Texts
 from engine.service.cross_group.writing.claim_queue import ClaimQueue, ClaimSubmission
+from engine.service.cross_group.writing.implicit_claims import ImplicitClaims
 from engine.service.cross_group.writing.run_queue import RunQueue, RunSubmission
 from engine.service.cross_group.writing.step_queue import StepQueue, StepSubmission
 from engine.service.split.marked_queue import MarkedQueue, MarkedSubmission
@@ -84,6 +86,7 @@ class Batcher:
         limits: LimitsConfig,
         *,
         table_budget: TableBudget,
+        implicit_claims: ImplicitClaims,
         clock_ns: TimestampSource,
         loop: asyncio.AbstractEventLoop,
         address_of: Callable[[str], str],
@@ -122,7 +125,7 @@ class Batcher:
         """
         self.may_combine: Callable[[], bool] = lambda: False
         """Returns whether the group may log combined records (`engine.core.formats.combined_record`)."""
-        self._texts = TextQueue(clock_ns)
+        self._texts, self.implicit_claims = TextQueue(clock_ns), implicit_claims
         self.map_budget, self.table_budget = MapBudget(limits.store_map_bytes_max), table_budget
         self._queue_failure: tuple[Fault, ...] = ()
         """A new tuple with the fault of the latest `fail_queued` call."""
@@ -203,6 +206,8 @@ class Batcher:
 
         Call `wake` next. Steps bring their texts in their caller. Raises `CallFailed`.
         """
+        if submission.caller.claims_implicitly:
+            self.implicit_claims.admit(submission)
         if isinstance(submission, Submission) and not isinstance(submission, MarkedSubmission):
             size_bytes = self._admit_rows(submission.count * RECORD_BYTES, submission.caller, texts)
             self._transfers.admit(submission)
@@ -305,6 +310,8 @@ class Batcher:
         this method returns.
         """
         was_idle = self.is_idle
+        if submission.caller.claims_implicitly:
+            self.implicit_claims.admit(submission)
         submission.size_bytes = self._admit_rows(RECORD_BYTES, submission.caller, texts)
         submission.first_seen_ns, submission.arrived_s = self._clock_ns(), self._loop.time()
         submission.packed_results, submission.missing = bytearray(_RESULT_BYTES), []
@@ -370,8 +377,9 @@ class Batcher:
             self._texts.put(texts)
         return size_bytes
 
-    async def log_claims(self, claims: bytes, caller: Caller) -> bytes:
-        """Log and apply encoded id claims, and return their conflicts, one byte each. Raises `CallFailed`."""
+    async def log_claims(self, claims: bytes, caller: Caller) -> ClaimSubmission:
+        """Log and apply encoded id claims, and return them with their results. Raises `CallFailed`."""
+        await self.implicit_claims.wait_for_transfers(np.frombuffer(claims, "<u8").reshape(-1, CLAIM_WORDS))
         if self.refusal is not None:
             raise CallFailed(self.refusal)
         self._require_current_placement(caller)
@@ -382,7 +390,7 @@ class Batcher:
         self.map_budget.begin(len(claims))
         try:
             await submission.done
-            return submission.conflicts
+            return submission
         finally:
             self.map_budget.finish(len(claims))
 

@@ -99,6 +99,8 @@ class Caller(msgspec.Struct, frozen=True):
     """It is chosen when the call is admitted, because the upgrade gate can close before the call is logged."""
     is_router: bool = True
     """Whether the sender routes by a placement and can follow a redirect. It affects no safety check in the kernel."""
+    claims_implicitly: bool = False
+    """Whether the ids still need claims (`engine.service.cross_group.writing.implicit_claims`)."""
 
     @property
     def is_recovery_worker(self) -> bool:

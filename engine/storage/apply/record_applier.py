@@ -1,6 +1,7 @@
 """Applies a log record of any kind and size to the ledger state, and builds its results."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -17,7 +18,7 @@ from engine.core.apply.batch import (
 from engine.core.apply.batch_io import BatchResult, StepBatchResult
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.apply_steps import apply_staged_steps, find_retried_positions
-from engine.core.cross_group.id_claims import ClaimResults, decode_claims
+from engine.core.cross_group.id_claims import ClaimResults, decode_claims, mask_time_ordered
 from engine.core.cross_group.runs.apply import AppliedRuns, apply_run_record, continue_with_runs
 from engine.core.cross_group.runs.request import is_run_payload
 from engine.core.cross_group.runs.results import CombinedResults, RunResults
@@ -36,7 +37,7 @@ from engine.core.formats.log_record import (
     read_record_kind,
     renumber_caller_rows,
 )
-from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
+from engine.core.formats.records import LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
 from engine.core.outcomes import ResultFlag
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
@@ -113,10 +114,11 @@ class RecordApplier:
         if record.kind == RecordKind.EVENTS:
             events = load_events(self._loader, self._ids, record)
             return self._apply_events(log_index, term, events, responds=responds)
-        apply = self._apply_claims if record.kind == RecordKind.CLAIMS else self._apply_control_record
+        is_claims = record.kind == RecordKind.CLAIMS
+        apply = partial(self._apply_claims, responds=responds) if is_claims else self._apply_control_record
         return apply(log_index, term, record)
 
-    def _apply_claims(self, log_index: int, term: int, record: LogRecord) -> ClaimResults:
+    def _apply_claims(self, log_index: int, term: int, record: LogRecord, responds: bool) -> ClaimResults:
         claims = decode_claims(record.extra)
         is_first, conflicts = self._ids.add_claims(claims)
         if not is_first.all():
@@ -124,7 +126,10 @@ class RecordApplier:
         self.pending_block = PendingBlock(
             log_index, term, record.preamble, record.extra, advance_time(self._ledger_state, record.timestamp_ns)
         )
-        return ClaimResults(conflicts)
+        indexes = (mask_time_ordered(claims) & responds).nonzero()[0]
+        if len(indexes):  # The result may differ between replicas, because it depends on hashes. It is never stored.
+            indexes = indexes[self._ids.find_ids(copy_word_pairs(claims[indexes], 0)).key_indexes]
+        return ClaimResults(conflicts, indexes)
 
     def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
         """Apply a log record without transfers: settings, a change of them, a change of cold history, or texts."""

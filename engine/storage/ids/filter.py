@@ -90,7 +90,8 @@ It uses vector instructions, because Numba compiles a loop over the eight words 
 
 
 @helper
-def _probe_key(segment: npt.NDArray[np.uint64], key: np.uint64, should_insert: bool) -> bool:
+def probe_key(segment: npt.NDArray[np.uint64], key: np.uint64, should_insert: bool) -> bool:
+    """Return whether a key may be in a segment, and optionally add it."""
     address = np.uint64(segment.ctypes.data) + _find_block(segment, key) * np.uint64(WORDS_PER_BLOCK * _WORD_BYTES)
     return probe_block(address, key, should_insert)
 
@@ -100,7 +101,7 @@ def insert_keys(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -
     """Add `keys`, shape (n,), to a segment, shape (blocks, 8)."""
     for index in range(len(keys)):
         _prefetch_later_block(segment, keys, index)
-        _probe_key(segment, keys[index], True)
+        probe_key(segment, keys[index], True)
 
 
 @entry(f"void({_SEGMENT_TYPE}, {_SEGMENT_TYPE}, {_KEYS_TYPE}, u1[::1], b1)")
@@ -123,7 +124,7 @@ def probe_segments(
             hits[index] = 0
             continue
         # `previous` comes first, because it would contain the inserted key if it is the same array.
-        hits[index] = _probe_key(previous, key, False) | _probe_key(current, key, should_insert)
+        hits[index] = probe_key(previous, key, False) | probe_key(current, key, should_insert)
 
 
 _probe_segments: Final = skip_type_checks(probe_segments)

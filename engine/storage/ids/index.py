@@ -296,6 +296,14 @@ class IdempotencyIndex:
         self._ranges.record(new_entries, _ENTRY_ID_WORD)
         return decision
 
+    def find_greatest_id(self, range_number: int) -> int:
+        """Return an upper bound of all indexed and claimed ids that start with a 32-bit number, as a big-endian int."""
+        stored = self._collect_matches(
+            EntryFamily.RANGES, self._ranges.compute_key(range_number), _repeat_scope(_ANY_SCOPE, 1)
+        )
+        ids = (*stored.entries[:, 1:3].tolist(), *self._ranges.list_current_ids())
+        return max((high << 64 | low for high, low in ids if high >> 32 == range_number), default=0)
+
     def flush(self) -> None:
         """Queue the memtables as runs, so that `covered_position` reaches the journal's end after the next saves."""
         self._flush_memtables(self._end_position)

@@ -23,8 +23,8 @@ REFRESH_CHANCE = 0.2
 class DirectClient:
     """Replaces the `call` method of a cluster. It prefers a deposed leader for reads, as a connected client would."""
 
-    def __init__(self, cluster: Cluster, *, may_post: bool) -> None:
-        self._cluster, self._call_router, self._may_post = cluster, cluster.call, may_post
+    def __init__(self, cluster: Cluster, *, claims_ids: bool) -> None:
+        self._cluster, self._call_router, self._claims_ids = cluster, cluster.call, claims_ids
         self._routes: Routes | None = None
         cluster.call = self.call
 
@@ -36,7 +36,7 @@ class DirectClient:
             self._routes = self._fetch_routes()
         if self._routes and path in METHOD_NUMBERS:
             response = await self._read(rpc, request, response_type, timeout_s)
-        elif self._routes and path == POST_TRANSFERS and self._may_post:
+        elif self._routes and path == POST_TRANSFERS:
             response = await self._post(request, response_type, timeout_s)
         if response is not None:
             return response
@@ -72,7 +72,8 @@ class DirectClient:
         leader = self._find_leader(0)
         if leader is None or (settings := leader.replica.machine.ledger_state.settings) is None:
             return self._routes
-        return Routes.from_headers(dict(build_routes_metadata(settings, {0: [leader.address]}))) or Routes("", {})
+        headers = build_routes_metadata(settings, {0: [leader.address]}, claims_ids=self._claims_ids)
+        return Routes.from_headers(dict(headers)) or Routes("", {})
 
     def _find_leader(self, group: int | None) -> Node | None:
         nodes = (getattr(self._cluster, "deposed", None), *self._cluster.begun)

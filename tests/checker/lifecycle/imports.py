@@ -154,7 +154,7 @@ def import_history(cluster: Deployment, times_ns: Mapping[Item, int], routing: C
             writer.writeheader()
             writer.writerows(rows)
     settings = msgspec.structs.replace(initial_settings(cluster.config), chain_routing=routing)
-    shape = ClusterShape(groups=cluster.group_count, replicas=1)
+    shape = ClusterShape(groups=cluster.group_count, replicas=1, unique_ids=settings.unique_ids)
     with (
         mock.patch("operations.history_import.importer.initial_settings", return_value=settings),
         mock.patch("operations.history_import.accounts.derive_update_id", lambda account, _: update_ids[account]),

@@ -45,7 +45,7 @@ def find_violation(scenario: Scenario, seed: int) -> Violation | None:
     """Play a scenario, and return its first violation. `seed` determines the routers and the delays of all messages."""
     with start_with_routing(scenario.initial_routing), deploy(seed, choose_shape(scenario)) as cluster:
         if scenario.is_direct:
-            DirectClient(cluster, may_post=not scenario.unique_ids)
+            DirectClient(cluster, claims_ids=scenario.unique_ids)
         try:
             history = list(scenario.commands())
             if imported := select_imported(history):

@@ -66,10 +66,15 @@ class Cluster:
         groups: int = 1,
         routers: int = 1,
         limits: Mapping[str, int] | None = None,
+        unique_ids: bool = False,
     ) -> None:
-        """Write a new cluster.yml with free ports, without starting any process."""
+        """Write a new cluster.yml with free ports, without starting any process.
+
+        `unique_ids` is off by default, so that a test of a named id involves only the groups of its accounts.
+        """
         sizes = {"--replicas": replicas, "--groups": groups, "--routers": routers}
-        made = run("init", "--folder", str(folder), *(str(word) for pair in sizes.items() for word in pair))
+        options = [str(word) for pair in sizes.items() for word in pair] + ["--no-unique-ids"] * (not unique_ids)
+        made = run("init", "--folder", str(folder), *options)
         if made.returncode:
             raise RuntimeError(made.stderr)
         self.folder = folder

@@ -1,28 +1,20 @@
-"""Handles a router's id claims (`engine.core.cross_group.id_claims`), and recognizes the steps that need
-claimed ids.
-"""
+"""Handles a router's id claims (`engine.core.cross_group.id_claims`)."""
 
 import asyncio
 
-import numpy as np
-
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.code_sets import is_one_of
 from engine.core.cross_group.id_claims import CLAIM_BYTES, decode_claims
-from engine.core.cross_group.runs.request import is_run_payload
-from engine.core.cross_group.states import VALIDATED_STEPS
-from engine.core.cross_group.step_record import StepsDecodeError, decode_steps
-from engine.core.formats.records import DEBIT, Words
+from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.core.settings_change import RequireUniqueIds, encode_change
-from engine.core.split.buckets import INTERNAL_PREFIX
+from engine.peer.v1.peer_service_pb2 import ClaimIdsResponse
 from engine.rpc.faults import CallFailed, Reason, invalid, outcome_unknown, stale_placement
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 
 
-async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s: float) -> bytes:
-    """Log encoded claims, and return one byte per claim (`ClaimResults.conflicts`). Raises `CallFailed`.
+async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s: float) -> ClaimIdsResponse:
+    """Log encoded claims, and return their results. Raises `CallFailed`.
 
     A group's first claim also logs the setting, so that the group keeps enforcing it whatever cluster.yml says later.
     """
@@ -42,13 +34,18 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
         async with asyncio.timeout_at(deadline_s):
             if not settings.unique_ids:
                 await replica.batcher.log_change(encode_change(RequireUniqueIds()), identity)
-            return await replica.batcher.log_claims(payload, Caller(identity, 1, epoch=settings.placement_epoch))
+            applied = await replica.batcher.log_claims(payload, Caller(identity, 1, epoch=settings.placement_epoch))
     except TimeoutError:
         raise CallFailed(
             outcome_unknown(
                 "the uniqueness check of the ids did not finish before the deadline; retry with the same ids"
             )
         ) from None
+    conflicts = bytearray(applied.conflicts)
+    stored_indexes = [index for index in dict.fromkeys(applied.stored_indexes) if not conflicts[index]]
+    for index in stored_indexes:  # A router of an earlier release then compares the transfers too.
+        conflicts[index] = Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+    return ClaimIdsResponse(conflicts=bytes(conflicts), stored_indexes=stored_indexes)
 
 
 async def log_search_claims(replica: Replica, payload: bytes, caller: Caller, deadline_s: float) -> bytes:
@@ -59,7 +56,7 @@ async def log_search_claims(replica: Replica, payload: bytes, caller: Caller, de
     _require_claims(payload)
     try:
         async with asyncio.timeout_at(deadline_s):
-            return await replica.batcher.log_claims(payload, Caller(caller.identity, 1))
+            return (await replica.batcher.log_claims(payload, Caller(caller.identity, 1))).conflicts
     except TimeoutError:
         message = "the search for an original transfer did not finish before the deadline; retry with the same ids"
         raise CallFailed(outcome_unknown(message)) from None
@@ -72,18 +69,3 @@ def _require_claims(payload: bytes) -> None:
             f"bytes; got {len(payload)} bytes; check that the router and this node run the same release"
         )
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="claims"))
-
-
-def starts_caller_transfers(rows: bytes | memoryview, payload: bytes) -> bool:
-    """Return whether a request of steps or runs could be the first to log a caller's transfer in this group.
-
-    Moves between the buckets of a split account do not count, because the engine chooses their ids.
-    """
-    if is_run_payload(payload):
-        return len(rows) > 0
-    try:
-        record = decode_steps(rows, payload)
-    except StepsDecodeError:
-        return False  # The request is about to be rejected as unreadable.
-    first_rows: Words = record.rows[record.steps["first_row"][is_one_of(record.steps["step"], tuple(VALIDATED_STEPS))]]
-    return bool((first_rows[:, DEBIT] != np.frombuffer(INTERNAL_PREFIX, "<u8")[0]).any())

@@ -11,6 +11,8 @@ from collections.abc import Callable, Coroutine
 from itertools import accumulate
 from typing import Any, Final, TypeAlias
 
+from msgspec.structs import replace
+
 from engine import short_path
 from engine.core.checks.validation import SingleTransferValidator
 from engine.core.cross_group.runs.request import is_run_payload
@@ -26,16 +28,14 @@ from engine.rpc.short_calls import CallContinuation
 from engine.rpc.wire.post_responses import serialize_log_index, serialize_packed_results
 from engine.rpc.wire.steps import MUST_WAIT, encode_answers
 from engine.service.api.callers import (
-    IDS_NOT_CLAIMED,
     RequestMetadata,
     bind_to_placement,
-    is_missing_claims,
+    needs_implicit_claims,
     require_current_router,
 )
 from engine.service.api.lookups import is_probably_stored
 from engine.service.api.post_requests import PostRequest, finish_post, serve_post
 from engine.service.api.redirects import needs_prediction
-from engine.service.cross_group.api.id_claims import starts_caller_transfers
 from engine.service.cross_group.api.runs import handle_runs, mask_skipped_rows, read_valid_runs
 from engine.service.cross_group.api.step_validation import read_valid_steps
 from engine.service.cross_group.api.transaction_steps import handle_steps, has_obstacle, resolve_step_flags
@@ -157,8 +157,8 @@ class StepsPart(Part):
         replica, caller, deadline_s = self._replica, self._caller, self._deadline_s
         if caller.epoch is not None:
             require_current_router(caller.epoch, self._sender, replica)
-            if is_missing_claims(self._sender, replica) and starts_caller_transfers(rows, payload):
-                raise CallFailed(IDS_NOT_CLAIMED)
+            if len(rows) and needs_implicit_claims(self._sender, replica):
+                self._caller = caller = replace(caller, claims_implicitly=True)
         group, done = replica.identity.group, Completion()
         submission: StepSubmission | RunSubmission
         if is_run_payload(payload):
@@ -213,8 +213,8 @@ class TransfersPart(Part):
 
     def _submit(self, rows: memoryview, payload: bytes) -> None:
         replica, sender = self._replica, self._sender
-        if is_missing_claims(sender, replica):
-            raise CallFailed(IDS_NOT_CLAIMED)
+        if needs_implicit_claims(sender, replica):
+            self._caller = replace(self._caller, claims_implicitly=True)
         require_current_router(sender.epoch or 0, sender, replica)
         transfers = as_words(rows)
         require_count(len(transfers), "rows")

@@ -23,6 +23,8 @@ class ClaimSubmission(QueuedRequest):
         self.claims, self.done, self.deadline_s = claims, loop.create_future(), math.inf
         self.conflicts = b""
         """One byte per claim, after the claims were applied."""
+        self.stored_indexes = list[int]()
+        """See `ClaimResults.stored_indexes`."""
 
     @property
     def queued_bytes(self) -> int:
@@ -52,9 +54,12 @@ class ClaimQueue(RequestQueue[ClaimSubmission, ClaimSubmission]):
         )
 
     def _store_results(self, parts: list[ClaimSubmission], log_index: int, results: Results) -> None:
-        conflicts, start = cast(ClaimResults, results).conflicts, 0
+        (conflicts, stored_indexes), start = cast(ClaimResults, results), 0
         for submission in parts:
             end = start + len(submission.claims) // CLAIM_BYTES
+            if len(stored_indexes):
+                own_indexes = stored_indexes[(start <= stored_indexes) & (stored_indexes < end)]
+                submission.stored_indexes = (own_indexes - start).tolist()
             submission.conflicts, start = conflicts[start:end].tobytes(), end
             submission.complete()
 

@@ -1,28 +1,45 @@
-"""`up` and `init` say what several groups mean for reused ids when they create a cluster."""
+"""Tests that a cluster gets `unique_ids` at its creation or with its second group, unless the operator opts out."""
 
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from cli.cluster.up import _load_or_create_config, init
-from operations.common.cluster_file import ClusterShape
+from cli.cluster.up import init
+from engine.config import load_config
+from engine.rpc.process.new_groups import only_adds_groups
+from operations.common.group_sections import add_group
 
 
-@pytest.mark.parametrize(("options", "is_warned"), [([], True), (["--groups", "1"], False)])
-def test_init_warns_about_reused_ids_only_with_several_groups(
-    tmp_path: Path, options: list[str], is_warned: bool
+def write_cluster(folder: Path, *options: str) -> Path:
+    assert CliRunner().invoke(init, ["--folder", str(folder), *options]).exit_code == 0
+    return folder / "cluster.yml"
+
+
+def write_older_cluster(folder: Path, *options: str) -> Path:
+    path = write_cluster(folder, *options)
+    path.write_text(path.read_text().replace("unique_ids: true", ""))
+    return path
+
+
+@pytest.mark.parametrize(("options", "is_on"), [([], True), (["--no-unique-ids"], False), (["--groups", "1"], True)])
+def test_new_cluster_has_unique_ids(tmp_path: Path, options: list[str], is_on: bool) -> None:
+    assert load_config(write_cluster(tmp_path, *options)).unique_ids is is_on
+
+
+@pytest.mark.parametrize(
+    ("options", "wants_unique_ids", "is_on"), [([], True, True), ([], False, False), (["--no-unique-ids"], True, False)]
+)
+def test_first_added_group_brings_unique_ids_without_a_restart(
+    tmp_path: Path, options: list[str], wants_unique_ids: bool, is_on: bool
 ) -> None:
-    result = CliRunner().invoke(init, ["--folder", str(tmp_path), *options])
-    assert result.exit_code == 0
-    assert ("unique_ids: true" in result.stderr) == is_warned
-    assert result.stdout.startswith("Wrote ")
+    before = load_config(path := write_older_cluster(tmp_path, "--groups", "1", *options))
+    add_group(path, 0, 1, unique_ids=wants_unique_ids)
+    assert load_config(path).unique_ids is is_on
+    assert only_adds_groups(before, load_config(path))
 
 
-def test_up_warns_about_reused_ids_only_when_it_creates_the_cluster(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    _load_or_create_config(tmp_path, None, ClusterShape(2, 1), ())
-    assert "with 2 groups, two different transfers that share an id" in capsys.readouterr().err
-    _load_or_create_config(tmp_path, None, ClusterShape(2, 1), ())
-    assert capsys.readouterr().err == ""
+def test_file_of_several_groups_without_the_setting_keeps_its_meaning(tmp_path: Path) -> None:
+    path = write_older_cluster(tmp_path)
+    add_group(path, 0, 1)
+    assert not load_config(path).unique_ids

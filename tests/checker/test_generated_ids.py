@@ -1,0 +1,25 @@
+"""Runs the checker with generated ids, which groups claim implicitly, and with reuses of those ids."""
+
+import pytest
+
+from tests.checker.generated_ids import PLANTED_FAULTS
+from tests.checker.modes import MODES, plant
+from tests.support.seeds import seeds
+
+pytestmark = pytest.mark.long
+
+
+def find_violation(mode, seed):
+    return MODES[mode].check(MODES[mode].generate(seed), seed).violation
+
+
+@pytest.mark.parametrize("mode", ["contention", "direct-routes", "retries", "stray-lifecycle"])
+@pytest.mark.parametrize("seed", seeds(1, 8, first=1))
+def test_generated_and_reused_ids_respond_like_one_group(mode, seed):
+    assert find_violation(f"generated-{mode}", seed) is None
+
+
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_checker_finds_a_claim_and_a_transfer_that_miss_each_other(name):
+    with plant(name):
+        assert any(find_violation("generated-contention", seed) for seed in range(1, 12))
