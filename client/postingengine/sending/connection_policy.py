@@ -35,6 +35,33 @@ def find_socket_address(address: str, credentials: Shown | None) -> tuple[str, i
     return match[1].strip("[]"), int(match[2])
 
 
+class SilenceCheck:
+    """Decides whether a leader has been unresponsive for `limit_s`, in a way that a blocked event loop cannot imitate.
+
+    After a garbage collection or a burst of calls, the loop runs its timers before it reads the responses that have
+    arrived meanwhile. Silence is therefore checked twice, and the second half of the limit starts at the first check.
+    `since_s` is the time since which a response is due.
+    """
+
+    def __init__(self, limit_s: float) -> None:
+        self._half_s = limit_s / 2
+        self._checked_since_s: float | None = None
+        self._second_check_s = 0.0
+
+    def find_due_s(self, since_s: float) -> float:
+        """Return the time at which `has_failed` must be called next."""
+        return self._second_check_s if since_s == self._checked_since_s else since_s + self._half_s
+
+    def has_failed(self, since_s: float, now_s: float) -> bool:
+        """Run a check if one is due, and return whether it was the second check of this silence."""
+        if now_s < self.find_due_s(since_s):
+            return False
+        if since_s == self._checked_since_s:
+            return True
+        self._checked_since_s, self._second_check_s = since_s, now_s + self._half_s
+        return False
+
+
 class UpgradeSchedule:
     """Decides when a sender connects to the router's binary transport. All times must come from one clock."""
 

@@ -11,6 +11,7 @@ from google.rpc.status_pb2 import Status
 
 from postingengine.faults import ErrorStatus, decode_status
 from postingengine.read_frames import FAILED, FRAME_READS_MAX, ResultDecoder, encode_requests
+from postingengine.sending.connection_policy import SilenceCheck
 
 FRAME_READS: Final = 32
 """A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
@@ -45,6 +46,7 @@ class ReadBatcher:
         """
         self._loop, self._send_frame, self._on_unresponsive = asyncio.get_running_loop(), send, on_unresponsive
         self._silence_s_max, self._heartbeat_s_max = silence_s_max, silence_s_max if expects_heartbeats else inf
+        self._silence = SilenceCheck(self._heartbeat_s_max)
         self.batch_scale = 1
         self._unsent = defaultdict[int, list[_PendingRead]](list)
         self._pending: dict[int, _PendingRead] = {}
@@ -109,7 +111,7 @@ class ReadBatcher:
         self._send_frame(encode_requests(method, first_number, timeouts_s, [request for _, _, request in reads]))
 
     def _set_timer(self, deadline_s: float) -> None:
-        if (due_s := min(deadline_s, self._silent_since_s + self._heartbeat_s_max)) < self._timer_due_s:
+        if (due_s := min(deadline_s, self._silence.find_due_s(self._silent_since_s))) < self._timer_due_s:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer, self._timer_due_s = self._loop.call_at(due_s, self._expire_due), due_s
@@ -121,7 +123,8 @@ class ReadBatcher:
             future = self._pending.pop(number)[0]
             if not future.done():
                 future.set_result(_TIMED_OUT)
-        if now_s >= self._silent_since_s + (self._silence_s_max if expired_numbers else self._heartbeat_s_max):
+        has_timed_out = expired_numbers and now_s >= self._silent_since_s + self._silence_s_max
+        if self._silence.has_failed(self._silent_since_s, now_s) or (has_timed_out and self._heartbeat_s_max == inf):
             self._on_unresponsive()
         elif self._pending:
             self._set_timer(min(read[1] for read in self._pending.values()))

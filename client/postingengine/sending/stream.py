@@ -12,6 +12,7 @@ StreamTransfers and StreamReads, because the server checks a different role for 
 import asyncio
 import contextlib
 from collections.abc import Callable
+from math import inf
 from typing import Final, TypeAlias, cast
 
 import grpc
@@ -24,6 +25,7 @@ from postingengine.sending.connection_policy import (
     IDLE_S_MAX,
     POSTS_BEFORE_UPGRADE,
     UNRESPONSIVE_S_MAX,
+    SilenceCheck,
     UpgradeSchedule,
 )
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_CONNECT_S_MAX, LeaderLinks, Search
@@ -101,6 +103,7 @@ class PostingStream:
         """
         self._loop = asyncio.get_running_loop()
         self._host, self._stall_timeout_s = host, stall_timeout_s
+        self._silence = SilenceCheck(stall_timeout_s or inf)
         self._upgrader: AsyncTransportUpgrader | None = None
         self._call, self._is_read_only = call, is_read_only
         self.headers: dict[str, str] = {}
@@ -220,7 +223,7 @@ class PostingStream:
         if self._waiting_since_s is None:
             self._waiting_since_s = now_s
         self._deadlines_s[batch_number] = until_s = now_s + timeout_s
-        check_s = until_s if self._stall_timeout_s is None else min(until_s, now_s + self._stall_timeout_s)
+        check_s = min(until_s, self._silence.find_due_s(self._waiting_since_s))
         if self._timer is None or check_s < self._timer.when():
             self._schedule_deadline_check(check_s)
         return batch_number
@@ -367,15 +370,13 @@ class PostingStream:
 
     def _check_deadlines(self) -> None:
         self._timer, now_s, since_s = None, self._loop.time(), self._waiting_since_s
-        if self._stall_timeout_s is not None and since_s is not None and now_s - since_s >= self._stall_timeout_s:
+        if since_s is not None and self._silence.has_failed(since_s, now_s):
             return self.end("it did not respond in time")
         for batch_number in [batch_number for batch_number, until_s in self._deadlines_s.items() if until_s <= now_s]:
             self._time_out_batch(batch_number)
         future_deadlines_s = [until_s for until_s in self._deadlines_s.values() if until_s > now_s]
-        if future_deadlines_s and self._stall_timeout_s is not None:
-            future_deadlines_s.append((since_s or now_s) + self._stall_timeout_s)
         if future_deadlines_s:
-            self._schedule_deadline_check(min(future_deadlines_s))
+            self._schedule_deadline_check(min(*future_deadlines_s, self._silence.find_due_s(since_s or now_s)))
         return None
 
     def _time_out_batch(self, number: int) -> None:

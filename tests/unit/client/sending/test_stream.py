@@ -337,6 +337,24 @@ class SlowToWrite:
         self.has_left.set()
 
 
+@pytest.mark.parametrize("responds", [True, False])
+async def test_leaders_stream_survives_a_blocked_event_loop_only_if_the_leader_responds(responds):
+    call = SlowToWrite()
+    stream = PostingStream(call, stall_timeout_s=100)
+    post = asyncio.create_task(stream.post(packed_request(bytes(128), 1), 3600))
+    await until(lambda: call.numbers)
+    let_pass(600)
+    await asyncio.sleep(0.01)
+    assert stream.is_ready
+    if responds:
+        call.has_left.set()
+        await post
+    let_pass(51)
+    (response,) = await asyncio.gather(post, return_exceptions=True)
+    assert stream.is_ready == responds != isinstance(response, AttemptFailed)
+    await stream.close()
+
+
 @pytest.mark.parametrize("late_s", [100, ATTEMPT_S_MAX + 100])
 async def test_timeout_of_an_unsent_batch_closes_only_an_unresponsive_stream(late_s: float) -> None:
     call: Any = SlowToWrite()
