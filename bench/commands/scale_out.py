@@ -99,6 +99,7 @@ def _parse_batches(text: str) -> list[int]:
     help="Split the fee account and this many of the busiest shops in advance, instead of automatically.",
 )
 @option("--unique-ids/--no-unique-ids", default=True, help="The setting `unique_ids` of clusters with several groups.")
+@option("--generated-ids", is_flag=True, help="Let the client generate the ids of flows, instead of naming them.")
 @option(
     "--base",
     type=click.Path(exists=True, dir_okay=False, executable=True, resolve_path=False, path_type=Path),

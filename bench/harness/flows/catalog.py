@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, cast
 from uuid import UUID
 
-from bench.harness.flows.ledger import PAGE_ITEMS, FlowLedger, Leg, RequestFailed
+from bench.harness.flows.ledger import PAGE_ITEMS, FlowLedger, IdGenerator, Leg, RequestFailed
 from bench.harness.flows.wallet import CASH_DEPOSIT, PRICE_COUNT, PRICE_MIN, BalanceChanges, Wallet
 from postingengine import Fault
 
@@ -52,7 +52,7 @@ class Flows:
         """Give a sample customer the reservation that `holds` lists, and the purchase that the searches find."""
         leg = self._draw_purchase(customer)._replace(amount=PRICE_MIN + customer)
         await self._post(leg, self._name_sample_order(customer))
-        await self._reserve(leg._replace(id=next(self._ids)))
+        await self._reserve(leg._replace(id=self._create_id(leg.debit)))
 
     async def resolve_writes(self) -> None:
         """Retry the unresolved writes with their ids, until none is left or one fails again."""
@@ -68,14 +68,16 @@ class Flows:
     async def pay_person(self) -> None:
         """Add to the promotional credit of a random customer."""
         payee = self.random.choice(self._wallet.promo)
-        await self._write(self._post, Leg(next(self._ids), self._draw_customer(), payee, 1))
+        payer = self._draw_customer()
+        await self._write(self._post, Leg(self._create_id(payer), payer, payee, 1))
 
     async def send_gift(self) -> None:
         """Add to the promotional credit of a customer in another group, or of any customer if there is one group."""
         payer, *payees = self.random.choices(range(self._wallet.customers), k=1 + GIFT_CANDIDATES)
         homes, first_promo = self._wallet.homes, self._wallet.customers
         payee = next((payee for payee in payees if homes and homes[first_promo + payee] != homes[payer]), payees[0])
-        await self._write(self._post, Leg(next(self._ids), self._wallet.cash[payer], self._wallet.promo[payee], 1))
+        debit = self._wallet.cash[payer]
+        await self._write(self._post, Leg(self._create_id(debit), debit, self._wallet.promo[payee], 1))
 
     async def post_described(self) -> None:
         """Pay with a reference, a description and metadata."""
@@ -104,7 +106,7 @@ class Flows:
         """Reserve an amount, and then commit most of it."""
         reservation = self._draw_purchase()
         await self._write(self._reserve, reservation)
-        capture = Leg(next(self._ids), reservation.debit, reservation.credit, reservation.amount * 9 // 10)
+        capture = reservation._replace(id=self._create_id(reservation.debit), amount=reservation.amount * 9 // 10)
         await self._write(self._commit, reservation, capture)
 
     async def pay_with_promo(self) -> None:
@@ -116,7 +118,7 @@ class Flows:
         """Pay with a fee, and then reverse both legs in one chain."""
         purchase, fee = legs = self._draw_purchase_and_fee()
         await self._write(self._post_chain, legs)
-        reversals = [leg._replace(id=next(self._ids)) for leg in (fee, purchase)]
+        reversals = [leg._replace(id=self._create_id(fee.debit)) for leg in (fee, purchase)]
         await self._write(self._post_chain, reversals, (fee.id, purchase.id))
 
     async def read_balance(self) -> None:
@@ -184,13 +186,19 @@ class Flows:
     def _draw_shop(self) -> UUID:
         return self.random.choices(self._wallet.shops, cum_weights=self._cumulative_shop_weights)[0]
 
+    def _create_id(self, debit: UUID) -> UUID:
+        if self._wallet.has_generated_ids:
+            return cast(IdGenerator, self._ledger).generate_id(debit)
+        return next(self._ids)
+
     def _draw_purchase(self, customer: int | None = None) -> Leg:
         payer = self._draw_customer() if customer is None else self._wallet.cash[customer]
-        return Leg(next(self._ids), payer, self._draw_shop(), PRICE_MIN + self.random.randrange(PRICE_COUNT))
+        return Leg(self._create_id(payer), payer, self._draw_shop(), PRICE_MIN + self.random.randrange(PRICE_COUNT))
 
     def _draw_purchase_and_fee(self) -> tuple[Leg, Leg]:
         purchase = self._draw_purchase()
-        return purchase, Leg(next(self._ids), purchase.credit, self._wallet.fees, purchase.amount * FEE_PERCENT // 100)
+        fee_id = self._create_id(purchase.debit)
+        return purchase, Leg(fee_id, purchase.credit, self._wallet.fees, purchase.amount * FEE_PERCENT // 100)
 
     def _name_sample_order(self, customer: int) -> str:
         return self._wallet.cash[customer].hex

@@ -64,6 +64,9 @@ class _ClientLedger:
     def __init__(self, client: AsyncClient, ledger: str) -> None:
         self._client, self._ledger = client, ledger
 
+    def generate_id(self, debit: UUID) -> UUID:
+        return self._client.new_id_for(debit).uuid
+
     async def post(self, leg: Leg, order: str = "") -> bool:
         texts: dict[str, Any] = {}
         if order:

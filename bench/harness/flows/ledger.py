@@ -23,6 +23,13 @@ class Leg(NamedTuple):
     amount: int
 
 
+class IdGenerator(Protocol):
+    """A `FlowLedger` that uses the asyncio client."""
+
+    def generate_id(self, debit: UUID) -> UUID:
+        """Return the id that the client would generate for a transfer from an account."""
+
+
 class FlowLedger(Protocol):
     """A connection to a ledger. Amounts are in minor units, and every write may be retried.
 

@@ -65,6 +65,9 @@ class Wallet:
     With `has_keys`, the two accounts of each customer share a placement key.
     """
 
+    has_generated_ids = False
+    """Whether the flows take their ids from the client, instead of deriving them from names."""
+
     def __init__(
         self, run: str, customers: int, history: int, seed: int, *, has_keys: bool = False, shop_count: int = SHOPS
     ) -> None:

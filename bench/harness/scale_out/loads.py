@@ -54,6 +54,7 @@ class LoadOptions(NamedTuple):
     split_shops: int | None
     split_time_s: float
     unique_ids: bool
+    generated_ids: bool
     seed: int
 
     def count_processes(self, shape: Shape) -> int:
@@ -77,7 +78,9 @@ class LoadOptions(NamedTuple):
     def build_wallet(self, run: str, *, is_tuned: bool) -> Wallet:
         """Return a wallet without a history."""
         shops = self.shops or (SHOPS if is_tuned else UNTUNED_SHOPS)
-        return Wallet(run, self.accounts, 0, self.seed, has_keys=is_tuned, shop_count=shops)
+        wallet = Wallet(run, self.accounts, 0, self.seed, has_keys=is_tuned, shop_count=shops)
+        wallet.has_generated_ids = self.generated_ids
+        return wallet
 
 
 def list_clusters(shapes: Sequence[Shape], *, has_base_release: bool) -> list[tuple[Shape, bool]]:
