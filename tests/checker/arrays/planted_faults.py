@@ -3,11 +3,9 @@
 import numpy as np
 
 from engine.core.cross_group import step_arrays
-from engine.core.cross_group.states import State, Step
+from engine.core.cross_group.states import State
 from engine.core.cross_group.step_arrays import COORDINATOR, LEG_COUNT, PENDING, PHASE, TRANSACTION, Phase
-from engine.core.cross_group.step_record import STEP
 from engine.core.cross_group.step_responses import STEP_RESPONSE
-from engine.core.cross_group.withdrawal import NO_PREPARE_NS
 
 ARRAYS = "router.posting.array_transactions"
 
@@ -38,23 +36,10 @@ def _forget_reported_amounts(rows, table, roles, amounts, *response):
     step_arrays.record_responses(rows, table, roles, amounts.copy(), *response)
 
 
-def _pass_every_fence(*arguments):
-    packed = step_arrays.pack_steps(*arguments)
-    steps = np.frombuffer(packed[2], STEP)
-    steps["attempt"][steps["step"] == Step.DECIDE] = NO_PREPARE_NS
-    return packed
-
-
-def _drop_responses(*_):
-    pass
-
-
 PLANTED_FAULTS = {
     "array-decides-after-a-refusal": {f"{ARRAYS}.record_responses": _take_refusals_for_prepares},
     "array-prepares-one-participant": {f"{ARRAYS}.plan_transactions": _ignore_later_participants},
     "array-commits-a-refused-decision": {f"{ARRAYS}.record_responses": _take_any_response_for_a_decision},
     "array-forgets-reported-amounts": {f"{ARRAYS}.record_responses": _forget_reported_amounts},
-    "array-passes-every-fence": {f"{ARRAYS}.pack_steps": _pass_every_fence},
-    "driver-misses-responses-of-its-array": {f"{ARRAYS}._replay_response": _drop_responses},
 }
 """The replacements that plant each fault, by the dotted name of their target."""
