@@ -29,7 +29,7 @@ from postingengine import Client
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
-from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, count_run_transfers, read_run_records
+from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
 from tests.release import sixth
 from tests.support.ports import LOOPBACK, free_address
@@ -284,6 +284,21 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     for name in cluster.nodes:  # The archive's outcomes are verified above.
         result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
         assert result.returncode == 0, result.stderr
+
+
+async def test_arrays_of_chains_span_groups_of_both_releases_and_an_old_router_repeats_their_outcomes(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster = open_old_cluster(init_old(tmp_path / "cluster", replicas=1, routers=2, groups=3))
+    await restart(cluster, "router", "1a")
+    caller = PurchaseCaller([cluster.router], seed=1)
+    await caller.open_accounts()
+    await caller.post_batches(8)
+    assert {ask.took_effect for ask in caller.books.told} == {True, False}
+    caller.use_routers([cluster.address_of("router1")])
+    await at_rest(caller)
+    assert await caller.check_answers(caller.books.told) == []
+    assert await caller.check_balances() + await caller.check_audits(3) == [], cluster.outputs()
 
 
 def test_stored_folder_of_the_previous_release_survives_an_upgrade_a_rollback_and_a_final_upgrade(
