@@ -58,6 +58,10 @@ def _match_all(pattern: str, cells: Column) -> bool:
 
 def parse_ids(cells: Column) -> bytes:
     """Return the concatenated ids of a column."""
+    if _match_all(f"[0-9]{{1,{_INT64_DIGITS}}}", cells):
+        ids = np.zeros((len(cells), 2), ">u8")
+        ids[:, 1] = np.fromstring(" ".join(cells), np.int64, sep=" ")
+        return ids.tobytes()
     if _match_all("[0-9]{1,31}", cells):
         return b"".join(map(int.to_bytes, map(int, cells), repeat(ID_BYTES)))
     if _match_all(_UUID.pattern, cells):

@@ -99,7 +99,7 @@ class GroupWriter:
             closing(open_state_machine(folder, self._group)[0]) as machine,
             report_progress(f"Indexing group {self._group}", head.next_position, "rows") as advance,
         ):
-            machine.store.texts = BatchTexts(machine.store, self._batch)
+            machine.store.texts = texts = BatchTexts(machine.store, self._batch)
             views, position = Views(folder.views, machine.store, machine.ledger_state), 0
             views.start()
             try:
@@ -109,6 +109,7 @@ class GroupWriter:
                     advance(position - previous_position)
             finally:
                 views.stop()
+                texts.close_batch()
 
 
 def _copy_environment(source: Path, target: Path) -> None:

@@ -45,10 +45,16 @@ class BatchTexts(StoredTexts):
 
     def __init__(self, store: Store, batch: BatchFiles) -> None:
         super().__init__(store.environment, store.folder)
-        self._sections = zip(read_sections(batch.rows), read_sections(batch.row_texts), strict=True)
+        self._files = read_sections(batch.rows), read_sections(batch.row_texts)
+        self._sections = zip(*self._files, strict=True)
         self._times_ns, self._values = np.empty(0, np.uint64), list[bytes]()
         self._keys = np.empty(0, np.uint64)
         self._next_section = next(self._sections, None)
+
+    def close_batch(self) -> None:
+        """Close the batch's files, which stay open if the last rows were never requested."""
+        for file in self._files:
+            file.close()
 
     def read_row_values(self, rows: Words) -> dict[int, bytes]:
         """Read from the batch while the rows ascend.

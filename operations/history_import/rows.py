@@ -270,15 +270,18 @@ class RowEncoder:
         column, rows = self._times[time_field], np.zeros((len(amounts), RECORD_WORDS), np.uint64)
         cells, is_transfer = chunk.read(time_field), chunk.layout.kind in (FileKind.TRANSFERS, FileKind.ENTRIES)
         times_ns = column.parse_bookings(cells, self._order) if is_transfer else column.parse(cells)
-        if max(amounts) >= AMOUNT_ALL:  # A reversal would take this amount to mean all that is left.
-            raise ValueError(f"the amount of {max(amounts)} minor units is too large: correct it")
+        if (amount_max := max(amounts)) >= AMOUNT_ALL:  # A reversal would take this amount to mean all that is left.
+            raise ValueError(f"the amount of {amount_max} minor units is too large: correct it")
         if times_ns.max() > self._now_ns:
             raise ValueError(f"{cells[0]!r} is in the future: correct it, or pass --zone or a pattern as --dates")
         fields, (keys, text_columns, row_texts) = as_records(rows), _encode_texts(chunk)
         fields["id"], fields["timestamp"] = np.frombuffer(ids, "V16"), times_ns
         fields["reference"] = np.frombuffer(b"".join(keys), "V16")
-        packed_amounts = b"".join([amount.to_bytes(16, "little") for amount in amounts])
-        rows[:, AMOUNT : AMOUNT + 2] = np.frombuffer(packed_amounts, np.uint64).reshape(-1, 2)
+        if amount_max >> 64:
+            packed_amounts = b"".join([amount.to_bytes(16, "little") for amount in amounts])
+            rows[:, AMOUNT : AMOUNT + 2] = np.frombuffer(packed_amounts, np.uint64).reshape(-1, 2)
+        else:
+            rows[:, AMOUNT] = np.array(amounts, np.uint64)
         if chunk.has("code"):
             fields["code"] = list(map(_parse_code, chunk.read("code")))
         return EncodedRows(rows, text_columns, row_texts)
@@ -315,7 +318,9 @@ def _encode_texts(chunk: Chunk) -> tuple[list[bytes], list[list[bytes]], list[by
             check_metadata(pairs)
             values[index] = texts.encode_metadata_text(texts.METADATA_TEXT_KIND, *described[index], pairs)
             keys[index] = texts.compute_metadata_key(values[index])
-    row_texts = [value or reference for value, reference in zip(values, reference_values, strict=True)]
+    row_texts = values
+    if chunk.has("reference"):
+        row_texts = [value or reference for value, reference in zip(values, reference_values, strict=True)]
     return keys, [*columns, _attach_keys(keys, values)], row_texts
 
 

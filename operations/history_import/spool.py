@@ -1,6 +1,6 @@
 """Working files that let an import sort more texts and ids than fit in memory."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -62,7 +62,7 @@ def write_sections(path: Path, sections: Iterable[bytes]) -> int:
     return count
 
 
-def read_sections(path: Path) -> Iterator[bytes]:
+def read_sections(path: Path) -> Generator[bytes, None, None]:
     """Yield the strings that `write_sections` wrote. Raises `EngineStopped` if the file is damaged or truncated."""
     with path.open("rb") as file:
         while (header := file.read(_SIZE_BYTES + _DIGEST_BYTES)) != bytes(_SIZE_BYTES + _DIGEST_BYTES):
