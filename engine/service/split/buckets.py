@@ -61,6 +61,7 @@ from engine.rpc.messages.checks import spread_over_chains
 from engine.rpc.messages.message_codec import ID_BYTES
 from engine.rpc.messages.responses import BatchResponse, Results
 from engine.rpc.upgrade_gate.levels import LEVEL_10, describe_too_old
+from engine.service.cross_group.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.replica import Replica
 from engine.service.split.recall.peers import REPEAT_AFTER_S
@@ -257,13 +258,16 @@ async def read_buckets(
         response = await replica.read(Consistency(), deadline_s, job)
     else:
         requester_ids = set(_split_ids(request.asking))
-        response = await read_after_transactions(
-            replica,
-            Consistency(),
-            deadline_s,
-            lambda: _find_unsettled(replica, ids, requester_ids, waits_for_moves=True),
-            job,
-        )
+
+        def find_open() -> OpenReferences:
+            unsettled = _find_unsettled(replica, ids, requester_ids, waits_for_moves=True)
+            if requester_ids:
+                return unsettled
+            # A freeze also follows the prepared commits, which reserve no further money.
+            rows = replica.machine.ledger_state.locate_accounts(ids)
+            return np.concatenate((unsettled, find_stopped_transactions(replica.machine, rows)))
+
+        response = await read_after_transactions(replica, Consistency(), deadline_s, find_open, job)
     response.allows_marks, response.is_busy = True, is_busy  # Routers of 0.2.2 require `allows_marks`.
     return response
 
