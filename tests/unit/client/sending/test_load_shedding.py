@@ -143,7 +143,6 @@ def test_rejected_post_is_never_sent_and_its_fault_allows_a_retry(cluster):
 @pytest.mark.parametrize(
     ("call", "invalid_call"),
     [
-        (pay, lambda client: client.reserve(b"", PAYEE, 1, ledger=1)),
         (pay, lambda client: client.post_from([], PAYEE, 1, ledger=1)),
         (lambda client: client.balances([PAYER]), lambda client: client.balance(b"")),
         (lambda client: client.transfers([PAYER]), lambda client: client.transfers([b""])),

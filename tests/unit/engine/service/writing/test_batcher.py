@@ -1,4 +1,5 @@
 import asyncio
+from collections.abc import AsyncIterator
 
 import numpy as np
 import pytest
@@ -22,7 +23,7 @@ from engine.service.writing.submission import (
 )
 from engine.service.writing.transfer_queue import LIVE_CALL_MEMORY_S, TransferQueue
 from tests.simulation.virtual_loop import virtually
-from tests.support.fake_time import let_pass
+from tests.support.fake_time import let_pass, standing_still
 from tests.support.reference_cycles import record_cyclic_garbage
 from tests.support.service.batcher_harness import NOW_NS, BatcherBench, expected_failures
 from tests.support.service.scripted_log import TERM
@@ -30,6 +31,13 @@ from tests.support.service.scripted_log import TERM
 pytestmark = pytest.mark.usefixtures("no_failures")
 ME = Caller("me", 1)
 LINKED = np.uint64(Flag.LINKED << 24)
+
+
+@pytest.fixture
+async def frozen_clock() -> AsyncIterator[None]:
+    """Keep a live call recent, however slowly the test runs."""
+    with standing_still():
+        yield
 
 
 def rows(count: int, *, first: int = 1, linked: int = 0) -> Words:
@@ -134,6 +142,7 @@ async def test_batcher_splits_a_large_batch_into_ordered_log_records_of_the_targ
 
 
 @pytest.mark.parametrize(("pause_s", "expected_sizes"), [(0, [4096, 4094]), (LIVE_CALL_MEMORY_S + 0.1, [8190])])
+@pytest.mark.usefixtures("frozen_clock")
 async def test_largest_batch_is_split_into_two_log_records_only_shortly_after_a_live_call(pause_s, expected_sizes):
     bench = Bench()
     await answered(bench, bench.post(rows(1)))
@@ -152,6 +161,7 @@ async def test_bulk_batch_that_fits_in_a_record_is_not_split_in_a_group_without_
     await answered(bench, *tasks)
 
 
+@pytest.mark.usefixtures("frozen_clock")
 async def test_bulk_backlog_quadruples_the_log_record_size_unless_interactive_posts_are_waiting() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=1, live_batch_transfers_max=4)
     await answered(bench, bench.post(rows(1)))
@@ -185,6 +195,7 @@ async def test_merged_bulk_calls_share_one_log_record_unless_interactive_traffic
     await answered(bench, *tasks)
 
 
+@pytest.mark.usefixtures("frozen_clock")
 async def test_larger_bulk_log_records_do_not_put_more_transfers_ahead_of_an_interactive_post() -> None:
     bench = Bench(log_record_bytes_target=10 * 128, log_records_in_flight_max=6, live_batch_transfers_max=4)
     await answered(bench, bench.post(rows(1)))
@@ -214,6 +225,7 @@ async def test_log_record_built_from_a_bulk_backlog_stays_within_the_size_limit(
 
 
 @pytest.mark.parametrize("before", [2045, 2046, 2049, 2050])
+@pytest.mark.usefixtures("frozen_clock")
 async def test_long_chain_shares_a_record_only_if_the_combined_size_fits(before: int) -> None:
     bench = Bench()
     await answered(bench, bench.post(rows(1)))
