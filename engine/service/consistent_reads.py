@@ -7,6 +7,7 @@ from functools import partial
 from math import ceil
 from typing import Final, TypeVar, cast
 
+from engine.host.eager_tasks import Wakeup, enter_task, is_eager
 from engine.host.shared_tasks import join_shared_task, start_shared_task
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, unavailable
@@ -35,27 +36,38 @@ class ConsistentReader:
     ) -> None:
         """`now_ns` returns the timestamp that a new log record would get."""
         self._group, self._members, self._machine, self._log = group, members, machine, log
-        self._batcher, self._applier, self._now_ns, self._loop = batcher, applier, now_ns, asyncio.get_running_loop()
+        self._batcher, self._applier, self._now_ns = batcher, applier, now_ns
         self._advance_task: asyncio.Task[None] | None = None
         self._read_since_s: float | None = None
 
     async def read(
         self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
     ) -> T:
-        """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
+        """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`.
+
+        A batch of a `ReadQueue` needs no timer, because the queue enforces its deadlines. Only a log index that a
+        caller has named might never arrive.
+        """
+        level, log_index = consistency.WhichOneof("level"), 0
+        if level == "at_least":
+            for entry in consistency.at_least.log_indexes[:]:
+                log_index = max(log_index, entry.log_index) if entry.group == self._group else log_index
+        if is_eager() and not log_index:
+            return await self._read(level, consistency, job, is_short)
+        await enter_task()
         try:
             async with asyncio.timeout_at(deadline_s):
-                if (level := consistency.WhichOneof("level")) == "at_least":
-                    entries = consistency.at_least.log_indexes[:]
-                    required_indexes = [entry.log_index for entry in entries if entry.group == self._group]
-                    await self._applier.wait_until_delivered(max(required_indexes, default=0))
-                elif level != "stale":
-                    await self.barrier()
-                    return await self.run_after_expiry(job, is_short=is_short)
-                job_with_age = partial(self._with_age, self.last_current_s(consistency), job)
-                return await self._applier.run(job_with_age, is_short=is_short)
+                await self._applier.wait_until_delivered(log_index)
+                return await self._read(level, consistency, job, is_short)
         except TimeoutError:
             raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
+
+    async def _read(self, level: str | None, consistency: Consistency, job: Callable[[], T], is_short: bool) -> T:
+        if level in ("at_least", "stale"):
+            since_s = self.last_current_s(consistency) if level == "stale" else None
+            return await self._applier.run(partial(self._with_age, since_s, job), is_short=is_short)
+        await self.barrier()
+        return await self.run_after_expiry(job, is_short=is_short)
 
     async def advance_time(self, to_ns: int) -> bool:
         """Log an empty record no earlier than `to_ns`, or wait for one that another caller is already logging.
@@ -92,16 +104,16 @@ class ConsistentReader:
 
         Raises `CallFailed`.
         """
-        barrier_future: asyncio.Future[int | None] = self._loop.create_future()
+        confirmation: Wakeup[int | None] = Wakeup()
         if self._batcher.refusal is not None and self._batcher.refusal.reason == Reason.STANDBY:
             raise CallFailed(self._batcher.refusal)
         try:
-            self._log.barrier(lambda index: None if barrier_future.done() else barrier_future.set_result(index))
+            self._log.barrier(confirmation.set)
         except NotProposed as error:
             leader = self._members.address_of(error.leader)
             fault = unavailable(Reason.NOT_LEADER, str(error), leader=leader)
             raise CallFailed(overloaded(str(error)) if error.full else fault) from error
-        if await barrier_future is None:
+        if await confirmation is None:
             raise CallFailed(
                 unavailable(Reason.NOT_LEADER, "this replica stopped leading; retry on the group's new leader")
             )

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import grpc
 
 from engine.config import ClusterConfig, GroupConfig, resolve_wildcard
+from engine.host.eager_tasks import enter_task
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
 from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
@@ -103,6 +104,7 @@ class LeaderWatch:
 
         Raises TimeoutError if the call is interrupted, for example because another replica has become leader.
         """
+        await enter_task()
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(None) as timeout:
             self._waiting[timeout] = (address, loop.time())

@@ -3,7 +3,8 @@
 1. Reads from every transport wait in their method's `ReadQueue`.
 2. If no batch is running, the waiting reads form a batch in the next event loop iteration. Otherwise they wait for the
    running batch, but for at most `OVERLAP_AFTER_S`.
-3. The method's handler receives the batch as a list, and finishes each read separately.
+3. The method's handler receives the batch as a list, and finishes each read separately. It runs without a task
+   (`engine.host.eager_tasks`), so a leader usually responds inside the callback that confirms its leadership.
 4. A read that must wait, for example for a cross-group transaction, leaves its batch with `Read.continue_with`.
 
 A read never joins a batch that has started. The batch's leadership confirmation therefore starts after all of its
@@ -18,6 +19,8 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from math import inf
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
+from engine.host.eager_tasks import EagerTask
+from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import (
     CALLER_CANCELLED,
     RESOURCE_EXHAUSTED,
@@ -191,8 +194,9 @@ class ReadQueue:
         self.loop = asyncio.get_running_loop()
         self._variables = contextvars.copy_context()  # A batch must not inherit the trace of one of its callers.
         self._waiting = deque[Read]()
-        self._tasks = set[asyncio.Task[None]]()
-        self._newest_task: asyncio.Task[None] | None = None
+        self.deadlines = DeadlineWatch(self.loop, _Batch.expire_due)
+        self._newest_batch: list[Read] | None = None
+        """The reads of the batch that started last, while its handler runs."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_scheduled = False
         self._running_count = self._rejected_count = 0
@@ -224,22 +228,18 @@ class ReadQueue:
             self._schedule()
 
     def _schedule(self) -> None:
-        """Start the task of the next batch if one is due, and otherwise make sure that the timer runs."""
+        """Schedule the next batch if one is due, and otherwise make sure that the timer runs."""
         if self._is_scheduled or not self._waiting:
             return
-        is_due = self._newest_task is None or self.loop.time() >= self._overlap_at_s
+        is_due = self._newest_batch is None or self.loop.time() >= self._overlap_at_s
         if is_due and self._running_count < self.limits.running_max:
             self._is_scheduled = True
-            self._spawn(None)
+            self.loop.call_soon(self._start_batches, context=self._variables)
         elif self._timer is None:
             self._timer = self.loop.call_later(OVERLAP_AFTER_S, self._check_waiting)
 
-    def _spawn(self, reads: list[Read] | None) -> None:
-        self._newest_task = self.loop.create_task(self._run(reads), context=self._variables.copy())
-        self._tasks.add(self._newest_task)
-
-    def _take_batch(self) -> list[Read]:
-        """Remove and return the reads for the calling task. Reads with other metadata get their own tasks."""
+    def _start_batches(self) -> None:
+        """Serve the waiting reads, in one batch per value of their metadata."""
         now_s = self.loop.time()
         reads_by_metadata: dict[Metadata, list[Read]] = {}
         room = min(self.limits.batch_reads_max, self.limits.running_max - self._running_count)
@@ -247,26 +247,22 @@ class ReadQueue:
             read = self._waiting.popleft()
             if read._reply is not None:
                 reads_by_metadata.setdefault(read.metadata, []).append(read)
-        for index, reads in enumerate(reads_by_metadata.values()):
+        for reads in reads_by_metadata.values():
             self._running_count += len(reads)
+            self._newest_batch = reads
             _Batch(self, reads, now_s)
-            if index:
-                self._spawn(reads)
         self._is_scheduled, self._overlap_at_s = False, now_s + OVERLAP_AFTER_S
-        self._schedule()
-        return next(iter(reads_by_metadata.values()), [])
-
-    async def _run(self, reads: list[Read] | None) -> None:
-        """Serve the given batch, or else the reads that are waiting when this task starts."""
-        task = cast("asyncio.Task[None]", asyncio.current_task(self.loop))
-        try:
-            if reads := reads or self._take_batch():
-                await serve_batch(self._handler, reads)
-        finally:
-            self._tasks.discard(task)
-        if task is self._newest_task:
-            self._newest_task = None
+        for reads in reads_by_metadata.values():
+            EagerTask(self._run(reads), self._variables.copy()).advance()
+        if self._waiting:
             self._schedule()
+
+    async def _run(self, reads: list[Read]) -> None:
+        await serve_batch(self._handler, reads)
+        if reads is self._newest_batch:
+            self._newest_batch = None
+            if self._waiting:
+                self._schedule()
 
     def _check_waiting(self) -> None:
         """Fail the reads that have waited too long, and start a batch if the running batch is slow."""
@@ -289,7 +285,9 @@ class ReadQueue:
 
 
 class _Batch:
-    """Counts the unfinished reads of a started batch, and enforces their deadlines with one timer."""
+    """Counts the unfinished reads of a started batch, and enforces their deadlines."""
+
+    __slots__ = ("_counted_until_s", "_queue", "_reads", "_unfinished_count", "deadline_s")
 
     def __init__(self, queue: ReadQueue, reads: list[Read], now_s: float) -> None:
         self._queue, self._reads, self._unfinished_count = queue, reads, len(reads)
@@ -298,18 +296,19 @@ class _Batch:
             read._batch = self
             if read.deadline_s < due_s:  # noqa: PLR1730 - `min` would cost a call per read
                 due_s = read.deadline_s
-        self._timer = queue.loop.call_at(due_s, self._expire_due, due_s)
+        self.deadline_s = due_s
+        queue.deadlines.add(self)
 
     def count_finished(self) -> None:
         self._unfinished_count -= 1
         if self._counted_until_s < inf:
             self._queue.release(1)
         if not self._unfinished_count:
-            self._timer.cancel()
+            self._queue.deadlines.discard(self)
             self._reads = []  # The reads refer to this batch, and a cycle would need the garbage collector.
 
-    def _expire_due(self, due_s: float) -> None:
-        now_s = max(self._queue.loop.time(), due_s)  # A timer may fire slightly early.
+    def expire_due(self) -> None:
+        now_s = max(self._queue.loop.time(), self.deadline_s)  # A timer may fire slightly early.
         if now_s >= self._counted_until_s:
             self._counted_until_s = inf
             self._queue.release(self._unfinished_count)
@@ -318,8 +317,9 @@ class _Batch:
             if read.is_pending and read.deadline_s <= now_s:
                 self._queue.expire(read)
         deadlines_s = [read.deadline_s for read in reads if read.is_pending and read.deadline_s > now_s]
-        if self._unfinished_count and (due_s := min([self._counted_until_s, *deadlines_s])) < inf:
-            self._timer = self._queue.loop.call_at(due_s, self._expire_due, due_s)
+        self.deadline_s = min([self._counted_until_s, *deadlines_s])
+        if self._unfinished_count and self.deadline_s < inf:
+            self._queue.deadlines.add(self)
 
 
 async def await_read(

@@ -1,6 +1,7 @@
 """Serializes copied account rows as protobuf, without building a message for each account's usual fields."""
 
 import struct
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, cast
 
@@ -75,6 +76,11 @@ class AccountSnapshot(NamedTuple):
     """Whether `read_accounts` found a cross-group transaction open on one of the accounts when it copied them."""
 
 
+_NO_DETAILS: Final = AccountSnapshot(
+    np.empty(0, np.int64), np.empty(0, np.void), None, {}, ReadPoint(), {}, {}, {}, set()
+)
+
+
 def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: list[int]) -> list[bytes]:
     """Serialize the results from `first_item` on, each as one entry of `GetAccountsResponse.accounts`.
 
@@ -85,9 +91,7 @@ def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: li
     read_at, results = AccountAnswer(read_at=snapshot.read_at).SerializeToString(), []
     for item, row_index in zip(item_numbers, row_indexes, strict=True):
         if row_index >= 0:
-            state = _encode_state(snapshot, row_index, next(rows))
-            result = b"".join((_FIELD_1, encode_varint(len(state)), state, read_at))
-            results.append(_FIELD_1 + encode_varint(len(result)) + result)
+            results.append(_encode_result(_encode_state(snapshot, row_index, next(rows)), read_at))
         else:
             fault = placed_elsewhere_fault(snapshot.read_at.group, "ids") if row_index < -1 else _NOT_FOUND
             failure = AccountAnswer(fault=fault_to_status(with_item_index(fault, item)), read_at=snapshot.read_at)
@@ -95,7 +99,17 @@ def encode_accounts(snapshot: AccountSnapshot, first_item: int, item_numbers: li
     return results
 
 
-def _encode_state(snapshot: AccountSnapshot, row_index: int, words: tuple[int, ...]) -> bytes:
+def encode_plain_account(words: Sequence[int], read_at: bytes) -> bytes:
+    """Serialize the result for an account that has only its row. `read_at` is the serialized field of that name."""
+    return _encode_result(_encode_state(_NO_DETAILS, 0, words), read_at)
+
+
+def _encode_result(state: bytes, read_at: bytes) -> bytes:
+    result = b"".join((_FIELD_1, encode_varint(len(state)), state, read_at))
+    return _FIELD_1 + encode_varint(len(result)) + result
+
+
+def _encode_state(snapshot: AccountSnapshot, row_index: int, words: Sequence[int]) -> bytes:
     """Serialize the `AccountState` of a row, given as the 16 words of `ACCOUNT_DTYPE`."""
     (
         id_low, id_high, debits_low, debits_high, credits_low, credits_high,

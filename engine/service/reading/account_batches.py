@@ -3,13 +3,13 @@
 import asyncio
 from functools import partial
 from itertools import pairwise
-from typing import Final
 
 from engine.core.formats.records import AccountFlag
 from engine.host.shared_tasks import join_shared_task
 from engine.rpc.reads.queue import LOOKUPS, DivideBatch, Read, ReadQueue
 from engine.rpc.wire.accounts import AccountSnapshot, encode_accounts
 from engine.service.reading.accounts import (
+    BATCH_IDS_MAX,
     SHORT_IDS_MAX,
     copy_accounts,
     encode_response,
@@ -19,13 +19,11 @@ from engine.service.reading.accounts import (
 )
 from engine.service.reading.atomic_reads import CURRENT_STATE, find_undecided_by_read
 from engine.service.reading.batches import get_snapshot_ns, parse_batches, run_shared_job
+from engine.service.reading.plain_balances import PlainBalanceReader
 from engine.service.reading.snapshot_reads import accounts_at, read_latest_snapshot
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
-
-BATCH_IDS_MAX: Final = 256
-"""Maximum number of accounts in one job, so that the job delays payments by only about a millisecond."""
 
 
 class AccountBatchReader:
@@ -40,7 +38,7 @@ class AccountBatchReader:
     """
 
     def __init__(self, replica: Replica) -> None:
-        self._replica = replica
+        self._replica, self._plain = replica, PlainBalanceReader(replica)
         self.handler = parse_batches(GetAccountsRequest, _check, partial(self._serve, has_waited=False))
         after_wait = parse_batches(GetAccountsRequest, _check, partial(self._serve, has_waited=True))
         self._after_wait = ReadQueue(after_wait, LOOKUPS)
@@ -71,12 +69,19 @@ class AccountBatchReader:
         consistency = CURRENT_STATE if has_waited else requests[0].consistency
         is_stale = consistency.HasField("stale")
 
-        def copy() -> "tuple[dict[int, OpenReferences], AccountSnapshot]":
+        def copy() -> "list[bytes] | tuple[dict[int, OpenReferences], AccountSnapshot]":
+            if not (with_texts or is_stale) and (plain_results := self._plain.read(ids)) is not None:
+                return plain_results
             rows = locate_accounts(replica, ids, bucket_items)
             undecided = {} if is_stale else find_undecided_by_read(replica, rows, bounds)
             return undecided, copy_accounts(replica, rows, is_stale=is_stale, with_texts=with_texts)
 
-        undecided, snapshot = await run_shared_job(replica, [read for read, _ in batch], consistency, copy)
+        copied = await run_shared_job(replica, [read for read, _ in batch], consistency, copy)
+        if isinstance(copied, list):
+            for index, (read, _) in enumerate(batch):
+                read.finish(b"".join(copied[bounds[index] : bounds[index + 1]]))
+            return
+        undecided, snapshot = copied
         results = encode_accounts(snapshot, 0, item_numbers)
         busy_reads: dict[bytes, list[Read]] = {}
         for index, (start, end) in enumerate(pairwise(bounds)):

@@ -49,8 +49,7 @@ from engine.rpc.reads.queue import Read
 from engine.rpc.reads.read_checks import select_accounts_with_pairs
 from engine.rpc.reads.state_filter import StateFilter, is_split, parse_state_filter
 from engine.service.reading import state_scan
-from engine.service.reading.account_batches import BATCH_IDS_MAX
-from engine.service.reading.accounts import get_accounts
+from engine.service.reading.accounts import BATCH_IDS_MAX, get_accounts
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import get_snapshot_ns, parse_batches, serve_together
 from engine.service.reading.search import (

@@ -42,6 +42,8 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccounts
 
 IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal, so that a large read does not delay posting."""
+BATCH_IDS_MAX: Final = 256
+"""Maximum number of accounts in a batch's job, so that the job delays payments by only about a millisecond."""
 SHORT_IDS_MAX: Final = 64
 """Maximum number of ids in a short read, which may run on the event loop while the apply thread is idle."""
 

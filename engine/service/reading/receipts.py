@@ -17,8 +17,7 @@ from engine.rpc.messages.transfer_balances import Point, Receipts, check_balance
 from engine.rpc.reads.internal_reads import ReadRpc
 from engine.rpc.reads.queue import DivideBatch, Read
 from engine.rpc.security.callers import denied_read
-from engine.service.reading.account_batches import BATCH_IDS_MAX
-from engine.service.reading.accounts import require_ids
+from engine.service.reading.accounts import BATCH_IDS_MAX, require_ids
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.batches import run_shared_job
 from engine.service.reading.finality import Attempt, ReadScope, read_final_accounts

@@ -23,6 +23,7 @@ from engine.core.formats.status_columns import ADJUSTED_DEADLINE_NS
 from engine.core.outcomes import took_effect
 from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
+from engine.host.eager_tasks import enter_task
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
 from engine.rpc.messages.message_codec import ids_to_words
 from engine.rpc.wire.accounts import AccountSnapshot
@@ -98,6 +99,7 @@ async def advance_log_time(replica: Replica, to_ns: int, deadline_s: float) -> b
 
     if not replica.is_leader or not is_behind():  # This is the common case.
         return False
+    await enter_task()
     try:
         async with asyncio.timeout_at(deadline_s):
             while is_behind():

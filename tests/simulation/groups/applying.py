@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from engine.core.cross_group.runs.request import NO_ROWS
 from engine.exit_codes import EngineStopped
+from engine.host.eager_tasks import is_eager
 from engine.replication.interface import ReplicatedLog
 from engine.service.writing.applied_state import AppliedStateMachine, CommittedRecord
 from engine.service.writing.applier import DeliveryTracker
@@ -87,8 +88,9 @@ class SimulatedApplier:
     async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job after the queued records, and return its result."""
         if is_short:
-            await asyncio.sleep(0)
-            if not self._queue:
+            if not is_eager():
+                await asyncio.sleep(0)
+            if self._process.alive and not self._queue:
                 return job()
         done: asyncio.Future[T] = self._loop.create_future()
 

@@ -19,6 +19,7 @@ from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.formats.records import CREDIT, DEBIT
 from engine.core.settings import Settings
 from engine.core.settings_change import MoveSlots, PendingCutover, decode_change
+from engine.host.eager_tasks import enter_task
 from engine.rpc.faults import CallFailed, Reason, overloaded, stale_placement, unavailable
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.cross_group.writing.step_queue import StepSubmission
@@ -234,6 +235,7 @@ class CrossGroupPause:
         """Wait until this new group owns its accounts, for at most `ACCOUNTS_WAIT_S_MAX` and no later than the
         deadline.
         """
+        await enter_task()
         with suppress(TimeoutError):
             async with asyncio.timeout_at(min(deadline_s, asyncio.get_running_loop().time() + ACCOUNTS_WAIT_S_MAX)):
                 await self._accounts_arrived.wait()

@@ -14,6 +14,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from engine.host.eager_tasks import enter_task
 from engine.rpc.faults import CallFailed, deadline_passed, time_to_answer_s
 from engine.rpc.groups.outages import OutageDetector
 from engine.service.cold.open_references import run_on_readable
@@ -130,6 +131,7 @@ class TransactionWaiter:
         """
         if not len(chains):
             return chains
+        await enter_task()
         while self.on_next_wait:
             self.on_next_wait.popitem()[0]()
         request = _WaitingRequest(chains)
