@@ -13,6 +13,8 @@ from engine.exit_codes import ExitCode
 from engine.host import threads
 
 POLL_INTERVAL_S: Final = 0.25
+IDLE_POLL_INTERVAL_S: Final = 2.0
+"""The interval while the disk has no work. The first job after such a time may stall for that much longer."""
 STALL_S_MIN: Final = 1.0
 """A disk counts as stalled while one write or sync has been running for this long."""
 STALL_S_MAX: Final = 60.0
@@ -43,9 +45,9 @@ class DiskWatchdog:
         running_s = self._running_s
         return running_s if running_s >= STALL_S_MIN else 0.0
 
-    def start(self) -> None:
-        """Start polling on a new thread."""
-        threads.create_thread("disk-watchdog", self._run).start()
+    def start(self, get_last_job: Callable[[], object]) -> None:
+        """Start polling on a new thread. `get_last_job` returns a value that changes with each finished job."""
+        threads.create_thread("disk-watchdog", lambda: self._run(get_last_job)).start()
 
     def stop(self) -> None:
         """End the thread."""
@@ -71,9 +73,12 @@ class DiskWatchdog:
         elif previous_stall_s and not self.stall_s:
             _report(logging.WARNING, f"the disk responds again after {previous_stall_s:.0f} s")
 
-    def _run(self) -> None:
-        while not self._stopped.wait(POLL_INTERVAL_S):
+    def _run(self, get_last_job: Callable[[], object]) -> None:
+        idle_s, last_job = 0.0, None
+        while not self._stopped.wait(POLL_INTERVAL_S if idle_s < IDLE_POLL_INTERVAL_S else IDLE_POLL_INTERVAL_S):
             self.poll()
+            previous_job, last_job = last_job, get_last_job()
+            idle_s = idle_s + POLL_INTERVAL_S if self._job is None and last_job == previous_job else 0.0
 
 
 def _report(level: int, message: str) -> None:

@@ -80,7 +80,7 @@ class DiskSpeedTracker:
 
     def __init__(self) -> None:
         """Start by assuming that the disk is slow."""
-        self.fast_jobs_needed, self._ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
+        self.fast_jobs_needed, self.ended_s = FAST_JOBS_AFTER_SLOW_JOB, 0.0
         self.running_since_s: float | None = None
         """The monotonic time at which the job in progress began, or None."""
         self.tolerance = 0
@@ -90,14 +90,14 @@ class DiskSpeedTracker:
         """Return whether the next small disk job may run on the event loop: recent jobs were fast and the disk
         is idle.
         """
-        return not self.fast_jobs_needed and time.monotonic() - self._ended_s >= DISK_IDLE_S_MIN
+        return not self.fast_jobs_needed and time.monotonic() - self.ended_s >= DISK_IDLE_S_MIN
 
     def run(self, job: DiskJob) -> EngineStopped | None:
         """Run a job and record its duration. Return its failure, or None if it succeeded."""
         self.running_since_s = started_s = time.monotonic()
         failure = _run_catching_failure(job)
-        self.running_since_s, self._ended_s = None, time.monotonic()
-        duration_s = self._ended_s - started_s
+        self.running_since_s, self.ended_s = None, time.monotonic()
+        duration_s = self.ended_s - started_s
         if duration_s > FAST_JOB_S_MAX:
             needed_count = FAST_JOBS_AFTER_SLOW_JOB if duration_s >= SLOW_JOB_S_MIN else FAST_JOBS_AFTER_MEDIUM_JOB
             self.fast_jobs_needed = max(self.fast_jobs_needed, needed_count)
@@ -125,7 +125,7 @@ class ThreadWorker:
         self._thread = threads.create_thread(name, self._run)
         self._thread.start()
         self._watchdog = DiskWatchdog(lambda: self._disk_speed.running_since_s)
-        self._watchdog.start()
+        self._watchdog.start(lambda: self._disk_speed.ended_s)
 
     @property
     def stall_s(self) -> float:

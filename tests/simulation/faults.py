@@ -121,12 +121,6 @@ def lonely_reads() -> AbstractContextManager[None]:
     return patched(ReadIndex, "_is_confirmed", lambda self, read_round: True)
 
 
-def reads_on_delivered_record() -> AbstractContextManager[None]:
-    """Let reads wait for the newest log record even if that record has been delivered."""
-    can_attach = PendingProposals.can_attach_barriers
-    return patched(PendingProposals, "can_attach_barriers", lambda self, last_index, _: can_attach(self, last_index, 0))
-
-
 def lost_callbacks() -> AbstractContextManager[None]:
     """Make a deposed leader drop its waiting callbacks without calling them."""
 
@@ -201,7 +195,6 @@ FAULTS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "early-own-copy": early_own_copy,
     "stale-reads": stale_reads,
     "lonely-reads": lonely_reads,
-    "reads-on-delivered-record": reads_on_delivered_record,
     "lost-callbacks": lost_callbacks,
     "early-compaction": early_compaction,
     "wiped-may-vote": wiped_may_vote,

@@ -27,7 +27,7 @@ class AckTracker:
         self._leader, self._term, self._matched_index = "", 0, 0
         """This log is identical, up to the matched index, to the log of that leader in that term."""
         self._acknowledged_index = 0
-        self._response_due = False
+        self.is_response_due = False
 
     def record_match(self, leader: str, term: int, log_index: int) -> None:
         """Record that this log matches the leader's up to `log_index`.
@@ -37,11 +37,11 @@ class AckTracker:
         """
         if leader != self._leader or term != self._term:
             self._leader, self._term, self._matched_index = leader, term, log_index
-            self._acknowledged_index, self._response_due = 0, True
+            self._acknowledged_index, self.is_response_due = 0, True
         elif log_index > self._matched_index:
             self._matched_index = log_index
         else:
-            self._response_due = True
+            self.is_response_due = True
 
     def has_acknowledged(self, leader: str, term: int, log_index: int) -> bool:
         """Return whether the records up to `log_index` were acknowledged to `leader` in `term`."""
@@ -50,7 +50,7 @@ class AckTracker:
     def repeat_ack(self, leader: str, term: int) -> bool:
         """Make a response due, and return True, if this log has accepted an append from `leader` in `term`."""
         is_followed = leader == self._leader and term == self._term
-        self._response_due |= is_followed
+        self.is_response_due |= is_followed
         return is_followed
 
     def take_due_ack(self, term: int, durable_index: int) -> tuple[str, Ack] | None:
@@ -59,9 +59,9 @@ class AckTracker:
         An acknowledgement is due if a response is owed, or if more of the leader's records have become durable here.
         """
         log_index = min(self._matched_index, durable_index)
-        if self._term != term or not (self._response_due or log_index > self._acknowledged_index):
+        if self._term != term or not (self.is_response_due or log_index > self._acknowledged_index):
             return None
-        self._response_due, self._acknowledged_index = False, log_index
+        self.is_response_due, self._acknowledged_index = False, log_index
         return self._leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
 
 

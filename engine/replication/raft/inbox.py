@@ -7,7 +7,6 @@ from typing import Any, Final
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.follower_acks import StalenessTracker
-from engine.replication.raft.peer_clocks import LEADER_CLOCK_POLL_INTERVAL_S
 from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.transport.frames import ReceivedRecord, split_records
 from engine.replication.transport.messages import (
@@ -165,7 +164,7 @@ class MessageDispatcher:
     def _is_ack_redundant(self, leader: str, term: int) -> bool:
         """Return whether a heartbeat's response would only repeat the one that the leader's last clock poll got."""
         components = self._components
-        is_recent = components.now() - self._polled_at_s < LEADER_CLOCK_POLL_INTERVAL_S
+        is_recent = components.now() - self._polled_at_s < components.clocks.poll_interval_s
         return is_recent and components.acks.has_acknowledged(leader, term, components.wal.last_index)
 
     def _extends_log(self, peer: str, append: Append) -> bool:

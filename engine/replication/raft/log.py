@@ -4,7 +4,7 @@ All work runs on the event loop in **turns**. An event (a message, a proposal or
 immediately and schedules a turn. Each turn does the following:
 
 1. PySyncObj ticks, if a tick is due. An idle log sends its heartbeats on every tick, but checks its other timers only
-   when it polls the clocks, or when an election or a read needs that.
+   when it polls the clocks, or when an election or a read needs that. A quiet log ticks and polls less often.
 2. A leader commits, delivers records, fills the followers' send windows and starts the next write batch. A follower
    starts its write, sends any acknowledgement that is due and delivers committed records.
 3. The callbacks of finished proposals and role changes run.
@@ -50,12 +50,12 @@ from engine.replication.raft.inbox import MessageDispatcher
 from engine.replication.raft.message_filter import PySyncObjMessage
 from engine.replication.raft.pysyncobj_log import MAINTENANCE_INTERVAL_S, PySyncObjLog
 from engine.replication.raft.sender import AppendSender
-from engine.replication.raft.settings import TICK_S, TIMER_RESOLUTION_S, RaftSettings
+from engine.replication.raft.settings import QUIET_AFTER_TICKS, QUIET_TICK_S, TICK_S, TIMER_RESOLUTION_S, RaftSettings
 from engine.replication.raft.single_record import SingleRecordPath
 from engine.replication.raft.snapshot import SnapshotStore
 from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.frames import FrameRefused
-from engine.replication.transport.messages import Ack, AnyMessage, Vote, VoteRequest
+from engine.replication.transport.messages import Ack, AnyMessage, Append, Vote, VoteRequest
 from engine.replication.transport.transport import Transport
 
 # Proposals and barriers that are waiting to commit, in log order. Every callback is eventually called. It receives the
@@ -118,8 +118,7 @@ class PendingProposals:
     def can_attach_barriers(self, last_index: int, delivered_index: int) -> bool:
         """Return whether the newest log record was appended after all waiting barriers, and is not delivered yet.
 
-        The short path can deliver a record while barriers wait for their round. Barriers that were attached to that
-        record would then hang until the next write (the simulation's planted fault `reads-on-delivered-record`).
+        Barriers that were attached to a delivered record would hang until the next write.
         """
         return bool(self._barriers) and last_index > max(self._last_barrier_index, delivered_index)
 
@@ -315,18 +314,18 @@ class TurnScheduler:
         self._advance, self._stop_process, self._now = advance, stop_process, now
         self.running = False
         """Whether the Raft event loop is running. This is true from `begin` until `end` or `halt`."""
-        self._halted = self._due = self._tick_is_due = False
+        self._halted = self.is_turn_due = self._tick_is_due = False
         self._turned_at_s = self._next_tick_s = now()
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self, tick_s: float) -> None:
         """Start running the requested turns on the current event loop. `tick_s` is the interval between ticks."""
-        self._loop, self._tick_s = asyncio.get_running_loop(), tick_s
+        self._loop, self.tick_s = asyncio.get_running_loop(), tick_s
         self.running = True
 
     def tick(self) -> None:
         """Mark Raft's timers as due for a check, request a pass of the Raft event loop, and schedule the next tick."""
-        self._schedule_tick(self._tick_s)
+        self._schedule_tick(self.tick_s)
         self._tick_is_due = True
         self.request_turn()
 
@@ -344,16 +343,23 @@ class TurnScheduler:
         """Let the current turn do a tick that is almost due, so that an idle follower wakes only for heartbeats."""
         if self._timer is not None and self._now() - self._turned_at_s > TICK_S / 2 and not self._tick_is_due:
             self._timer.cancel()
-            self._schedule_tick(TICK_S + HEARTBEAT_JITTER_S)
+            self._schedule_tick(self.tick_s + HEARTBEAT_JITTER_S)
             self._tick_is_due = True
+
+    def skip_tick(self) -> None:
+        """Let a heartbeat take the place of a quiet follower's next tick."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._turned_at_s = self._now()
+            self._schedule_tick(self.tick_s + HEARTBEAT_JITTER_S)
 
     def _schedule_tick(self, delay_s: float) -> None:
         self._timer, self._next_tick_s = self._loop.call_later(delay_s, self.tick), self._now() + delay_s
 
     def request_turn(self) -> None:
         """Schedule a pass of the Raft event loop, unless one is already scheduled."""
-        if not self._due and self.running:
-            self._due = True
+        if not self.is_turn_due and self.running:
+            self.is_turn_due = True
             self._loop.call_soon(self._turn)
 
     def call_soon(self, callback: Callable[[int], None], log_index: int) -> None:
@@ -394,7 +400,7 @@ class TurnScheduler:
         self.halt(EngineStopped(ExitCode.FAILED, message))
 
     def _turn(self) -> None:
-        self._due = False
+        self.is_turn_due = False
         if not self.running:
             return
         try:
@@ -422,13 +428,14 @@ class TransportListener:
         inbox: MessageDispatcher,
         scheduler: TurnScheduler,
         deliver: Callable[[], None],
+        absorb_heartbeat: Callable[[], bool],
     ) -> None:
         """Keep the components that transport events are forwarded to.
 
         `deliver` is called after the short path has handled a message, to pass committed records to the service and
-        run their callbacks.
+        run their callbacks. `absorb_heartbeat` is called after a heartbeat, and returns whether it needs no turn.
         """
-        self._deliver = deliver
+        self._deliver, self._absorb_heartbeat = deliver, absorb_heartbeat
         self._components, self._inbox, self._scheduler = components, inbox, scheduler
         self._core, self._sender, self._leadership_transfer = (
             components.core,
@@ -499,10 +506,12 @@ class TransportListener:
             self._scheduler.request_turn()
 
     def _needs_no_turn(self, peer: str, message: AnyMessage) -> bool:
-        """Return whether a message is an acknowledgement that leaves the leader nothing to commit or send.
+        """Return whether a message is a heartbeat or an acknowledgement that leaves nothing to commit or send.
 
         The slower follower's acknowledgements are often of this kind.
         """
+        if isinstance(message, Append):
+            return not message.lengths and self._absorb_heartbeat()
         if not isinstance(message, Ack) or not self._core.is_leader or self._leadership_transfer.active:
             return False
         return self._sender.ack_changes_nothing(peer, message)
@@ -515,6 +524,12 @@ FOLLOWER_RUN_RECORDS: Final = 16
 
 Applying each record after its acknowledgement would take a processor just when the leader and the caller need one, if
 they share a machine. A run of records also costs less, because its code stays in the processor's caches.
+"""
+READ_PRESSURE_STEP: Final = 4
+READ_PRESSURE_MAX: Final = 16
+"""A leader syncs on the log's thread while a read waits, and keeps doing so while reads wait at every fifth record.
+
+A sync on the event loop is cheaper, but it delays every read in progress. A single caller never has both at once.
 """
 
 
@@ -547,6 +562,10 @@ class RaftLog:
         self._synced_index = 0
         self._idle_index = -1
         """The last applied index at the last full tick. The log is idle for as long as it ends there."""
+        self._idle_ticks = 0
+        """The number of ticks since the last record, read, leadership transfer or health problem."""
+        self._read_pressure = 0
+        """Rises with each record that is proposed while a read waits, and falls with each other record."""
         self._closed = self._built = self._writes_in_turn = False
         self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
         self._freshness = StalenessTracker(self._now)
@@ -643,7 +662,9 @@ class RaftLog:
         self._single = SingleRecordPath(components)
         self._inbox = MessageDispatcher(components, self._freshness, self._single)
         self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
-        self._transport_listener = TransportListener(components, self._inbox, self._scheduler, self._deliver_now)
+        self._transport_listener = TransportListener(
+            components, self._inbox, self._scheduler, self._deliver_now, self._absorb_heartbeat
+        )
 
     # The `ReplicatedLog` interface.
 
@@ -656,7 +677,9 @@ class RaftLog:
         if self._sender.is_only_voter and self._wal.segmented_log.disk_full:  # No replica could take over the reads.
             raise NotProposed("the disk is nearly full; free space, then retry", full=True)
         log_index, term = self._wal.last_index + 1, self._core.term
-        if at_once and self._single.propose(record, log_index):
+        step = READ_PRESSURE_STEP if self._read_index.rounds or self._pending.has_barriers else -1
+        self._read_pressure = min(max(self._read_pressure + step, 0), READ_PRESSURE_MAX)
+        if at_once and self._read_pressure < READ_PRESSURE_STEP and self._single.propose(record, log_index):
             if self._sender.is_only_voter:
                 self._became_durable()
         else:
@@ -677,8 +700,12 @@ class RaftLog:
             self._scheduler.call_soon(callback, core.commit_index)
             return
         self._pending.require_capacity(0)
+        self._idle_ticks = 0
         self._pending.add_barrier(callback, self._wal.last_index)
-        self._scheduler.request_turn()
+        if self._scheduler.is_turn_due or self._sender.is_only_voter or not self._read_index.can_confirm():
+            self._scheduler.request_turn()  # A turn that is due may have a record or other reads to share.
+        else:
+            self._read_index.begin_when_due(self._pending.take_barriers)
 
     def truncate_below(self, log_index: int) -> None:
         """Allow records up to `log_index` to be discarded, unless a follower still needs them.
@@ -712,7 +739,7 @@ class RaftLog:
 
         Once the transfer starts, proposals are refused until a follower takes over or `transfer_s_max` has passed.
         """
-        unmet_condition = self._leadership_transfer.begin(*among)
+        unmet_condition, self._idle_ticks = self._leadership_transfer.begin(*among), 0
         self._scheduler.request_turn()
         return unmet_condition
 
@@ -786,7 +813,7 @@ class RaftLog:
             self._scheduler.tick_with_heartbeat()
             self._freshness.record_applied(self._core.applied_index)
         if is_tick := self._scheduler.take_tick() or self._core.campaign_due:
-            self._measure_tick()
+            self._measure_tick(is_idle)
             is_tick = (
                 not is_idle or self._clocks.is_poll_due or self._core.campaign_due or bool(self._read_index.rounds)
             )
@@ -807,8 +834,27 @@ class RaftLog:
         core = self._core
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
-    def _measure_tick(self) -> None:
+    def _absorb_heartbeat(self) -> bool:
+        """Do the little work that a heartbeat leaves to a quiet follower, or return False if it needs a turn."""
+        core = self._core
+        is_current = self._wal.last_index == self._idle_index == core.applied_index and not self._role_changes
+        if (
+            self._idle_ticks < QUIET_AFTER_TICKS
+            or not is_current
+            or self._acks.is_response_due
+            or self._clocks.is_poll_due
+        ):
+            return False
+        self._freshness.record_applied(core.applied_index)
+        self._scheduler.skip_tick()
+        self._transport.flush()
+        return True
+
+    def _measure_tick(self, is_idle: bool) -> None:
         elapsed_s = self._scheduler.measure_tick()
+        self._idle_ticks = self._idle_ticks + 1 if is_idle and not self._backlog.health.severity else 0
+        if self._core.nodes:
+            self._scheduler.tick_s = TICK_S if self._idle_ticks < QUIET_AFTER_TICKS else QUIET_TICK_S
         self._disk.sample(elapsed_s, self._core.commit_index)
         if elapsed_s > TICK_S + TICK_DELAY_S_MAX:
             self._core.postpone_campaign(CAMPAIGN_DELAY_AFTER_PAUSE_S)
@@ -821,7 +867,7 @@ class RaftLog:
         if self._core.is_leader:
             self._sender.before_tick()
             self._inbox.update_leader_staleness()
-        self._clocks.step(leads=self._core.is_leader)
+        self._clocks.step(leads=self._core.is_leader, is_quiet=self._idle_ticks >= QUIET_AFTER_TICKS)
         self._backlog.step(self._core.commit_index)
         self._snapshots_out.step(self._wal.log_bytes)
         self._snapshots_in.step()
@@ -849,7 +895,7 @@ class RaftLog:
             self._transport.flush()  # send first, so that the followers write in parallel with this replica
         else:  # Large records are cheaper if they reuse the memory of their predecessors.
             self._wal.segmented_log.uncache_through(self._core.applied_index)
-        self._wal.start_sync()
+        self._wal.start_sync(may_block=self._read_pressure < READ_PRESSURE_STEP)
 
     def _serve_barriers(self) -> None:
         """Confirm this replica's leadership for the waiting linearizable reads.

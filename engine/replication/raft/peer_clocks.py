@@ -21,6 +21,8 @@ LEADER_CLOCK_POLL_INTERVAL_S: Final = 0.1
 
 The staleness that a replica reports may be too high by this much.
 """
+QUIET_POLL_INTERVAL_S: Final = 0.2
+"""The same interval in a quiet log."""
 
 
 class PeerClocks:
@@ -40,6 +42,7 @@ class PeerClocks:
         """
         self._clock, self._transport, self._leader, self._now = clock, transport, leader, now
         self._next_poll_s = self._next_leader_poll_s = now()
+        self.poll_interval_s = LEADER_CLOCK_POLL_INTERVAL_S
         self._earliest_send_times_s: dict[str, float] = {}
 
     def send_request(self, peer: str) -> None:
@@ -52,7 +55,7 @@ class PeerClocks:
         """Whether `step` would request a reading now."""
         return self._now() >= self._next_leader_poll_s
 
-    def step(self, *, leads: bool) -> None:
+    def step(self, *, leads: bool, is_quiet: bool) -> None:
         """Request the clock readings of the peers whose polling interval has passed.
 
         Call this once per Raft timer tick.
@@ -60,7 +63,10 @@ class PeerClocks:
         now_s = self._now()
         if now_s < self._next_leader_poll_s:
             return
-        self._next_leader_poll_s = now_s + LEADER_CLOCK_POLL_INTERVAL_S
+        # A quiet follower waits for the leader's poll, whose packets its own poll then shares.
+        quiet_s = QUIET_POLL_INTERVAL_S if leads else 2 * QUIET_POLL_INTERVAL_S
+        self.poll_interval_s = quiet_s if is_quiet else LEADER_CLOCK_POLL_INTERVAL_S
+        self._next_leader_poll_s = now_s + self.poll_interval_s
         if is_due := now_s >= self._next_poll_s:
             self._next_poll_s = now_s + CLOCK_POLL_INTERVAL_S
         for peer in list(self._transport.peers()):

@@ -89,9 +89,9 @@ class PySyncObjLog(Journal):  # type: ignore[misc]
         """Register the callbacks for a completed write batch and for a disk failure."""
         self._log.on_durable, self._log.on_failure = became_durable, failed
 
-    def start_sync(self) -> None:
-        """Start writing and syncing the appended records."""
-        self._log.start_sync()
+    def start_sync(self, *, may_block: bool = True) -> None:
+        """Start writing and syncing the appended records. See `SegmentedLog.start_sync`."""
+        self._log.start_sync(may_block=may_block)
 
     def discard_through(self, log_index: int, keep_bytes: int) -> None:
         """Discard records up to `log_index`, but retain at least the newest `keep_bytes`."""

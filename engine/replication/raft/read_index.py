@@ -13,7 +13,7 @@ Reads that arrive during a round share the next round. That round starts when th
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from engine.replication.interface import ProposalCallback
@@ -71,7 +71,7 @@ class ReadIndex:
         core = self._core
         if core.commit_index < core.wal.base_index or core.wal.term_at(core.commit_index) != core.term:
             return False
-        return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._list_eligible_voters()))
+        return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._choose_voters()))
 
     def begin_when_due(self, take_reads: Callable[[], tuple[ProposalCallback, ...]]) -> None:
         """Start a round for the waiting reads, or request a turn for the time at which that round may start.
@@ -89,9 +89,7 @@ class ReadIndex:
             self._timer = None
         self.rounds.append(ReadRound(self._next_number, self._core.commit_index, take_reads(), now_s))
         self._next_number += 1
-        fastest_voters = self._sender.quick_voters
-        are_enough = all(map(self._sender.is_confirmed_voter, fastest_voters))
-        self._send_requests(fastest_voters if are_enough else self._list_eligible_voters())
+        self._send_requests(self._choose_voters())
 
     def step(self) -> None:
         """Query all voters if a round is still unconfirmed. Call this once per tick."""
@@ -125,6 +123,13 @@ class ReadIndex:
             count += self._confirmed_numbers.get(peer, 0) >= read_round.number
         return self._electorate.is_majority(count)
 
+    def _choose_voters(self) -> Sequence[str]:
+        fastest_voters = self._sender.quick_voters
+        for peer in fastest_voters:
+            if not self._sender.is_confirmed_voter(peer):
+                return self._list_eligible_voters()
+        return fastest_voters
+
     def _list_eligible_voters(self) -> list[str]:
         """Return the voters whose responses can confirm leadership.
 
@@ -136,4 +141,4 @@ class ReadIndex:
     def _send_requests(self, peers: Iterable[str]) -> None:
         request = PreVoteRequest(0, self.rounds[-1].number, 0, 0)
         for peer in peers:
-            self._transport.send(peer, request)
+            self._transport.send_now(peer, request)

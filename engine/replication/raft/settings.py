@@ -6,6 +6,10 @@ from engine.replication.transport.frames import SNAPSHOT_PIECE_BYTES
 
 TICK_S: Final = 0.04
 """Interval at which Raft's timers are checked. Messages, proposals and election timeouts do not wait for a tick."""
+QUIET_TICK_S: Final = 0.06
+"""The interval of ticks in a quiet log. Two heartbeats still fit into the shortest election timeout."""
+QUIET_AFTER_TICKS: Final = 25
+"""A log is *quiet* after this many ticks without a record, a read, a leadership transfer or a health problem."""
 TIMER_RESOLUTION_S: Final = 0.001
 """The event loop rounds the delay of a timer to a multiple of this time."""
 

@@ -13,6 +13,7 @@ A set created by a deposed leader therefore cannot win an election after a later
 """
 
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
@@ -75,6 +76,11 @@ def write_voters(storage: IdentityStorage, voters: VoterSet) -> None:
     storage.replace_file(VOTERS_FILE, crc32c(body).to_bytes(CHECKSUM_BYTES, "little") + body)
 
 
+@lru_cache(64)
+def _list_others(members: tuple[str, ...], replica: str) -> tuple[str, ...]:
+    return tuple(voter for voter in members if voter != replica)
+
+
 class VoterRegistry:
     """Holds the current voter set, persists changes to it and exchanges it with peers."""
 
@@ -105,7 +111,7 @@ class VoterRegistry:
     @property
     def other_voters(self) -> tuple[str, ...]:
         """The voters other than this replica."""
-        return tuple(voter for voter in self.voters.members if voter != self.replica)
+        return _list_others(self.voters.members, self.replica)
 
     @property
     def may_campaign(self) -> bool:

@@ -70,7 +70,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         """Create the protocol object for a socket that is not connected yet."""
         self.dialled = dialled_peer
         self.peer: str | None = None
-        self.paused = False
+        self.paused = self.has_sent = False
         self.last_received_at_s = 0.0
         self._owner = owner
         self._now = asyncio.get_running_loop().time
@@ -137,6 +137,7 @@ class PeerConnection(asyncio.BufferedProtocol):
             for buffer in payload:
                 frame += buffer
             self._socket.write(frame)
+            self.has_sent = True
 
     def write(self, head: bytes, payload: Sequence[Buffer]) -> None:
         """Queue one frame until the next `flush`."""
@@ -150,6 +151,7 @@ class PeerConnection(asyncio.BufferedProtocol):
         queued_buffers, self._outgoing = self._outgoing, []
         if not self._closing:
             self._socket.writelines(join_small_buffers(queued_buffers))
+            self.has_sent = True
 
     def refuse(self, reason: str) -> None:
         """Log `reason` and close the connection."""

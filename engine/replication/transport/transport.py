@@ -36,7 +36,8 @@ TOO_OLD_PAUSE_S: Final = 3.0
 """How long a peer's handshakes are refused after it has reported a format level that is too old."""
 REVERSE_DIAL_DELAY_S: Final = 2.0
 """Delay before each attempt to connect to a peer with a greater replica id, which normally connects first."""
-PING_INTERVAL_S: Final = 0.5
+PING_INTERVAL_S: Final = 1.0
+"""A connection gets a ping if it has sent no other message in this interval."""
 SILENCE_S_MAX: Final = 3.0
 """A connection that receives nothing for this long is closed, even if TCP still considers it open."""
 
@@ -370,8 +371,9 @@ class AsyncioTransport:
         for connection in list(self._connections.values()):
             if now - connection.last_received_at_s > SILENCE_S_MAX or not self._is_authorised(connection):
                 connection.abort()
-            else:
+            elif not connection.has_sent:
                 connection.send_now(Ping())
+            connection.has_sent = False
         self._ping_timer = self._loop.call_later(PING_INTERVAL_S, self._ping)
 
     def _warn_once(self, subject: str, message: str) -> None:

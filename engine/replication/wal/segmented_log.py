@@ -492,18 +492,17 @@ class SegmentedLog:
 
     # Durability.
 
-    def start_sync(self) -> None:
+    def start_sync(self, *, may_block: bool = True) -> None:
         """Start writing and syncing all appended records as one batch, without waiting for the result.
 
-        If a batch is in flight, they follow automatically. The worker may write a small batch inline, in which case
-        `on_durable` runs inside this call.
+        If a batch is in flight, they follow automatically. With `may_block`, the worker may write a small batch inline,
+        in which case `on_durable` runs inside this call.
         """
         if self._in_flight is not None or not self._tail.batch.writes:
             return
         batch = self._in_flight = self._tail.take_batch(self.index.last_index)
-        self._worker.submit(
-            lambda: self._files.write(batch.writes), self._on_batch_done, brief=self._files.is_small_write(batch.writes)
-        )
+        is_brief = may_block and self._files.is_small_write(batch.writes)
+        self._worker.submit(lambda: self._files.write(batch.writes), self._on_batch_done, brief=is_brief)
 
     def sync_now(self) -> None:
         """Block until all appended records are durable. `on_durable` runs later, never inside this call."""

@@ -70,6 +70,8 @@ URGENT_SAVE_DELAY_S: Final = 0.02
 """Longest delay before a save while a reader is waiting for saved data."""
 IDLE_MAINTENANCE_INTERVAL_S: Final = 0.25
 """Interval at which an idle apply thread runs the state machine's background maintenance."""
+QUIET_POLLS: Final = 4
+"""After this many idle intervals without any work, the interval grows by the same factor."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
 _APPLY_FAILED_MESSAGE: Final = (
     "the records after log index {} could not be applied or saved ({!r}); report this, and restore or "
@@ -174,6 +176,7 @@ class Applier:
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
         self._unsaved_since_s = 0.0
+        self._idle_polls = 0
         self._saves = 0
         """Number of saves that have started and whose completion has not been processed."""
         self._delivery = DeliveryTracker(machine.applied_index, loop)
@@ -405,7 +408,8 @@ class Applier:
 
     def _next(self) -> "CommittedRecord | Job | _QueueSignal | None":
         """Return the next queued item, waiting no longer than until the next save is due."""
-        wait_s = IDLE_MAINTENANCE_INTERVAL_S
+        self._idle_polls = 0 if self._unsaved or self._saves else self._idle_polls + 1
+        wait_s = IDLE_MAINTENANCE_INTERVAL_S * (1 if self._idle_polls <= QUIET_POLLS else QUIET_POLLS)
         if self._waits_for_save:  # Batches that the event loop applies meanwhile can make the save due sooner.
             wait_s = min(max(0.0, self._save_at_s - time.monotonic()), SAVE_DELAY_S_MAX)
         try:

@@ -53,7 +53,7 @@ LOG: Final = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.05
 """Interval between polls of the journal while no query waits. Indexing many blocks at once is cheaper."""
-IDLE_WAIT_S: Final = 1.0
+IDLE_WAIT_S: Final = 2.0
 QUIET_PERIOD_S: Final = 0.2
 """After this long without new journal blocks, the in-memory statement index is written to disk if it is half full.
 
@@ -355,8 +355,8 @@ class ViewsIndexer:
             if self._tail_has_rows(self._run_rows // 2):
                 if not self._saved.wait(QUIET_PERIOD_S):
                     self._make_run()
-            elif not self._index_older_run():
-                self._saved.wait(IDLE_WAIT_S)
+            elif not self._index_older_run() and not self._saved.wait(IDLE_WAIT_S):
+                continue
             self._pause(POLL_INTERVAL_S)
 
     def _carry_totals(self) -> bool:

@@ -3,12 +3,13 @@
 import asyncio
 import itertools
 import random
+from unittest.mock import Mock
 
 import pytest
 
 from engine.replication.interface import HealthSeverity, ReplicaHealth
 from engine.replication.raft import leadership_transfer as leader_priority
-from engine.replication.raft.settings import RaftSettings
+from engine.replication.raft.settings import QUIET_TICK_S, RaftSettings
 from tests.simulation.history import History
 from tests.simulation.network import Network
 from tests.simulation.replica import Replica
@@ -64,6 +65,24 @@ def group(monkeypatch):
     yield group
     group.loop.close()
     assert not group.errors
+
+
+def test_quiet_group_sends_fewer_heartbeats_keeps_its_leader_and_still_replaces_a_frozen_one(group):
+    def idle(seconds):
+        group.loop.run_until_complete(asyncio.sleep(seconds))
+
+    group.start()
+    idle(2)
+    sender = group.replicas["a"].log._sender
+    sender.send_heartbeats = heartbeats = Mock(wraps=sender.send_heartbeats)
+    scheduler = group.replicas["b"].log._scheduler
+    scheduler._advance = turns = Mock(wraps=scheduler._advance)
+    idle(100 * QUIET_TICK_S)
+    assert (group.leader_count, round(heartbeats.call_count, -1)) == (1, 100)
+    assert turns.call_count < 50
+    group.replicas["a"].log._scheduler.end()
+    idle(1)
+    assert group.leader_count == 2
 
 
 def test_leader_with_slow_fsyncs_transfers_leadership_and_waits_longer_before_doing_so_again(group):

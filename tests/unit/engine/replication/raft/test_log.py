@@ -17,6 +17,7 @@ from engine.replication.raft.leadership_transfer import (
     SIGNIFICANT_LEAD_RECORDS,
     SUCCESSOR_LAG_RECORDS_MAX,
 )
+from engine.replication.raft.log import PendingProposals
 from engine.replication.raft.sender import (
     DEFERRAL_S_MAX,
     DEFERRED_BYTES_MAX,
@@ -589,6 +590,13 @@ def test_leadership_moves_away_from_a_full_disk_and_never_to_one(leader):
     leader.log.report_health(ReplicaHealth(HealthSeverity.FULL, "its disk is full"))
     assert go_on(leader, 2.0) == []
     assert go_on(leader, 0.1, c=ReplicaProgress(1)) == ["c"]
+
+
+def test_reads_never_wait_for_a_delivered_record():
+    pending = PendingProposals(RaftSettings())
+    pending.add_barrier(Mock(), 4)
+    assert pending.can_attach_barriers(5, 4)
+    assert not pending.can_attach_barriers(5, 5)
 
 
 def test_leader_accepts_proposals_again_after_a_leadership_transfer_times_out(make_bench):

@@ -3,7 +3,7 @@
 import pytest
 
 from engine import short_path
-from engine.replication.transport.messages import Ack, StaleTerm
+from engine.replication.transport.messages import Ack, PreVote, PreVoteRequest, StaleTerm
 from tests.support.replication.raft_harness import Bench
 
 RECORD = b"one payment"
@@ -71,6 +71,17 @@ def test_one_follower_cannot_commit_a_record_that_the_leader_has_not_synced(lead
     leader.acknowledge("b", log_index)
     leader.run()
     assert leader.log.status().commit_index == log_index - 1
+
+
+def test_leader_does_not_sync_on_its_event_loop_while_a_read_waits(leader):
+    leader.log.barrier(lambda _: None)
+    log_index, _ = leader.log.propose(RECORD, lambda _: None, at_once=True)
+    assert leader.log.status().durable_index == log_index - 1
+    leader.run()
+    leader.acknowledge("b", log_index)
+    leader.receive("b", PreVote(leader.log.status().term, leader.list_sent(PreVoteRequest)[-1].round, False))
+    leader.run()
+    propose(leader)
 
 
 @pytest.mark.parametrize("members", ["abcd", "abcde"])
