@@ -23,6 +23,8 @@ _RESULT_WORDS: Final = RESULT_DTYPE.itemsize // 8
 _OUTCOME_WORD: Final = 2
 _REPLAYED: Final = int(ResultFlag.REPLAYED)
 _OUTCOME_AND_FLAGS: Final = np.uint64(0xFFFF_FFFF)
+_LISTED_RESULTS_MAX: Final = 8
+"""Up to this many results are counted in Python, because NumPy would take several times as long."""
 
 
 class TransferCounters:
@@ -41,9 +43,9 @@ class TransferCounters:
         """
         for fault in faults:
             self._without_outcome[fault.reason] += 1
-        if len(results) == 1:  # NumPy would take several times as long.
-            _, _, outcome, flags, _ = results.item()
-            self._count(outcome, flags, 1)
+        if len(results) <= _LISTED_RESULTS_MAX:
+            for _, _, outcome, flags, _ in results.tolist():
+                self._count(outcome, flags, 1)
             return
         outcome_words = results.view(np.uint64)[_OUTCOME_WORD::_RESULT_WORDS]
         for word, count in count_distinct_values(outcome_words, _OUTCOME_AND_FLAGS):

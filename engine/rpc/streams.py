@@ -28,7 +28,7 @@ from engine.rpc.faults import (
 from engine.rpc.grpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.short_calls import TIMED_OUT, TIMEOUT_GRACE_S, ShortCall, ShortHandler
 from engine.rpc.tcp_transport.frames import Metadata
-from engine.rpc.wire.streams import REST_FOLLOWS, decode_request, encode_number, encode_results, match_single_transfer
+from engine.rpc.wire.streams import REST_FOLLOWS, decode_request, encode_number, encode_results, split_short_request
 from postingengine.v1.posting_service_pb2 import StreamTransfersResponse
 
 LOG: Final = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ STREAM_FEATURES: Final = (("postingengine-stream", "timeout_ms"),)
 """Initial metadata that lists the stream features this server supports (see posting_service.proto)."""
 TIMEOUT_MS_MAX: Final = 3_600_000
 SHORT_MESSAGE_BYTES_MAX: Final = 2048
-"""Largest request message that is offered to a short handler. It fits one transfer with its texts."""
+"""Largest request message that is offered to a short handler. It fits a short chain, or one transfer with its texts."""
 
 CACHED_FIELDS_MAX: Final = 256
 
@@ -191,9 +191,9 @@ class _Stream:
         if self._is_ending or self._is_input_finished or self._is_finished:
             return False
         started_s = time.perf_counter()
-        fields = match_single_transfer(data)
+        fields = split_short_request(data)
         if fields is not None:
-            number_field, batch, timeout_field = fields.groups()
+            number_field, batch, timeout_field = fields
             timeout_s = _decode_timeout_s(timeout_field)
         else:
             try:

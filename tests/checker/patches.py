@@ -4,7 +4,7 @@ import random
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache, lru_cache, partial
 from types import ModuleType
 from typing import Final
@@ -13,6 +13,7 @@ from unittest import mock
 from tests.equality import cluster as simulated
 from tests.equality.cluster import Cluster
 from tests.simulation.groups.layout import owners
+from tests.simulation.groups.node import Node
 from tests.simulation.groups.virtual_time import VirtualClock
 
 VIEW_ROWS: Final = 1024
@@ -37,6 +38,11 @@ def cheap_processes(view_rows: int = VIEW_ROWS) -> Iterator[None]:
         for target, replacement in replacements.items():
             patches.enter_context(mock.patch(target, replacement))
         yield
+
+
+def serve_short_calls(is_enabled: bool) -> AbstractContextManager[object]:
+    """Make the nodes that start from now on offer each post and step to the short path, as real nodes do."""
+    return mock.patch.object(Node, "serves_short_calls", is_enabled)
 
 
 @cache

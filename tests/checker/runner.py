@@ -14,7 +14,7 @@ from tests.checker.clocks.booking_times import check_booking_times, set_up_clock
 from tests.checker.direct.client import DirectClient
 from tests.checker.history import History
 from tests.checker.order import check_order
-from tests.checker.patches import cheap_processes, deterministic
+from tests.checker.patches import cheap_processes, deterministic, serve_short_calls
 from tests.checker.recorder import Recorder
 from tests.checker.scenario import Action, Audit, Interruption, Operation, Scenario, Until
 from tests.checker.scheduler import Scheduler
@@ -39,6 +39,7 @@ def check(scenario: Scenario, seed: int) -> History:
         with (
             cheap_processes(),
             start_with_routing(scenario.initial_routing),
+            serve_short_calls(scenario.is_direct),
             simulated.cluster(seed, scenario.layout()) as cluster,
             deterministic(cluster, seed),
             share_batches(cluster) if scenario.is_shared else nullcontext(),

@@ -18,9 +18,11 @@ from engine.core.formats.records import (
 )
 from engine.core.kernel.check_request import find_faults
 
-__all__ = ["Fault", "FaultText", "SingleTransferValidator", "fault_text", "faults_of"]
+__all__ = ["SHORT_CHAIN_LEGS_MAX", "Fault", "FaultText", "SingleTransferValidator", "fault_text", "faults_of"]
 
+SHORT_CHAIN_LEGS_MAX: Final = 12
 _FLAGS_BYTE: Final = 123
+_is_other_kind: Final = tuple(kind not in CALLER_TRANSFER_KINDS for kind in range(256)).__getitem__
 _LINKED: Final = int(Flag.LINKED)
 _NO_SEED: Final = np.uint64(0)
 _find_faults: Final = skip_type_checks(find_faults)
@@ -52,19 +54,22 @@ def faults_of(batch: Words, hash_seed: int = 0) -> npt.NDArray[np.uint16]:
 
 
 class SingleTransferValidator:
-    """Validates single transfers in arrays that are allocated once. Use it on one thread at a time."""
+    """Validates single transfers and short chains in arrays that are allocated once. Use it on one thread at a time."""
 
     def __init__(self) -> None:
         self._row = bytearray(RECORD_BYTES)
         self._batch = np.frombuffer(self._row, np.uint64).reshape(1, -1)
         self._slots, self._faults = np.zeros(4, np.uint32), np.zeros(1, np.uint16)
         self._fault_view = self._faults.data
+        self._legs = bytearray(SHORT_CHAIN_LEGS_MAX * RECORD_BYTES)
+        self._leg_rows = np.frombuffer(self._legs, np.uint64).reshape(SHORT_CHAIN_LEGS_MAX, -1)
+        self._leg_slots = np.zeros(1 << (2 * SHORT_CHAIN_LEGS_MAX + 1).bit_length(), np.uint32)
+        self._leg_faults = np.zeros(SHORT_CHAIN_LEGS_MAX, np.uint16)
 
     def is_valid(self, row: bytes) -> bool:
         """Return whether 128 bytes are a transfer that is not linked and for which `faults_of` finds no fault.
 
-        The result is false for a balancing reservation, because only the general paths check that every replica
-        supports it.
+        The result is false for a balancing reservation, because it needs a later version of the log record.
         """
         if len(row) != RECORD_BYTES or row[KIND_BYTE] not in CALLER_TRANSFER_KINDS or row[_FLAGS_BYTE] & _LINKED:
             return False
@@ -73,6 +78,16 @@ class SingleTransferValidator:
         self._row[:] = row
         _find_faults(self._batch, self._slots, _NO_SEED, self._faults)  # Only chains write to the slots.
         return not self._fault_view[0]
+
+    def are_valid(self, packed: bytes) -> bool:
+        """Return whether up to `SHORT_CHAIN_LEGS_MAX` packed rows are transfers in which `faults_of` finds no fault."""
+        count = len(packed) // RECORD_BYTES
+        if any(map(_is_other_kind, packed[KIND_BYTE::RECORD_BYTES])):
+            return False
+        self._legs[: len(packed)], faults = packed, self._leg_faults[:count]
+        self._leg_slots.fill(0)
+        _find_faults(self._leg_rows[:count], self._leg_slots, _NO_SEED, faults)
+        return not any(faults.data)
 
 
 def fault_text(fault: int) -> FaultText:

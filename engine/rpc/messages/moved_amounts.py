@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, Flag, Kind, Words
+from engine.core.formats.records import AMOUNT_ALL, KIND_BYTE, RECORD_BYTES, Flag, Kind, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.routing.batch_routing import mark_open_amounts
 from postingengine.v1.transfer_pb2 import StoredTransfer
@@ -34,11 +34,15 @@ _IS_OPEN_KIND: Final = ~np.isin(np.arange(256), _STATED_KINDS)
 _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS
 
 
-def has_open_amount(row: bytes) -> bool:
-    """Return whether a packed transfer may move another amount than the amount that it states."""
-    kind = row[KIND_BYTE]
-    may_move_all = kind != _POST and row[_AMOUNT_TOP_OFFSET] == 0xFF  # A post of `AMOUNT_ALL` never takes effect.
-    return bool(row[_FLAGS_OFFSET] & _OPEN_FLAGS or kind not in _STATED_KINDS or may_move_all)
+def has_open_amount(packed: bytes) -> bool:
+    """Return whether one of the packed transfers may move another amount than the amount that it states."""
+    for start in range(0, len(packed), RECORD_BYTES):
+        kind = packed[start + KIND_BYTE]
+        # A post of `AMOUNT_ALL` never takes effect.
+        may_move_all = kind != _POST and packed[start + _AMOUNT_TOP_OFFSET] == 0xFF
+        if packed[start + _FLAGS_OFFSET] & _OPEN_FLAGS or kind not in _STATED_KINDS or may_move_all:
+            return True
+    return False
 
 
 def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:

@@ -39,6 +39,11 @@ def encode_packed_request(transfers: Words, attempt: int, texts: bytes, *, is_sh
     return prepend_field(PostTransfersRequest.PACKED_FIELD_NUMBER, transfers, other_fields)
 
 
+def encode_packed_header(row_count: int) -> bytes:
+    """Return the bytes that precede the rows of a request that starts with `row_count` packed transfers."""
+    return b"%c%b" % (_PACKED_TAG, encode_varint(row_count * RECORD_BYTES))
+
+
 def decode_single_attempt(data: bytes) -> int:
     """Return the attempt number of a request that holds only that number and one record, and otherwise 0."""
     is_single = len(data) == _ROW_END + 2 and data[:_ROW_START] == SINGLE_RECORD_PREFIX and data[-2] == _ATTEMPT_TAG

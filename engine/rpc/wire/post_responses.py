@@ -18,7 +18,7 @@ SINGLE_RESULT_PREFIX: Final = _PACKED_RESULTS_TAG + encode_varint(RESULT_DTYPE.i
 """The bytes that precede the result in a response with exactly one packed result."""
 
 
-def serialize_packed_results(packed_results: bytes, other_fields: bytes) -> bytes:
+def serialize_packed_results(packed_results: bytes | bytearray, other_fields: bytes) -> bytes:
     """Serialize a response from its packed results and its serialized other fields."""
     return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed_results)), packed_results, other_fields))
 

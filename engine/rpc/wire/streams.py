@@ -15,10 +15,8 @@ _TIMEOUT_MS_TAG: Final = 0x18
 _TRACEPARENT_TAG: Final = 0x22
 _IN_PARTS_TAG: Final = 0x28
 _TAGS: Final = frozenset({_NUMBER_TAG, _BATCH_TAG, _TIMEOUT_MS_TAG, _TRACEPARENT_TAG, _IN_PARTS_TAG})
-match_single_transfer: Final = re.compile(
-    rb"(\x08[\x80-\xff]{0,8}[\x00-\x7f])\x12\x85\x01(.{133})(\x18[\x80-\xff]{0,4}[\x00-\x7f])", re.DOTALL
-).fullmatch
-"""Splits the usual message of a single transfer into its number field, its batch and its timeout field."""
+_match_head: Final = re.compile(rb"(\x08[\x80-\xff]{0,8}[\x00-\x7f])\x12([\x80-\xff][\x00-\x7f])").match
+_match_timeout: Final = re.compile(rb"\x18[\x80-\xff]{0,4}[\x00-\x7f]").fullmatch
 _RESULTS_TAG: Final = b"\x12"
 REST_FOLLOWS: Final = b"\x20\x01"
 """The serialized field that marks a response as partial."""
@@ -45,6 +43,15 @@ def decode_request(data: bytes) -> tuple[int, bytes, int, str, bool]:
         raise CallFailed(unreadable("StreamTransfersRequest")) from error
     batch = request.batch.SerializeToString()
     return request.batch_number, batch, request.timeout_ms, request.traceparent, request.in_parts
+
+
+def split_short_request(data: bytes) -> tuple[bytes, bytes, bytes] | None:
+    """Return the number field, the batch and the timeout field of a short message, or None if it has another shape."""
+    if (head := _match_head(data)) is None:
+        return None
+    (number_field, (low, high)), start = head.groups(), head.end()
+    end = start + (low & 0x7F | high << 7)
+    return (number_field, data[start:end], data[end:]) if _match_timeout(data, end) else None
 
 
 def encode_number(number: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Serves a single transfer through callbacks (`engine.rpc.short_calls`).
+"""Serves one transfer or short chain through callbacks (`engine.rpc.short_calls`).
 
 The request is checked and admitted by the same functions as any batch. If it gets a plain outcome, the response is sent
 from inside the callback that delivers the outcome. In every other case, such as an invalid transfer, a retry or a
@@ -10,24 +10,24 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Final
 
-import numpy as np
+from google.protobuf.message import DecodeError
 
 from engine import short_path
-from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.checks.feature_scan import scan_transfers
-from engine.core.checks.validation import SingleTransferValidator
-from engine.core.formats.records import RECORD_BYTES, Flag, Kind, as_words
+from engine.core.checks.validation import SHORT_CHAIN_LEGS_MAX, SingleTransferValidator
+from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Flag, Kind, as_words
 from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, CallFailed, Fault
 from engine.rpc.groups.group_client import TENTATIVE_POST
 from engine.rpc.grpc.server import Context
 from engine.rpc.messages.batch import Batch
-from engine.rpc.messages.checks import find_item_faults
-from engine.rpc.messages.moved_amounts import has_open_amount
+from engine.rpc.messages.moved_amounts import has_open_amount, start_moved_amounts
+from engine.rpc.messages.responses import BatchResponse, serialize_post_response
 from engine.rpc.messages.texts import NO_TEXTS, select_referenced_texts
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
-from engine.rpc.wire.post_requests import FIRST_ATTEMPT, SINGLE_RECORD_PREFIX
-from engine.rpc.wire.post_responses import serialize_single_result
+from engine.rpc.streams import SHORT_MESSAGE_BYTES_MAX
+from engine.rpc.wire.post_requests import FIRST_ATTEMPT, encode_packed_header
+from engine.rpc.wire.post_responses import serialize_log_index, serialize_packed_results
 from engine.service.api.callers import (
     RequestMetadata,
     check_router,
@@ -46,18 +46,21 @@ from engine.service.api.post_requests import (
 )
 from engine.service.api.redirects import needs_prediction
 from engine.service.replica import Replica
-from engine.service.writing.submission import RESULT_FLAGS_OFFSET, Caller, RouteCheck, SingleSubmission
+from engine.service.writing.submission import Caller, RouteCheck, SingleSubmission
+from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 LOG: Final = logging.getLogger(__name__)
 
 SENDERS_MAX: Final = 1024
 """Number of cached senders at which the cache is cleared."""
-_ROW_START: Final = len(SINGLE_RECORD_PREFIX)
-_ROW_END: Final = _ROW_START + RECORD_BYTES
-_FLAGS_OFFSET: Final = _ROW_START + 123
+_ROWS_START: Final = len(encode_packed_header(1))
+_ROW_COUNTS: Final = {encode_packed_header(count): count for count in range(1, SHORT_CHAIN_LEGS_MAX + 1)}
+"""The number of transfers in a short request, by the bytes with which it starts."""
+_TYPED_TAG: Final = b"\x0a"
+_FLAGS_BYTE: Final = KIND_BYTE + 1
+_LINK_MARKS: Final = bytes(bool(flags & Flag.LINKED) for flags in range(256))
 _BEFORE_LOG: Final = RouteCheck.BEFORE_LOG
-_ADJUST: Final = int(Kind.ADJUST)
-_DECLINED_FLAGS: Final = int(Flag.LIMIT_EXEMPT | Flag.LINKED)
+_ADJUST, _LIMIT_EXEMPT = int(Kind.ADJUST), int(Flag.LIMIT_EXEMPT)
 
 
 class SinglePostHandler:
@@ -70,21 +73,23 @@ class SinglePostHandler:
         self._last_context: Context | None = None
 
     def accept(self, data: bytes, context: Context) -> "SinglePost | None":
-        """Accept a serialized `PostTransfersRequest` that starts with one packed transfer. Implements `ShortHandler`.
+        """Accept a serialized `PostTransfersRequest` with one transfer or short chain. Implements `ShortHandler`."""
+        if (count := _ROW_COUNTS.get(bytes(data[:_ROWS_START]))) is None:
+            packed, is_short = b"", _is_short_typed_request(data)
+        else:
+            packed = bytes(data[_ROWS_START : _ROWS_START + count * RECORD_BYTES])
+            is_short = len(packed) == count * RECORD_BYTES and self.can_post(packed)
+        return SinglePost(self, data, packed, context) if is_short and short_path.is_taken() else None
 
-        LIMIT_EXEMPT and ADJUST are declined, because they need a check of the other replicas' releases.
-        """
-        if (
-            len(data) >= _ROW_END
-            and data[:_ROW_START] == SINGLE_RECORD_PREFIX
-            and not data[_FLAGS_OFFSET] & _DECLINED_FLAGS
-            and data[_FLAGS_OFFSET - 1] != _ADJUST
-            and self.replica.can_post_single()
-            and not self.replica.batcher.may_need_thaw(data[_ROW_START:_ROW_END])
-            and short_path.is_taken()
-        ):
-            return SinglePost(self, data, context)
-        return None
+    def can_post(self, packed: bytes) -> bool:
+        """Return whether rows are one short chain that has nothing to wait for before it is logged."""
+        count, replica = len(packed) // RECORD_BYTES, self.replica
+        return (
+            count <= SHORT_CHAIN_LEGS_MAX
+            and packed[_FLAGS_BYTE::RECORD_BYTES].translate(_LINK_MARKS).find(0) == count - 1
+            and replica.can_post_single(count)
+            and not replica.batcher.may_need_thaw(packed)
+        )
 
     def check_sender(self, context: Context) -> tuple[RequestMetadata, Caller]:
         """Check the routing of a call, and return its metadata and the caller of a first attempt.
@@ -127,7 +132,7 @@ class _AcceptedCall(ABC):
             self.abort(error.fault)
         except Exception:
             LOG.exception(
-                "posting a single transfer failed with an unexpected error, so its caller must retry with the same "
+                "posting a transfer or chain failed with an unexpected error, so its caller must retry with the same "
                 "id: report this as a bug"
             )
             self.abort(INTERNAL_ERROR)
@@ -158,61 +163,79 @@ class _AcceptedCall(ABC):
 
 
 class SinglePost(SingleSubmission, _AcceptedCall):
-    """An accepted transfer within this group."""
+    """An accepted transfer or chain within this group. `packed` is empty until a typed request has been parsed."""
 
-    def __init__(self, handler: SinglePostHandler, data: bytes, context: Context) -> None:
-        self._handler, self._data, self._context = handler, data, context
+    _batch: Batch | None = None
+    """The parsed request, unless the rows are all that it contains."""
+
+    def __init__(self, handler: SinglePostHandler, data: bytes, packed: bytes, context: Context) -> None:
+        self._handler, self._data, self.packed, self._context = handler, data, packed, context
 
     def _submit(self) -> None:
-        handler, data = self._handler, self._data
+        handler, packed = self._handler, self.packed
         self._metadata, self.caller = handler.check_sender(self._context)
-        self.row = bytes(data[_ROW_START:_ROW_END])
-        if (
-            data[_ROW_END:] == FIRST_ATTEMPT
-            and self.caller.route_check is not _BEFORE_LOG
-            and may_post_anything(self._context)
-            and handler.validator.is_valid(self.row)
-        ):
-            handler.replica.batcher.post_single(self, NO_TEXTS)
-        else:
-            self._start_after_parsing()
+        is_bare = packed and self._data[_ROWS_START + len(packed) :] == FIRST_ATTEMPT
+        if is_bare and self.caller.route_check is not _BEFORE_LOG and may_post_anything(self._context):
+            has_features = packed[KIND_BYTE] == _ADJUST or packed[_FLAGS_BYTE] & _LIMIT_EXEMPT
+            if not has_features and handler.validator.is_valid(packed):
+                return handler.replica.batcher.post_single(self, NO_TEXTS)
+            if handler.validator.are_valid(packed):
+                self.set_rows(as_words(packed))
+                return handler.replica.batcher.post_single(self, NO_TEXTS)
+        return self._start_after_parsing()
 
     def on_end(self, fault: Fault | None) -> None:
-        """Respond, or continue in a task if the transfer has no plain outcome or its amount needs a lookup."""
-        handler = self._handler
-        if fault is None and (
-            self.missing
-            or self.packed_results[RESULT_FLAGS_OFFSET]
-            or (has_open_amount(self.row) and reports_amounts(self._metadata, handler.replica))
-        ):
-            batch = Batch(as_words(bytearray(self.row)), True, self.caller.attempt, [])
-            request = PostRequest(batch, [], self.caller, self._metadata)
-            self._continue_in_task(finish_post(handler.replica, request, self, self.deadline_s, handler.count))
-            return
+        """Respond, or continue in a task if a transfer has no plain outcome or its amount needs a lookup."""
         if fault is not None:
             self._respond(fault)
             return
-        self._respond(serialize_single_result(self.packed_results, handler.replica.identity.group, self.log_index))
+        handler, batch = self._handler, self._batch
+        is_typed = batch is not None and not batch.is_packed
+        if (
+            self.missing
+            or not self.has_no_flags
+            or (has_open_amount(self.packed) and (is_typed or reports_amounts(self._metadata, handler.replica)))
+        ):
+            batch = batch or Batch(as_words(bytearray(self.packed)), True, self.caller.attempt, [])
+            request = PostRequest(batch, [], self.caller, self._metadata)
+            self._continue_in_task(finish_post(handler.replica, request, self, self.deadline_s, handler.count))
+            return
+        group = handler.replica.identity.group
+        if is_typed:
+            response = BatchResponse(self.results, [], ((group, self.log_index),))
+            moved, _ = start_moved_amounts(as_words(self.packed), response.results, None)
+            self._respond(serialize_post_response(response, moved, is_packed=False))
+        else:
+            self._respond(serialize_packed_results(self.packed_results, serialize_log_index(group, self.log_index)))
         if handler.count is not None:
-            handler.count(np.frombuffer(self.packed_results, RESULT_DTYPE), [])
+            handler.count(self.results, [])
 
     def _start_after_parsing(self) -> None:
         """Parse and check the whole request, for example because it has a description or its caller has few roles."""
-        replica = self._handler.replica
+        handler, replica = self._handler, self._handler.replica
         request = read_post_request(replica, self._data, self._context, None)
         rows, texts = request.batch.words, request.batch.texts
-        # A later field of the message can replace the packed transfer with which it starts.
+        packed = rows.tobytes()
+        # A later field of the message can replace the packed transfers with which it starts.
         if (
-            len(rows) != 1
-            or request.faults
-            or scan_transfers(rows)
-            or find_item_faults(rows, [])
+            request.faults
+            or not (handler.can_post(packed) and handler.validator.are_valid(packed))
             or needs_prediction(replica, rows, request.caller)
-            or replica.batcher.may_need_thaw(rows.tobytes())
         ):
-            self._continue_in_task(serve_post(replica, request, self.deadline_s, self._handler.count))
-        else:
-            self.row, self.caller = rows.tobytes(), request.caller
-            if texts:
-                texts = select_referenced_texts(rows, texts)
-            replica.batcher.post_single(self, texts)
+            self._continue_in_task(serve_post(replica, request, self.deadline_s, handler.count))
+            return
+        self.packed, self.caller, self._batch = packed, request.caller, request.batch
+        if len(rows) > 1 or scan_transfers(rows):
+            self.set_rows(rows)
+        replica.batcher.post_single(self, texts and select_referenced_texts(rows, texts))
+
+
+def _is_short_typed_request(data: bytes) -> bool:
+    """Return whether a request has a few transfers as protobuf messages, and needs no read after its outcomes."""
+    if len(data) > SHORT_MESSAGE_BYTES_MAX or data[:1] != _TYPED_TAG:
+        return False
+    try:
+        request = PostTransfersRequest.FromString(bytes(data))
+    except DecodeError:
+        return False
+    return len(request.transfers) <= SHORT_CHAIN_LEGS_MAX and not request.with_balances

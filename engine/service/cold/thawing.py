@@ -11,7 +11,7 @@ import numpy as np
 
 from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.formats.records import Words, as_words
+from engine.core.formats.records import RECORD_BYTES, Words, as_words
 from engine.host.shared_tasks import start_shared_task
 from engine.replication.interface import ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, cold_history_unavailable, deadline_passed
@@ -115,12 +115,12 @@ class ThawingBatcher(Batcher):
                 return False
         return super().can_admit(submission)
 
-    def may_need_thaw(self, row: bytes) -> bool:
-        """Return whether a single transfer may need a cold chunk, and must therefore avoid the short path."""
+    def may_need_thaw(self, packed: bytes) -> bool:
+        """Return whether a transfer or chain may need a cold chunk, and must therefore avoid the short path."""
         if not self._machine.store.cold.state.end.position:
             return False
-        check = partial(self._single_check.is_independent_of_journal, row)
-        return not self.applier.check_at_once(check)
+        check = partial(self._single_check.is_independent_of_journal, packed)
+        return len(packed) > RECORD_BYTES or not self.applier.check_at_once(check)
 
     def fail_queued(self, fault: Fault) -> None:
         """Fail the queued requests, and those that wait for a thaw, whose earlier checks are just as outdated."""

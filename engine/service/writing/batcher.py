@@ -299,22 +299,22 @@ class Batcher:
         self.map_budget.finish(size_bytes)
         self.table_budget.finish(submission)
 
-    def may_need_thaw(self, row: bytes) -> bool:
-        """Return whether a transfer may need cold history, which rules out `post_single`."""
+    def may_need_thaw(self, packed: bytes) -> bool:
+        """Return whether a transfer or chain may need cold history, which rules out `post_single`."""
         return False
 
     def post_single(self, submission: SingleSubmission, texts: Texts) -> None:
-        """Do the work of `post` for a single transfer, without waiting. Raises `CallFailed` if it is not admitted.
+        """Do the work of `post` for one transfer or chain, without waiting. Raises `CallFailed` if it is not admitted.
 
-        `TableBudget.has_room` must be true. If nothing else is queued or in flight, the transfer is proposed before
-        this method returns.
+        `TableBudget.has_room` must be true. If nothing else is queued or in flight, a plain transfer is proposed
+        before this method returns.
         """
         was_idle = self.is_idle
         if submission.caller.claims_implicitly:
             self.implicit_claims.admit(submission)
-        submission.size_bytes = self._admit_rows(RECORD_BYTES, submission.caller, texts)
+        submission.size_bytes = self._admit_rows(len(submission.packed), submission.caller, texts)
         submission.first_seen_ns, submission.arrived_s = self._clock_ns(), self._loop.time()
-        submission.packed_results, submission.missing = bytearray(_RESULT_BYTES), []
+        submission.packed_results, submission.missing = bytearray(_RESULT_BYTES * submission.count), []
         is_alone = was_idle and (not texts or (self._texts.are_few and self.may_combine())) and short_path.is_taken()
         proposal = self._transfers.build_single_record(submission) if is_alone else None
         if proposal is None:

@@ -372,27 +372,35 @@ class Submission(QueuedRequest):
 
 
 class SingleSubmission(Submission):
-    """A submission of one valid transfer that is neither LINKED nor LIMIT_EXEMPT, which needs no array and no future.
+    """A submission of one valid transfer or chain, which needs no future and is never divided between records.
 
-    A subclass sets `row`, `caller` and `deadline_s`, and receives the end of the submission in `on_end`.
+    A subclass sets `packed`, `caller` and `deadline_s`, and receives the end of the submission in `on_end`. For a chain
+    or a transfer that needs a later record version, it calls `set_rows`.
     """
 
-    row: bytes
-    """The transfer's 128 bytes."""
+    packed: bytes
+    """The transfers' 128-byte rows."""
     # The initial values are class attributes, because most of them never change.
     count = row_count = 1
+    is_plain = True
+    """Whether `encode_single_transfer` can encode the submission."""
     next_row = in_flight = log_index = size_bytes = 0
     on_release: Callable[["SingleSubmission"], None] | None = None
     """Called after `on_end` if the submission was admitted."""
     _has_ended = False
 
+    def set_rows(self, rows: Words) -> None:
+        """Describe the contents of `packed` for the queue, which then encodes them like any batch."""
+        self._rows, self._split_points, self.is_plain = rows, None, False
+        self.count = self.row_count = len(rows)
+
     def on_end(self, fault: Fault | None) -> None:
-        """Handle the end of the submission. Without a `fault`, the transfer has a result or is in `missing`."""
+        """Handle the end of the submission. Without a `fault`, the transfers have results or are in `missing`."""
         raise NotImplementedError
 
     def rows_bytes(self, first: int, count: int) -> memoryview:
-        """Return the transfer's bytes."""
-        return memoryview(self.row)
+        """Return the bytes of all transfers."""
+        return memoryview(self.packed)
 
     def has_ended(self) -> bool:
         """Return whether `on_end` has been called."""
@@ -414,12 +422,12 @@ class SingleSubmission(Submission):
             self.on_release(self)
 
     def complete_if_done(self) -> None:
-        """End the submission if its transfer is neither queued nor in flight."""
+        """End the submission if its transfers are neither queued nor in flight."""
         if self.next_row and not self.in_flight:
             self.abort(None)
 
     def store_results(self, first: int, packed: bytes, log_index: int) -> None:
-        """Store the transfer's packed result, which was applied at `log_index`, and end the submission."""
+        """Store the packed results, which were applied at `log_index`, and end the submission."""
         self.packed_results[:], self.log_index, self.in_flight = packed, log_index, 0
         self.abort(None)
 

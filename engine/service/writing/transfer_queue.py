@@ -210,7 +210,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         Returns None if other transfers are queued or likely to arrive, because they should share the record.
         """
         caller = submission.caller
-        if self.waiting_bytes or not self._had_one_caller or caller.is_tentative:
+        if self.waiting_bytes or not self._had_one_caller or caller.is_tentative or not submission.is_plain:
             return None
         if submission.arrived_s >= submission.deadline_s:
             return None
@@ -221,7 +221,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         version = ROUTE_RULES if caller.route_check is RouteCheck.IN_KERNEL else FORMAT_VERSION
         duplicates = self._context.duplicates.take()
         record = encode_single_transfer(
-            submission.row, caller.identity, caller.attempt, submission.first_seen_ns, duplicates, version
+            submission.packed, caller.identity, caller.attempt, submission.first_seen_ns, duplicates, version
         )
         on_lost = partial(self._on_lost, [SubmissionSlice(submission, 0, 0, 1, False)])
         return Proposal(record, partial(self._on_single_applied, submission), on_lost)

@@ -25,6 +25,7 @@ from tests.checker.lifecycle.reports import ReportChecker
 from tests.checker.lifecycle.subscriptions import Consumer
 from tests.checker.lifecycle.writes import WriteChecker
 from tests.checker.model import Item
+from tests.checker.patches import serve_short_calls
 from tests.checker.scenario import Import, RouteChains, Scenario
 from tests.checker.violations import Violation, require_equal
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
@@ -43,7 +44,11 @@ RECOVERY_S = 20.0
 
 def find_violation(scenario: Scenario, seed: int) -> Violation | None:
     """Play a scenario, and return its first violation. `seed` determines the routers and the delays of all messages."""
-    with start_with_routing(scenario.initial_routing), deploy(seed, choose_shape(scenario)) as cluster:
+    with (
+        start_with_routing(scenario.initial_routing),
+        serve_short_calls(scenario.is_direct),
+        deploy(seed, choose_shape(scenario)) as cluster,
+    ):
         if scenario.is_direct:
             DirectClient(cluster, claims_ids=scenario.unique_ids)
         try:

@@ -16,8 +16,9 @@ from engine.rpc.tcp_transport import caller_connections
 from engine.service.api.direct_reads import DirectReads
 from engine.service.cross_group.writing import transaction_waiters
 from engine.service.reading import account_batches
+from engine.service.writing.batcher import Batcher
 from operations.local_cluster.certificates import build_client_specs, issue_certificates
-from postingengine import AsyncClient, Client, Consistency, Fault, NotFound, Transfer
+from postingengine import AsyncClient, Client, Consistency, Fault, Flag, NotFound, Transfer
 from postingengine.sending import direct, leader_links, stream
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from router.direct_post_metrics import DirectPostMetrics
@@ -121,6 +122,27 @@ async def test_connection_for_posts_carries_chains_and_reads_with_a_routers_resu
                 cursor = page.next_cursor
         assert await call("balance", wallet, consistency=Consistency.STALE) and not call.direct
         assert all(await call("balances", [wallet, cluster.abroad])) and not call.direct
+
+
+async def test_short_chains_need_no_task_and_keep_their_faults_replays_and_amounts(cluster, client_type, monkeypatch):
+    bank, wallet, post_single, leg_counts = cluster.bank, cluster.wallets.pop(), Batcher.post_single, []
+    monkeypatch.setattr(Batcher, "post_single", lambda *a: leg_counts.append(a[1].count) or post_single(*a))
+    async with connect(cluster, client_type) as call:
+        await call.repeat_until_direct("post", bank, cluster.dollars, 1, ledger=1)
+        leg_counts.clear()
+        sale = [Transfer(bank, wallet, 9, 1, description="sale"), Transfer(wallet, bank, 2, 1)]
+        first, retry = [await call("post_chain", sale) for _ in range(2)]
+        assert [leg.posted and not leg.replayed for leg in first] == [leg.replayed for leg in retry] == [True, True]
+        sweep = [Transfer(bank, wallet, 1, 1), Transfer(wallet, bank, 50, 1, flags=Flag.BALANCING_DEBIT)]
+        assert [leg.moved for leg in await call("post_chain", sweep)] == [1, 8]
+        refused = await call("post_chain", [Transfer(bank, wallet, 1, 1), Transfer(bank, cluster.unknown, 1, 1)])
+        assert not any(leg.posted for leg in refused)
+        with pytest.raises(Fault):
+            await call("post_chain", [twice := Transfer(bank, wallet, 1, 1), twice])
+        assert all(leg.posted for leg in await call("post_chain", [Transfer(bank, wallet, 1, 1) for _ in range(13)]))
+        assert leg_counts == [2] * 4
+        assert (await call("balance", wallet)).posted == 13
+        assert (await call("transfers", [sale[0].id]))[0].transfer.description == "sale"
 
 
 @pytest.mark.long

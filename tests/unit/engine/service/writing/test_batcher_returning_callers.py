@@ -120,7 +120,7 @@ async def test_batcher_does_not_wait_for_slow_callers() -> None:
 class SlowlyAnsweredPost(SingleSubmission):
     """A single post whose response takes as long to write as its record took to replicate."""
 
-    row, caller = bytes(128), Caller("me", 1)
+    packed, caller = bytes(128), Caller("me", 1)
 
     def __init__(self, deadline_s):
         self.deadline_s = deadline_s
