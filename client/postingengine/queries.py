@@ -65,11 +65,10 @@ def _request_accounts(
     reads: Reader, ids: Iterable[Id], freshness: Freshness, deadline_s: float, *, only_balances: bool = False
 ) -> Awaitable[api.GetAccountsResponse]:
     id_bytes = [as_id(account_id, "account") for account_id in ids]
-    request = api.GetAccountsRequest(
-        ids=id_bytes, consistency=reads.consistency(freshness), only_balances=only_balances
-    )
-    if freshness is Consistency.PARTIAL:
-        request.return_partial_success = True
+    request = api.GetAccountsRequest(ids=id_bytes, only_balances=only_balances)
+    if freshness is not Consistency.LINEARIZABLE:  # That is the servers' default.
+        request.consistency.CopyFrom(reads.consistency(freshness))
+        request.return_partial_success = freshness is Consistency.PARTIAL
     return reads.read(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
 
 

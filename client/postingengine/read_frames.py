@@ -73,6 +73,9 @@ class RequestFrame(NamedTuple):
 
 def encode_requests(method: int, first_number: int, timeouts_s: Sequence[float], requests: Sequence[bytes]) -> bytes:
     """Return a request frame."""
+    if len(requests) == 1:
+        timeout_ms = int(min(max(timeouts_s[0] * 1000, 0), TIMEOUT_MS_MAX))
+        return _SINGLE_REQUEST.pack(method, first_number, 1, timeout_ms, len(requests[0])) + requests[0]
     timeouts_ms = [int(min(seconds * 1000, TIMEOUT_MS_MAX)) if seconds > 0 else 0 for seconds in timeouts_s]
     columns = struct.pack(f"<{2 * len(requests)}I", *timeouts_ms, *map(len, requests))
     return b"".join((_REQUEST_HEADER.pack(method, first_number, len(requests)), columns, *requests))

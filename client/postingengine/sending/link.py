@@ -8,6 +8,7 @@ The transport is only an optimization: posts use the gRPC stream whenever it is 
 import socket
 import ssl
 import struct
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -20,6 +21,11 @@ from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, StreamCal
 from postingengine.sending.read_batcher import ReadResult, decode_failure
 from postingengine.wire import ACCEPTS_KEY
 from postingengine.wire.reads import SHARED_TAG, rejects_reads, wrap_request
+
+_HAS_DESCRIPTORS: Final = sys.platform != "win32"
+if sys.platform != "win32":  # eventlet replaces the functions of `os` with functions that wait.
+    from posix import read as _read
+    from posix import write as _write
 
 PORT_KEY: Final = "postingengine-link"
 """gRPC metadata key under which a router announces its binary transport port and the cluster id.
@@ -82,10 +88,16 @@ class BinaryConnection:
         Raises `CallEnded`, OSError, or TimeoutError at the monotonic time `until_s`.
         """
         self._socket = connection
+        self._is_raw = _HAS_DESCRIPTORS and not hasattr(connection, "cipher")
+        """Whether calls that need not wait use the descriptor, which saves Python's poll before each of them.
+
+        A socket with a timeout does not block. SO_RCVTIMEO would save the last poll too, but every signal restarts it.
+        """
         self._data = bytearray()
         """Received bytes that do not form a complete message yet."""
         self._timeout_s = 0.0
         """The socket's timeout as last set by this class."""
+        self._decoder = read_frames.ResultDecoder()
         self.last_used_s = real_time.monotonic()
         """The monotonic time of the last request. Only connections to a leader update it."""
         connection.sendall(greeting)  # Send first, because a port that also accepts TLS waits for the first byte.
@@ -97,9 +109,17 @@ class BinaryConnection:
 
     def send(self, message: bytes, until_s: float) -> None:
         """Send a message; raises `CallEnded` or OSError."""
+        frame = _LENGTH.pack(len(message)) + message
+        if self._is_raw:
+            left_s(until_s)
+            try:
+                if not (frame := frame[_write(self._socket.fileno(), frame) :]):
+                    return
+            except BlockingIOError:
+                pass
         self._limit_wait(until_s)
         try:
-            self._socket.sendall(_LENGTH.pack(len(message)) + message)
+            self._socket.sendall(frame)
         except TimeoutError:
             raise CallEnded("the server did not accept the request in time") from None
 
@@ -126,13 +146,13 @@ class BinaryConnection:
 
         Raises as the constructor does, or ValueError. The connection must then be closed.
         """
-        now_s, decoder = real_time.monotonic(), read_frames.ResultDecoder()
+        now_s = real_time.monotonic()
         frame = read_frames.encode_requests(method, 0, (until_s - now_s,), (request,))
         self.send(wrap_request(frame), min(until_s, now_s + silence_s_max))
         while True:
             message = self.receive(min(until_s, real_time.monotonic() + silence_s_max))
             if message.startswith(SHARED_TAG):
-                for number, result in decoder.decode(message[1:]):
+                for number, result in self._decoder.decode(message[1:]):
                     return result if number < read_frames.FAILED else decode_failure(result)
             elif rejects_reads(message):  # Any other message is the late response to a post.
                 self.accepts_reads = False
@@ -140,10 +160,13 @@ class BinaryConnection:
 
     def look(self) -> None:
         """Read pending input without blocking. Raise `CallEnded` or OSError if the connection is lost."""
-        self._timeout_s = 0.0
-        self._socket.settimeout(0)
         try:
-            self._take(self._socket.recv(_RECEIVE_BYTES))
+            if self._is_raw:
+                self._take(_read(self._socket.fileno(), _RECEIVE_BYTES))
+            else:
+                self._timeout_s = 0.0
+                self._socket.settimeout(0)
+                self._take(self._socket.recv(_RECEIVE_BYTES))
         except (BlockingIOError, ssl.SSLWantReadError):
             return
 
