@@ -140,6 +140,21 @@ def test_page_of_transfers_reads_each_journal_row_once():
     lived(Layout(1), "post a b 1 id=t\nreserve a b 5 id=r\ncommit a b 2 id=c of=r", scenario)
 
 
+def test_page_extends_the_index_only_after_a_payment_of_its_account():
+    async def scenario(caller):
+        request = ListTransfersRequest(account=id_of("a"))
+        await read_all(caller, request)
+        with mock.patch.object(StatementReader, "cover", autospec=True, side_effect=StatementReader.cover) as cover:
+            await caller.say("post b h 1 id=other")
+            assert len(await read_all(caller, request)) == 1
+            assert not cover.called
+            for count, line in enumerate(("reserve b a 5 id=r", "commit b a 2 id=c of=r", "post a b 1 id=own"), 2):
+                await caller.say(line)
+                assert len(await read_all(caller, request)) == count
+
+    lived(Layout(1), "post a b 1 id=t", scenario)
+
+
 def test_stale_newest_first_statement_omits_an_entry_that_its_closing_balance_is_missing(monkeypatch):
     async def scenario(caller):
         caller.interrupt(monkeypatch, StatementReader, "run_short", "post a b 7 id=later\nhistory later")

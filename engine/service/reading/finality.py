@@ -78,6 +78,8 @@ class FinalAccounts(msgspec.Struct, gc=False):
     """The log index that the read models must cover, which is 0 for a stale read."""
     waiting: list[int]
     """The ascending indexes of the scopes whose times are not final."""
+    sufficient_index: int | None = None
+    """An earlier log index than `applied`, if no row after it names one of the accounts."""
 
     @property
     def known(self) -> KnownTotals:
@@ -98,7 +100,7 @@ class FinalAccounts(msgspec.Struct, gc=False):
             return self
         indexes = np.array(items, np.int64)
         columns = self.ids[indexes], self.rows[indexes], self.table[indexes], self.times_ns[indexes]
-        return FinalAccounts(*columns, self.applied, self.required_index, [])
+        return FinalAccounts(*columns, self.applied, self.required_index, [], self.sufficient_index)
 
 
 async def read_final_accounts(replica: Replica, scopes: Sequence[ReadScope], attempt: Attempt) -> FinalAccounts:

@@ -5,6 +5,7 @@ is cut, because a page's length and its token would otherwise reveal them.
 """
 
 from functools import lru_cache, partial
+from operator import attrgetter
 from typing import Final, NamedTuple, cast
 
 import numpy as np
@@ -35,10 +36,13 @@ from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResp
 
 INLINE_RESERVATIONS_MAX: Final = 1 << 15
 """The largest reservation table that is scanned on the event loop."""
+PROMPT_ROWS_MAX: Final = 128
+"""A job that reads at most this many rows runs at once, because giving way to payments would cost as much."""
 FILTER_BYTES_MAX: Final = 1024
 """The largest serialized request whose filter is cached, which bounds the memory of that cache."""
 _ANY_ACCOUNT: Final = ListTransfersRequest(account=b"\1" * ID_BYTES).SerializeToString()
 """A serialized account field, which comes first in a serialized request."""
+_LOG_INDEX: Final = attrgetter("log_index")
 _NO_TERMS: Final = SearchTerms((), frozenset())
 
 
@@ -99,6 +103,12 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
             token_arguments=arguments,
             has_snapshot=bool(snapshot_ns),
         )
+
+    async def _cover(self, queries: list[_ListQuery], accounts: FinalAccounts, attempt: Attempt) -> bool:
+        if not attempt.is_slow and queries[0].account != NO_ID:
+            ids = [query.account for query in queries]
+            accounts.sufficient_index = self._statements.find_index_covering(ids, accounts.applied.log_index)
+        return accounts.sufficient_index is not None or await super()._cover(queries, accounts, attempt)
 
     async def _read(self, queries: list[_ListQuery], accounts: FinalAccounts, attempt: Attempt) -> dict[int, bytes]:
         remaining, responses = [], dict[int, bytes]()
@@ -168,11 +178,20 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
         job = partial(
             Views.read_account_rows, ranges=ranges, depth=depth, source=source, newest_first=kind.newest_first
         )
-        found = await self._statements.run_short(job, on_thread=is_long)
-        if found is None or found.covered.log_index < accounts.applied.log_index:  # The views may have been reopened.
+        found = await self._statements.run_short(
+            job, on_thread=is_long, gives_way=len(queries) * depth > PROMPT_ROWS_MAX
+        )
+        needed_index = accounts.applied.log_index if accounts.sufficient_index is None else accounts.sufficient_index
+        if found is None or found.covered.log_index < needed_index:  # The views may have been reopened.
             return None
         pages, listed = found.filter(kind.criteria, accounts.ids).cut_pages([query.page.limit for query in queries])
-        return TransferPages(listed.rows, listed.positions, pages, listed.covered, listed.copy_stored)
+        return TransferPages(
+            listed.rows,
+            listed.positions,
+            pages,
+            max(listed.covered, accounts.applied, key=_LOG_INDEX),
+            listed.copy_stored,
+        )
 
     async def _search(self, query: _ListQuery, accounts: FinalAccounts, attempt: Attempt) -> TransferPages:
         """Find the page of a slow read. No transfer can be booked before its end, so paging cannot skip a transfer."""

@@ -7,7 +7,7 @@ closed and reopened when a snapshot replaces the store.
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
@@ -197,6 +197,10 @@ class StatementReader:
             await self._save_through(accounts.required_index, attempt.deadline_s)
         return True
 
+    def find_index_covering(self, accounts: Collection[bytes], applied_index: int) -> int | None:
+        """Return the result of `ViewsIndexer.find_index_covering`, or None if the read models are closed."""
+        return None if (views := self._views) is None else views.indexer.find_index_covering(accounts, applied_index)
+
     async def run_on_thread(self, job: Callable[[Views], T], accounts: FinalAccounts, attempt: Attempt) -> T:
         """Run a job on a reader thread, after the read models cover the state of `accounts`. Raises `CallFailed`."""
         loop = asyncio.get_running_loop()
@@ -233,15 +237,19 @@ class StatementReader:
         except (ColdStorageFailed, EngineStopped) as error:
             raise self._translate(error) from error
 
-    async def run_short(self, job: Callable[[Views], T], *, on_thread: bool = False) -> T | None:
+    async def run_short(
+        self, job: Callable[[Views], T], *, on_thread: bool = False, gives_way: bool = True
+    ) -> T | None:
         """Run a job of about a millisecond on the event loop, or on a thread if recent jobs waited for the disk.
 
-        Returns None if the read models are closed or the job needs cold storage. Raises `CallFailed`.
+        With `gives_way`, waiting payments go first. Returns None if the read models are closed or the job needs cold
+        storage. Raises `CallFailed`.
         """
         try:
             if on_thread or self._backoff_jobs:
                 return await asyncio.get_running_loop().run_in_executor(self._batch_thread, self._run_timed, job)
-            await asyncio.sleep(0)  # Payments go first.
+            if gives_way:
+                await asyncio.sleep(0)
             return self._run_timed(job)
         except (ColdStorageFailed, EngineStopped) as error:
             raise self._translate(error) from error

@@ -67,6 +67,10 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
         Either all queries have an account, or none has. Only an attempt that is not slow may omit responses.
         """
 
+    async def _cover(self, queries: list[Query], accounts: FinalAccounts, attempt: Attempt) -> bool:
+        """Extend the views as far as the queries need, and return whether the attempt can go on."""
+        return await self._statements.cover(accounts, attempt)
+
     async def _serve(self, reads: list[Read], requests: list[Request]) -> None:
         snapshot_ns, consistency = get_snapshot_ns(reads[0]), requests[0].consistency
         by_account: dict[Read, Query] = {}
@@ -134,7 +138,7 @@ class ViewBatchReader(ABC, Generic[Request, Query]):
         results = self._find_missing_accounts(queries, accounts)
         waiting = [item for item in accounts.waiting if item not in results]
         items = [item for item in range(len(queries)) if item not in results and item not in waiting]
-        if items and await self._statements.cover(accounts, attempt):
+        if items and await self._cover(queries, accounts, attempt):
             responses = await self._read([queries[item] for item in items], accounts.select(items), attempt)
             for index, response in responses.items():
                 results[items[index]] = response

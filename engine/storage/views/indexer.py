@@ -10,7 +10,7 @@ import logging
 import threading
 import time
 from bisect import bisect_left, bisect_right
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Collection, Generator, Iterable, Iterator
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -78,6 +78,9 @@ SHORT_CATCH_UP_BLOCKS: Final = 256
 SHORT_CATCH_UP_PARTS: Final = 16
 SHORT_CATCH_UP_BYTES: Final = 256 << 10
 """The numbers of blocks, joined parts and bytes above which the event loop leaves indexing to another thread."""
+SEARCHED_BLOCKS_MAX: Final = 64
+SEARCHED_BYTES_MAX: Final = 256 << 10
+"""The limits of a search for accounts in blocks that are not indexed. Each account counts all bytes."""
 TAIL_RECORDS_MAX: Final = 1 << 19
 """Number of log records at which the tail becomes a run even if it has few rows, because a start reads them all."""
 TAIL_ROWS_MAX: Final = 2 * RUN_ROWS
@@ -203,6 +206,23 @@ class ViewsIndexer:
         is_linked = snapshot.links[0].row_count >= len(snapshot.tail.offsets)
         is_linked &= snapshot.links[1].row_count >= len(snapshot.search_entries.words)
         return is_linked and snapshot.covered.log_index >= log_index
+
+    def find_index_covering(self, accounts: Collection[bytes], applied_index: int) -> int | None:
+        """Return the indexed log index, if no later block up to `applied_index` names one of the accounts.
+
+        Their pages then need no `catch_up`, which has a high fixed cost. The search gives up if too many blocks are
+        waiting, so that a later `catch_up` stays short.
+        """
+        log_index = self.covered.log_index
+        blocks = self._journal.recent.blocks_after(log_index)
+        if blocks is None or len(blocks) > SEARCHED_BLOCKS_MAX or not self.is_caught_up(log_index):
+            return None
+        if (blocks[-1].log_index if blocks else log_index) < applied_index:
+            return None
+        contents = [block.data for block in blocks]
+        if sum(map(len, contents)) * len(accounts) > SEARCHED_BYTES_MAX:
+            return None
+        return None if any(map(b"".join(contents).__contains__, accounts)) else log_index
 
     def catch_up(self, log_index: int, *, is_short: bool = False) -> bool:
         """Index and link the blocks up to `log_index`, which must be applied, on the calling thread.
