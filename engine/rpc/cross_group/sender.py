@@ -8,6 +8,9 @@ has one caller and may be held, is used in these cases:
 - The call is traced, or its texts are too large for one frame.
 
 A group rejects a whole part if one item is invalid. The sender then halves the part until that item fails alone.
+
+A part costs a leader nearly as much as a request, so a caller's settlements share the part of its new runs. If that
+part gets no answers, the settlements are sent again alone, because a group that refuses new work must receive them.
 """
 
 import asyncio
@@ -24,7 +27,7 @@ from engine.core.cross_group.states import Step
 from engine.core.formats.texts import encode_texts
 from engine.failpoints import Failpoint, is_armed, reach
 from engine.peer.v1.peer_service_pb2 import PartResponse, StepRequest, StepResponse
-from engine.rpc.cross_group.items import Buffers, Item, StepItem
+from engine.rpc.cross_group.items import Buffers, Item, RunsItem, StepItem
 from engine.rpc.cross_group.origin import MARK_FIELDS
 from engine.rpc.cross_group.steps import ANY_PLACEMENT
 from engine.rpc.deadlines import DeadlineWatch
@@ -118,9 +121,10 @@ class GroupSender:
         for part in _divide_into_parts(items):
             (combined_parts if part[0].origin.can_combine else separate_parts).append(part)
         if combined_parts:
-            items, message = [item for part in combined_parts for item in part], self._encode_combined(combined_parts)
+            parts = _attach_settlements(combined_parts) if len(combined_parts) > 1 else combined_parts
+            items, message = [item for part in parts for item in part], self._encode_combined(parts)
             if count_bytes(message) <= LINK_REQUEST_BYTES_MAX:
-                self._start(_Request(items, combined_parts, message, _choose_deadline_s(items), on_end))
+                self._start(_Request(items, parts, message, _choose_deadline_s(items), on_end))
             else:
                 combined_parts, separate_parts = [], combined_parts + separate_parts
         if separate_parts:
@@ -211,13 +215,22 @@ class GroupSender:
             return
         self.gate.note_reported(response.format_level)
         for part, part_response in zip(request.parts, response.parts, strict=True):
-            if part_response.fault:
-                fault = fault_from_status(Status.FromString(part_response.fault)) or INTERNAL_ERROR
-                self._reject(part, fault, is_combined=True)
-            elif part_response.must_wait:
-                self.spawn(self._send_separately([part]))
+            if part_response.fault or part_response.must_wait:
+                self._handle_unanswered(part, part_response)
             else:
                 self._deliver_part(part, part_response)
+
+    def _handle_unanswered(self, part: Part, response: PartResponse) -> None:
+        fault = (fault_from_status(Status.FromString(response.fault)) or INTERNAL_ERROR) if response.fault else None
+        if part[0].placement_epoch and part[-1].final_rows:
+            self.spawn(self._send_separately([[item for item in part if item.final_rows]]))
+            part = [item for item in part if not item.final_rows]
+            if fault is not None and fault.reason == Reason.PLACEMENT_STALE:
+                fault = None  # A cutover holds new runs only if they come alone, and otherwise rejects them.
+        if fault is None:
+            self.spawn(self._send_separately([part]))
+        else:
+            self._reject(part, fault, is_combined=True)
 
     def _deliver_part(self, part: Part, response: StepResponse | PartResponse) -> None:
         log_index = response.log_index
@@ -357,6 +370,23 @@ def _divide_into_parts(items: Sequence[Item]) -> list[Part]:
             size += item.size
         parts.append(similar_items[start:])
     return parts
+
+
+def _attach_settlements(parts: list[Part]) -> list[Part]:
+    """Move a part of settlements to the end of a part of new runs, if they have one caller and fit together."""
+    run_parts = [part for part in parts if type(part[0]) is RunsItem]
+    if len(run_parts) != 2 or run_parts[0][0].placement_epoch or not run_parts[1][0].placement_epoch:
+        return parts
+    settlements, runs = run_parts
+    joined_part, first, size = [*runs, *settlements], runs[0], 0
+    for item in joined_part:
+        is_similar = item.origin.sent_as.caller == first.origin.sent_as.caller and item.attempt == first.attempt
+        if not (is_similar and (item.placement_epoch or item.final_rows)):
+            return parts
+        size += item.size
+    if size > PART_SIZE_MAX:
+        return parts
+    return [joined_part if part is runs else part for part in parts if part is not settlements]
 
 
 def _choose_deadline_s(items: Part) -> float:

@@ -158,7 +158,7 @@ class StepCall:
     def cancel(self) -> None:
         """End the call. Its parts are not logged if they are still queued."""
         for part in self._parts:
-            if isinstance(part, Part):
+            if not isinstance(part, Fault):
                 part.cancel()
 
     def _start_parts(self) -> None:
@@ -242,7 +242,7 @@ class StepCall:
         self._pending_count -= 1
         if self._pending_count:
             return
-        responses = [part.response if isinstance(part, Part) else part for part in self._parts]
+        responses = [part if isinstance(part, Fault) else part.response for part in self._parts]
         if self._is_combined:
             self._respond(_combine_responses(responses, self._replica.gate.find_usable_level()))
         elif isinstance(response := responses[0], bytes) and len(response) > RESPONSE_BYTES_MAX:

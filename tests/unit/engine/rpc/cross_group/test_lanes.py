@@ -218,3 +218,29 @@ async def test_background_commit_messages_are_sent_at_once_if_a_caller_needs_the
         cluster.router.lanes.background.hurry()
     await cluster.router.lanes.background.drain()
     assert cluster.balances()[0] == FUNDS - 1 and asyncio.get_running_loop().time() == 0
+
+
+@pytest.mark.parametrize(
+    ("second_caller", "response", "expected_parts"),
+    [
+        ("shop", None, [[Step.RESERVE, Step.COMMIT]]),
+        ("bank", None, [[Step.COMMIT], [Step.RESERVE]]),
+        ("shop", overloaded("busy"), [[Step.RESERVE, Step.COMMIT], [Step.COMMIT]]),
+        ("shop", stale_placement("paused"), [[Step.RESERVE, Step.COMMIT], [Step.COMMIT], [Step.RESERVE]]),
+        ("shop", PartResponse(must_wait=True), [[Step.RESERVE, Step.COMMIT], [Step.COMMIT], [Step.RESERVE]]),
+    ],
+)
+@in_virtual_time
+async def test_settlements_share_the_part_of_their_callers_runs_and_arrive_even_if_it_is_rejected(
+    cluster, monkeypatch, second_caller, response, expected_parts
+):
+    monkeypatch.setattr("router.posting.dispatch.RUN_ROWS_MIN", 1)
+    assert is_posted(await post(cluster, transfer("first", 0, 1)))
+    cluster.network.sent.clear()
+    cluster.network.intercept = lambda _, part: response if len(part.steps) == 2 else None
+    results = await post(cluster, transfer("second", 0, 1), second_caller)
+    await asyncio.sleep(background.DELAY_S / 2)
+    parts = [part.steps for group, sent in cluster.network.sent if group == 0 for part in sent]
+    assert parts == expected_parts and is_posted(results) == (response != overloaded("busy"))
+    await cluster.router.lanes.background.drain()
+    assert not cluster.network.groups.open_states() and not cluster.router.lanes.background.left_to_recovery
