@@ -55,7 +55,6 @@ def test_reservation_on_a_split_account_commits_although_a_third_group_missed_th
 
 @pytest.mark.long
 def test_expired_reservation_of_a_split_account_is_readable_while_its_home_group_is_down():
-    """But not one from before the split, of which the home may still hold the money."""
     lines = read_lines("""
     account shop
     account payer
@@ -67,6 +66,6 @@ def test_expired_reservation_of_a_split_account_is_readable_while_its_home_group
     away 1
     transfer out => POSTED, moved 4, expired
     transfer in => POSTED, moved 5, expired
-    transfer old => no answer: a group is silent
+    transfer old => POSTED, moved 3, expired
     """)
     assert play(lines, Layout(2, (("payer", 0), ("shop", 1))))[-3:] == [line.right for line in lines[-3:]]

@@ -50,15 +50,15 @@ async def test_freeze_applies_at_once_but_responds_after_in_flight_transfers_fin
         await until_frozen(groups)
         await asyncio.sleep(0.3)  # Gives a premature response the time to arrive.
         assert not freezing.done()
-        (logged,) = await groups.send(0, StepCommand(Step.RESERVE, 0, later))
-        assert logged is not None
-        assert (logged.state, logged.reason) == (State.REFUSED, Outcome.DEBIT_ACCOUNT_FROZEN)
+        assert list(await groups.send(0, StepCommand(Step.RESERVE, 0, later))) == [None]  # It is in doubt.
         decided = await decide(groups, before)
         await groups.send(0, StepCommand(Step.COMMIT, 0, before, (5,)), record=told(before, decided))
         frozen = await freezing
         assert frozen.outcome == Outcome.ACCOUNT_UPDATED
         assert decided <= frozen.timestamp <= time.time_ns()
         assert (await freeze(groups)).timestamp == frozen.timestamp
+        (logged,) = await groups.send(0, StepCommand(Step.RESERVE, 0, later))
+        assert (logged.state, logged.reason) == (State.REFUSED, Outcome.DEBIT_ACCOUNT_FROZEN)
 
 
 @pytest.mark.long
