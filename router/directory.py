@@ -107,6 +107,8 @@ class ClusterDirectory:
         self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
         """The newest access-control roles that any node has reported, or None before the first report."""
+        self.ids_always_unique = False
+        """Whether a node has reported that the cluster never had several groups without `unique_ids`."""
         self._too_old_message = ""
         """The error about the first replica that was too old for this router, or empty."""
         self.chain_routing = ChainRouting.OFF
@@ -245,6 +247,7 @@ class ClusterDirectory:
         self.unique_ids |= description.unique_ids
         if description.chain_routing > self.chain_routing:
             self.chain_routing, self.routing_metadata = ChainRouting(description.chain_routing), (SEARCHES_ORIGINALS,)
+        self.ids_always_unique |= description.ids_always_unique
         if self._has_new_roles(description):
             self.roles = read_roles(description)
         if self._has_new_placement(description):
@@ -262,6 +265,7 @@ class ClusterDirectory:
 
     def _is_newer(self, description: Description) -> bool:
         has_new_setting = description.unique_ids and not self.unique_ids
+        has_new_setting |= description.ids_always_unique and not self.ids_always_unique
         has_new_setting |= description.chain_routing > self.chain_routing
         return has_new_setting or self._has_new_placement(description) or self._has_new_roles(description)
 

@@ -100,7 +100,7 @@ class PostHandlers:
         self.add_balances: AddBalances | None = None
         """The function that serves `with_balances`. The server sets it after it has created the read handlers."""
         self.directory, self._limits, self.buckets = directory, limits, buckets
-        self._id_claimer = IdClaimer(directory)
+        self._id_claimer = IdClaimer(directory, lambda: buckets.map)
         self.lanes = lanes = Lanes(directory.client, directory.config.cluster_id, FAILPOINTS)
         unfinished = BackgroundWork(
             lambda group: group in lanes and directory.client(group).is_unresponsive,

@@ -36,6 +36,7 @@ from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.read_frames import BATCH_SCALE_KEY, READ_PATHS, READS_KEY, SHARES_CONNECTIONS
+from postingengine.wire import LOOKUPS_KEY
 from router.admin.administration import AdminHandlers
 from router.directory import ClusterDirectory
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
@@ -206,7 +207,8 @@ class Router:
             self._link, self._config.cluster_id, self._directory.direct_post_addresses
         )
         routes = self._directory.build_routes_metadata(is_for_posts=is_for_posts)
-        return (*transports, *routes, *self._identity.metadata, (READS_KEY, SHARES_CONNECTIONS))
+        lookups = ((LOOKUPS_KEY, "1"),) * self._directory.ids_always_unique
+        return (*transports, *routes, *lookups, *self._identity.metadata, (READS_KEY, SHARES_CONNECTIONS))
 
     def _read_stream_metadata(self, is_limited: bool) -> Metadata:
         """Return a read stream's metadata. Its batch scale must not make a client exceed a limit on calls."""

@@ -111,7 +111,7 @@ from engine.core.kernel.tables import find_local_accounts, find_rows, index_acco
 from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts, find_sorted_ids
 from engine.core.placement import compute_account_slots
 from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_cutover_positions
-from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
+from engine.core.settings import LEGACY_HASH_VERSION, Settings, allows_reused_ids, list_slot_owners
 from engine.core.settings_change import PendingCutover, SubscriptionCursor
 from engine.exit_codes import ExitCode, require
 
@@ -319,6 +319,8 @@ class LedgerState:
         self._foreign_count_cache: tuple[ReshardView, int] | None = None
         self.settings: Settings | None = None
         self._cutover_positions: tuple[int, ...] = ()
+        self.ids_always_unique = True
+        """Whether the cluster has had `unique_ids` for as long as it has had several groups. Any thread may read it."""
         """The journal position at which this group logged each resharding cutover."""
         self.cursors: tuple[SubscriptionCursor, ...] = ()
         """The cursors of the named subscriptions, sorted by name."""
@@ -678,6 +680,7 @@ class LedgerState:
         has_new_cutover = self.settings is None or self.settings.cuts != settings.cuts
         if has_new_cutover:  # The pins go first, because they are right for the old slots too.
             self.pinned_accounts = PinnedAccounts.from_cutovers(settings.cuts)
+        self.ids_always_unique &= not allows_reused_ids(settings)
         self.settings, self._slot_owners = settings, owners
         self._cutover_positions = extend_cutover_positions(
             self._cutover_positions, settings, settings.changes[-1] if settings.changes else 0

@@ -144,6 +144,11 @@ def owns_all_slots(settings: Settings, group: int) -> bool:
     return True
 
 
+def allows_reused_ids(settings: Settings) -> bool:
+    """Return whether two groups could post different transfers under one id while these settings are in effect."""
+    return not (settings.unique_ids or owns_all_slots(settings, settings.slots[0].group))
+
+
 def can_adopt_placement_keys(settings: Settings) -> bool:
     """Return whether a change to `KEYED_HASH_VERSION` would move no account, and keep the slots of ids without keys."""
     return settings.placement_hash == UNKEYED_HASH_VERSION and owns_all_slots(settings, settings.slots[0].group)

@@ -109,6 +109,7 @@ def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResp
         placement_hash=newest_description.placement_hash,
         chain_routing=max(description.chain_routing for description in descriptions),
         unique_ids=any(description.unique_ids for description in descriptions),
+        ids_always_unique=any(description.ids_always_unique for description in descriptions),
         ledgers=newest_description.ledgers,
         differences=sorted(
             {difference for description in current_descriptions for difference in description.differences}
@@ -391,8 +392,13 @@ def select_settled_result(results: Sequence[TransferAnswer]) -> TransferAnswer |
             else:
                 settled, outcome = result, stored.outcome
     if settled is None:
-        return results[0] if coordinator is None else None
+        return select_not_found(results) if coordinator is None else None
     return settled if outcome == _POSTED or (outcome > EFFECTIVE_OUTCOME_MAX and not is_posted_elsewhere) else None
+
+
+def select_not_found(results: Sequence[TransferAnswer]) -> TransferAnswer:
+    """Return the shortest of the groups' "not found" results, which omits the claim group's hint for routers."""
+    return min(results, key=TransferAnswer.ByteSize)
 
 
 def merge_transfer_records(

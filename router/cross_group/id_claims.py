@@ -3,13 +3,14 @@
 """
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.id_claims import build_claims, mask_time_ordered
+from engine.core.cross_group.id_claims import add_coordinator_hints, build_claims, mask_time_ordered
 from engine.core.cross_group.plan import LegGroups, chain_starts, locate_accounts
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import ID, LAST_WORD, LINKED_BIT, Words
@@ -37,8 +38,8 @@ _ClaimTask = asyncio.Task[ClaimIdsResponse | Fault]
 class IdClaimer:
     """Sends the id claims of all batches of one router."""
 
-    def __init__(self, directory: ClusterDirectory) -> None:
-        self._directory = directory
+    def __init__(self, directory: ClusterDirectory, get_splits: Callable[[], SplitMap]) -> None:
+        self._directory, self._get_splits = directory, get_splits
         self._requests = set[_ClaimTask]()
         """The requests in progress, including those for which a shared batch has stopped waiting."""
 
@@ -50,8 +51,10 @@ class IdClaimer:
         Returns the indexes of the transfers that may be posted, and results with a conflict or a fault for the others.
         """
         results = BatchResults(len(transfers))
+        coordinators = _locate_coordinators(transfers, self._directory, self._get_splits())
+        claims = add_coordinator_hints(build_claims(transfers), coordinators)
         conflicts, failures, stored_rows = await self._send_claims(
-            build_claims(transfers), origin.sent_as.caller, origin.deadline_s, is_shared
+            claims, origin.sent_as.caller, origin.deadline_s, is_shared
         )
         if not failures and not conflicts.any():
             return np.arange(len(transfers)), results
@@ -224,6 +227,16 @@ def _locate_homes(transfers: Words, placement: Placement) -> Sides:
     homes = locate_accounts(transfers, placement.group_of_slot, placement.hash_seed, placement.placement_hash)
     placement.pinned_accounts.correct_sides(transfers, homes)
     return homes
+
+
+def _locate_coordinators(transfers: Words, directory: ClusterDirectory, splits: SplitMap) -> npt.NDArray[np.uint16]:
+    """Return the group of each chain's last credit for all of its legs. That group usually decides the chain."""
+    homes = _locate_homes(transfers, directory.placement)
+    sides = splits.route_batch(transfers, homes, routes_chains=bool(directory.chain_routing)).sides
+    starts = chain_starts(transfers)
+    leg_counts = np.diff(starts, append=len(transfers))
+    coordinators: npt.NDArray[np.uint16] = sides[starts + leg_counts - 1, 1].repeat(leg_counts)
+    return coordinators
 
 
 def _unresponsive_fault(group: int) -> Fault:

@@ -1,7 +1,7 @@
 """Serves the router's reads and account commands.
 
-A request about an account goes to the account's home group. A lookup by transfer id goes to all groups, unless it
-names an account.
+A request about an account goes to the account's home group. A lookup by transfer id goes to all groups, unless
+`short_lookups` can tell which group has decided the transfer.
 """
 
 import asyncio
@@ -15,18 +15,16 @@ from google.rpc.status_pb2 import Status
 
 from engine.config import LimitsConfig
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Fault, Reason, invalid
+from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.messages.large_responses import append_with_yields
 from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.reads.home_records import denies_split, is_complete_account, is_final_at_home
+from engine.rpc.reads.home_records import denies_split, is_complete_account
 from engine.rpc.reads.near_replicas import reading_from_leaders
 from engine.rpc.reads.queue import LOOKUPS, PAGES, Read, ReadResult
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.posting_service_pb2 import (
     GetBalanceAtRequest,
-    GetTransfersRequest,
-    GetTransfersResponse,
     ListEntriesRequest,
 )
 from postingengine.v1.types_pb2 import Consistency
@@ -46,8 +44,8 @@ from router.reading.fan_out import (
     separate_faults,
 )
 from router.reading.read_batches import BatchRouter, GroupRequest
+from router.reading.short_lookups import ShortLookups
 from router.reading.transfer_batches import (
-    BATCHED_IDS_MAX,
     GroupResults,
     TransferBatch,
     is_from_one_instant,
@@ -309,7 +307,7 @@ class ReadHandlers:
         return None
 
     def _route_transfers(self, reads: list[Read], queries: list[api.GetTransfersRequest]) -> None:
-        HomeLookups(self.batches, self._search_all_groups).start(reads, queries, self._buckets.map)
+        ShortLookups(self._directory, self.batches, self._search_all_groups).start(reads, queries, self._buckets.map)
 
     def _search_all_groups(self, reads: list[Read], queries: list[api.GetTransfersRequest]) -> None:
         TransferBatch(self.batches, self._directory.placement, self.get_transfers).start(reads, queries)
@@ -553,49 +551,3 @@ def _check_item_count(ids: Sequence[bytes]) -> None:
     if len(ids) > REQUEST_ITEMS_MAX:
         message = f"a call can have at most {REQUEST_ITEMS_MAX} items; got {len(ids)}: send several calls"
         raise CallFailed(faults.invalid(Reason.BATCH_TOO_LARGE, message))
-
-
-# Serves lookups of transfers that name an account from that account's home group alone.
-#
-# The home's response is enough if the home has decided and posted every requested transfer of that account, because no
-# other group can contradict it. Any other lookup then goes to all groups, so a wrong account costs only time.
-
-
-class HomeLookups:
-    """Routes one batch of GetTransfers requests. Use it only on the event loop."""
-
-    def __init__(
-        self, router: BatchRouter, search_all: Callable[[list[Read], list[GetTransfersRequest]], None]
-    ) -> None:
-        """`search_all` serves reads from all groups."""
-        self._router, self._search_all = router, search_all
-        self._unserved: dict[Read, GetTransfersRequest] = {}
-
-    def start(self, reads: list[Read], queries: list[GetTransfersRequest], split_accounts: Container[bytes]) -> None:
-        """Send each read to its account's home, or to all groups if it names no account or a split account."""
-        requests = list[tuple[bytes, GroupRequest]]()
-        for read, query in zip(reads, queries, strict=True):
-            if len(account := query.account) not in (0, ID_BYTES):
-                message = f"account must be {ID_BYTES} bytes, or omitted; got {len(account)} bytes"
-                read.finish(invalid(Reason.ID_LENGTH_INVALID, message, field="account"))
-            elif account and account not in split_accounts and len(query.ids) <= BATCHED_IDS_MAX:
-                requests.append((account, (read, read.request, query)))
-            else:
-                self._unserved[read] = query
-        self._flush_unserved()
-        self._router.send_to_homes("GetTransfers", requests, self._finish)
-
-    def _finish(self, read: Read, query: GetTransfersRequest, result: ReadResult) -> None:
-        if not isinstance(result, Fault) and all(
-            is_final_at_home(item.stored, query.account)
-            for item in GetTransfersResponse.FromString(result).transfers[:]
-        ):
-            read.finish(result)
-            return
-        if not self._unserved:
-            asyncio.get_running_loop().call_soon(self._flush_unserved)
-        self._unserved[read] = query
-
-    def _flush_unserved(self) -> None:
-        unserved, self._unserved = self._unserved, {}
-        self._search_all(list(unserved), list(unserved.values()))

@@ -1,6 +1,6 @@
 """Serves a batch of GetTransfers requests with one frame per group, and merges the groups' records.
 
-A transfer's id does not identify its group, so every group receives every request. A read finishes in its batch if the
+Every group receives every request that `short_lookups` could not serve. A read finishes in its batch if the
 coordinators' records settle all of its ids. Otherwise it takes the groups' results along and continues alone, for
 example to wait for a decision.
 """
@@ -14,7 +14,12 @@ from engine.rpc.faults import Fault, fault_to_status, with_item_index
 from engine.rpc.groups.outages import is_outage
 from engine.rpc.reads.queue import Read, ReadResult
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
-from router.admin.merge_responses import merge_transfer_records, select_settled_result, to_group_record
+from router.admin.merge_responses import (
+    merge_transfer_records,
+    select_not_found,
+    select_settled_result,
+    to_group_record,
+)
 from router.directory import Placement
 from router.reading.fan_out import MOVED_REASONS, SLOW_GROUP_WAIT_S, CallerContext, separate_faults, unreachable_fault
 from router.reading.read_batches import BatchRouter
@@ -168,7 +173,7 @@ def merge_transfers(
         if stored_transfers:
             best_response, waits_for = merge_transfer_records(stored_transfers, placement, fault_by_group)
         else:  # "Not found" proves nothing while a group is unavailable.
-            best_response, waits_for = item_responses[0], None
+            best_response, waits_for = select_not_found(item_responses), None
             if fault_by_group:
                 first_fault = next(iter(fault_by_group.values()))
                 best_response = TransferAnswer(fault=fault_to_status(with_item_index(first_fault, item)))

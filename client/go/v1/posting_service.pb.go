@@ -785,8 +785,8 @@ type GetTransfersRequest struct {
 	Ids [][]byte `protobuf:"bytes,1,rep,name=ids,proto3" json:"ids,omitempty"`
 	// How up to date the read must be. The default is linearizable.
 	Consistency *Consistency `protobuf:"bytes,2,opt,name=consistency,proto3" json:"consistency,omitempty"`
-	// An account of these transfers, 16 bytes, or omitted. Up to 64 transfers that its group has posted are then read from
-	// that group alone, without `duplicates`. This is no filter: other transfers are still found.
+	// An account of these transfers, 16 bytes, or omitted. Up to 64 of its posted transfers are then read from its group
+	// and their coordinator alone, without `duplicates`. This is no filter: other transfers are still found.
 	Account []byte `protobuf:"bytes,3,opt,name=account,proto3" json:"account,omitempty"`
 }
 

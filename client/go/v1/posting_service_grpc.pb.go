@@ -33,8 +33,8 @@ type PostingServiceClient interface {
 	StreamTransfers(ctx context.Context, opts ...grpc.CallOption) (PostingService_StreamTransfersClient, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(ctx context.Context, in *GetAccountsRequest, opts ...grpc.CallOption) (*GetAccountsResponse, error)
-	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, because an id
-	// does not identify a group.
+	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
+	// `account` or the setting `unique_ids` leads to the group that has posted them.
 	GetTransfers(ctx context.Context, in *GetTransfersRequest, opts ...grpc.CallOption) (*GetTransfersResponse, error)
 	// Reads the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
 	GetTransferHistory(ctx context.Context, in *GetTransferHistoryRequest, opts ...grpc.CallOption) (*GetTransferHistoryResponse, error)
@@ -318,8 +318,8 @@ type PostingServiceServer interface {
 	StreamTransfers(PostingService_StreamTransfersServer) error
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(context.Context, *GetAccountsRequest) (*GetAccountsResponse, error)
-	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, because an id
-	// does not identify a group.
+	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
+	// `account` or the setting `unique_ids` leads to the group that has posted them.
 	GetTransfers(context.Context, *GetTransfersRequest) (*GetTransfersResponse, error)
 	// Reads the audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
 	GetTransferHistory(context.Context, *GetTransferHistoryRequest) (*GetTransferHistoryResponse, error)

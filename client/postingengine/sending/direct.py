@@ -38,7 +38,7 @@ from postingengine.sending.blocking_leaders import create_leader_links
 from postingengine.sending.connection_policy import IDLE_S_MAX, UNRESPONSIVE_S_MAX, find_socket_address
 from postingengine.sending.endpoints import CONNECT_MS_MAX, STREAM_PAUSE_S_MAX
 from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
-from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX
+from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX, LEADERS_PER_READ_MAX
 from postingengine.sending.link import (
     BinaryConnection,
     Dial,
@@ -48,7 +48,7 @@ from postingengine.sending.link import (
     connect_in_thread,
     parse_router_process,
 )
-from postingengine.sending.read_batcher import ReadResult
+from postingengine.sending.read_batcher import ReadResult, Redirect
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
 from postingengine.sending.routes import ONLY_GROUP, REMEMBERED_BATCH_ROWS_MAX, RecentPosts, Routes, needs_router
 from postingengine.sending.stream import BATCH_TIMED_OUT, PostingStream
@@ -273,16 +273,20 @@ class DirectSender:
             self.release()
 
     def _read_from_leader(self, group: int, method: int, request: bytes, until_s: float) -> bytes | None:
-        now_s = real_time.monotonic()
-        if (link := self._ready_leader_link(group, now_s, is_for_read=True)) is None:
-            return None
-        try:
-            result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), LEADER_RESPONSE_S_MAX)
-        except (OSError, CallEnded, ValueError):
-            self._leaders.drop(group, real_time.monotonic(), has_failed=True)
-            return None
-        if isinstance(result, bytes):
-            return result
+        for _ in range(LEADERS_PER_READ_MAX):
+            now_s = real_time.monotonic()
+            if now_s >= until_s or (link := self._ready_leader_link(group, now_s, is_for_read=True)) is None:
+                return None
+            try:
+                result = link.read(method, request, min(until_s, now_s + ATTEMPT_S_MAX), LEADER_RESPONSE_S_MAX)
+            except (OSError, CallEnded, ValueError):
+                self._leaders.drop(group, real_time.monotonic(), has_failed=True)
+                return None
+            if isinstance(result, bytes):
+                return result
+            if not isinstance(result, Redirect):
+                break
+            group = result.group
         self._leaders.record_decline(request, real_time.monotonic())
         return None
 

@@ -18,10 +18,10 @@ from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import ErrorStatus, decode_rpc_error
 from postingengine.sending.connection_policy import GRPC_PROXY, HOST_AND_PORT, UNRESPONSIVE_S_MAX, find_socket_address
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
-from postingengine.sending.leader_links import LeaderLinks
+from postingengine.sending.leader_links import LEADERS_PER_READ_MAX, LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
-from postingengine.sending.read_batcher import ReadResult
+from postingengine.sending.read_batcher import ReadResult, Redirect
 from postingengine.sending.read_rounds import ReadRounds
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
@@ -253,12 +253,17 @@ class Endpoint:
         if leaders.routes is None or not (spreads_load or leaders.routes.has_one_group):
             return None
         group = leaders.route_read(path, request, serialized, now_s)
-        if group is None or (stream := find_leader_stream(leaders, group)) is None or stream.reads is None:
-            return None
-        stream.reads.rounds = None if leaders.routes.has_one_group else self._read_rounds
-        result = await stream.reads.read(method, serialized, now_s + timeout_s)
-        if isinstance(result, bytes):
-            return result
+        rounds = None if leaders.routes.has_one_group else self._read_rounds
+        for _ in range(LEADERS_PER_READ_MAX):
+            if group is None or (stream := find_leader_stream(leaders, group)) is None or stream.reads is None:
+                return None
+            stream.reads.rounds = rounds
+            result = await stream.reads.read(method, serialized, now_s + timeout_s)
+            if isinstance(result, bytes):
+                return result
+            if not isinstance(result, Redirect):
+                break
+            group = result.group
         leaders.record_decline(serialized, self._loop.time())
         return None
 

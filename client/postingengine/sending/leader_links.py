@@ -27,6 +27,8 @@ value.
 DECLINED_PAUSE_S: Final = 2.0
 """After a leader has declined a read, equal reads use a router for this long, because the account may be split."""
 DECLINED_READS_MAX: Final = 1024
+LEADERS_PER_READ_MAX: Final = 2
+"""A lookup follows one redirect before it goes through a router."""
 
 
 class LeaderBackoff:
@@ -109,7 +111,7 @@ class LeaderLinks(Generic[Link]):
         """Return the group whose leader should receive a read, or None if the read must go through a router."""
         if self.routes is None or (self._declined_until_s and now_s < self._declined_until_s.get(serialized, 0.0)):
             return None
-        accounts = list_read_accounts(path, request)
+        accounts = list_read_accounts(path, request, has_unique_ids=self.routes.routes_lookups)
         return None if accounts is None else self.routes.group_of_accounts(accounts)
 
     def record_decline(self, serialized: bytes, now_s: float) -> None:

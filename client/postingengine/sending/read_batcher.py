@@ -3,10 +3,12 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from functools import lru_cache
 from math import inf
 from typing import Final, TypeAlias
 
 import grpc
+from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
 from postingengine.faults import ErrorStatus, decode_status
@@ -25,9 +27,23 @@ _PendingRead: TypeAlias = "tuple[asyncio.Future[ReadResult], float, bytes]"
 """A read's future, its deadline and its request."""
 
 
+class Redirect(ErrorStatus):
+    """A leader's response that another group's leader can probably serve a lookup."""
+
+    group: int
+
+
+@lru_cache(maxsize=256)
 def decode_failure(status: bytes) -> ErrorStatus | None:
     """Decode the result of a read whose number has the bit `FAILED`."""
-    return decode_status(Status.FromString(status)) if status else None
+    if not status:
+        return None
+    message, info = Status.FromString(status), ErrorInfo()
+    error = decode_status(message)
+    if error.reason == "ROUTER_REQUIRED" and message.details[0].Unpack(info) and info.metadata["group"].isdecimal():
+        error = Redirect(*error)
+        error.group = int(info.metadata["group"])
+    return error
 
 
 class ReadBatcher:

@@ -95,6 +95,8 @@ class Routes:
     """Whether a stream of reads announced these routes. The caller's roles may rule out posts."""
     claims_ids: bool = False
     """Whether the cluster has `unique_ids`, so that a leader accepts only the ids that `generate_id` makes for it."""
+    routes_lookups: bool = False
+    """Whether a transfer's id leads to a leader that can serve its lookup, or can name the group that does."""
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, str]) -> Self | None:
@@ -102,8 +104,10 @@ class Routes:
         is_read_only = is_read_stream(headers)
         if header := headers.get(ROUTES_KEY) or headers.get(CLAIM_ROUTES_KEY):
             routes = cls.parse(header, has_keys=PLACEMENT_KEYS_KEY in headers)
-            claims_ids = CLAIM_ROUTES_KEY in headers
-            return None if routes is None else replace(routes, is_read_only=is_read_only, claims_ids=claims_ids)
+            claims_ids, routes_lookups = CLAIM_ROUTES_KEY in headers, wire.LOOKUPS_KEY in headers
+            return routes and replace(
+                routes, is_read_only=is_read_only, claims_ids=claims_ids, routes_lookups=routes_lookups
+            )
         try:
             addresses = _parse_addresses(headers.get(LEADERS_KEY, ""))
         except ValueError:
@@ -190,14 +194,15 @@ class Routes:
         return encode_greeting(self.cluster_id.encode(), number, is_read_only=self.is_read_only)
 
 
-def list_read_accounts(path: str, request: Any) -> list[bytes] | None:
+def list_read_accounts(path: str, request: Any, *, has_unique_ids: bool = False) -> list[bytes] | None:
     """Return the accounts whose group can serve a read, or None if the read always needs a router.
 
-    A stale read needs a router, because a router can choose a nearer follower. So does a search.
+    A stale read needs a router, because a router can choose a nearer follower. So does a search. With
+    `has_unique_ids`, a lookup without an account returns its ids, which hash to their claim group as accounts do.
     """
     if path != wire.GET_TRANSFER_BALANCES and request.consistency.HasField("stale"):
         return None
-    if path == wire.GET_ACCOUNTS:
+    if path == wire.GET_ACCOUNTS or (path == wire.GET_TRANSFERS and has_unique_ids and not request.account):
         return list(request.ids[:])
     if path not in _ACCOUNT_READS:
         return [] if path in _TRANSFER_READS else None

@@ -190,7 +190,7 @@ class DescribeClusterRequest(_message.Message):
     def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities")
+    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HASH_SEED_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +205,7 @@ class DescribeClusterResponse(_message.Message):
     UNIQUE_IDS_FIELD_NUMBER: _ClassVar[int]
     CHAIN_ROUTING_FIELD_NUMBER: _ClassVar[int]
     ROUTER_CAPACITIES_FIELD_NUMBER: _ClassVar[int]
+    IDS_ALWAYS_UNIQUE_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     placement_epoch: int
     hash_seed: int
@@ -219,7 +220,8 @@ class DescribeClusterResponse(_message.Message):
     unique_ids: bool
     chain_routing: int
     router_capacities: _containers.RepeatedCompositeFieldContainer[Capacity]
-    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ...) -> None: ...
+    ids_always_unique: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., ids_always_unique: _Optional[bool] = ...) -> None: ...
 
 class ListOpenRequest(_message.Message):
     __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers")

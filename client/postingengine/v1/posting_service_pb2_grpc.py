@@ -202,8 +202,8 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetTransfers(self, request, context):
-        """Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, because an id
-        does not identify a group.
+        """Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
+        `account` or the setting `unique_ids` leads to the group that has posted them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

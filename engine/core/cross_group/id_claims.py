@@ -41,11 +41,13 @@ words  field
 =====  ==========================================================================================================
 0,1    id
 2,3    digest of all rows of the transfer's chain
-4-6    twelve u16 values: a hash of each field in the order of `FIELD_CONFLICTS`, and zero
+4-6    twelve u16 values: a hash of each field in the order of `FIELD_CONFLICTS`, and a hint
 =====  ==========================================================================================================
 
 The digest alone decides whether two claims conflict. The field hashes only choose the name of the conflict. With a
 probability of 1 in 65,536, two different values have the same hash, and the conflict then names a later field.
+
+The hint is the number of the transfer's probable coordinator plus one, or zero. It only shortens lookups.
 """
 
 from typing import Final, NamedTuple
@@ -130,6 +132,17 @@ def mask_time_ordered(rows: Words) -> npt.NDArray[np.bool_]:
     """Return which transfers or claims have a version 7 UUID from before the year 2109 as their id."""
     is_time_ordered: npt.NDArray[np.bool_] = rows[:, 0] & _TIME_ORDERED_MASK == _TIME_ORDERED
     return is_time_ordered
+
+
+def add_coordinator_hints(claims: Words, coordinators: npt.NDArray[np.uint16]) -> Words:
+    """Store each transfer's probable coordinator, shape (n,), in its claim, and return the claims."""
+    claims.view("<u2")[:, -1] = coordinators + 1
+    return claims
+
+
+def read_coordinator_hints(claims: Words) -> npt.NDArray[np.int64]:
+    """Return the probable coordinator of each claim's transfer, or -1 if the claim has no hint."""
+    return (claims[:, -1] >> _FIELD_HASH_SHIFT).astype(np.int64) - 1
 
 
 def decode_claims(payload: bytes) -> Words:

@@ -8,8 +8,12 @@ reversed amounts, so they are added up from the page if it shows all later trans
 
 import time
 from collections import Counter
+from collections.abc import Sequence
 from copy import deepcopy
+from functools import lru_cache
 from typing import Final
+
+from google.rpc.status_pb2 import Status
 
 from engine.core.outcomes import Outcome
 from engine.formatting import NS_PER_S
@@ -121,10 +125,36 @@ def build_home_request(query: ListTransfersRequest, request: bytes) -> bytes | N
     return None
 
 
-def is_final_at_home(stored: StoredTransfer, account: bytes) -> bool:
-    """Return whether a group has decided and posted a transfer of `account`, so that no group can contradict it."""
-    is_own = account in (stored.transfer.debit_account, stored.transfer.credit_account)
-    return stored.outcome == _POSTED and is_own and _is_coordinators_record(stored)
+def is_final_lookup(transfers: Sequence[api.TransferAnswer], account: bytes, *, ids_always_unique: bool) -> bool:
+    """Return whether one group has decided and posted all transfers of a lookup, so that no group can contradict it.
+
+    Another group could have a different transfer under the same id. That does not matter if the transfers belong to the
+    lookup's `account`. A refusal is never final, because an attempt on another route may have been posted.
+    """
+    for item in transfers:
+        stored = item.stored
+        if stored.outcome != _POSTED or not _is_coordinators_record(stored):
+            return False
+        if not ids_always_unique and account not in (stored.transfer.debit_account, stored.transfer.credit_account):
+            return False
+    return True
+
+
+def find_named_coordinator(transfers: Sequence[api.TransferAnswer], own_group: int) -> int | None:
+    """Return the one other group that a group's records or claims name as the coordinator of all transfers, or None."""
+    groups = {
+        item.stored.coordinator
+        if item.stored.HasField("coordinator")
+        else _read_fault_group(item.fault.SerializeToString())
+        for item in transfers
+    }
+    return groups.pop() if len(groups) == 1 and own_group not in groups else None
+
+
+@lru_cache(maxsize=1024)
+def _read_fault_group(status: bytes) -> int | None:
+    fault = faults.fault_from_status(Status.FromString(status))
+    return None if fault is None else fault.group
 
 
 def _is_coordinators_record(stored: StoredTransfer) -> bool:

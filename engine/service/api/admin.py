@@ -199,6 +199,8 @@ class AdminServicer:
             placement_hash=0 if settings is None else settings.placement_hash,
             unique_ids=config.unique_ids or (settings is not None and settings.unique_ids),
             chain_routing=0 if settings is None else settings.chain_routing,
+            ids_always_unique=self._replica.machine.ledger_state.ids_always_unique
+            and bool(settings and settings.unique_ids),
             groups=self._describe_groups(settings),
             ledgers=[] if settings is None else ledger_messages(open_ledgers(settings)),
             differences=[

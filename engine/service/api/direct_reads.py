@@ -2,7 +2,8 @@
 
 1. A read joins the same queue as a router's reads, so it shares their leadership confirmation.
 2. The leader returns the response only if a router would return the same response, with the same page token.
-3. In every other case the leader *declines* the read, and the client repeats it through a router.
+3. In every other case the leader *declines* the read, and the client repeats it through a router. A declined lookup
+   may name the transfer's coordinator, which the client tries first (`router.reading.short_lookups`).
 
 A client therefore needs no rules for split accounts, cutovers or errors, and a crash costs only a repeated read.
 
@@ -14,7 +15,7 @@ send the step at once.
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, cast
 
 import grpc
@@ -22,7 +23,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
 from engine.core.settings import owns_all_slots
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, Fault, Reason, refused
 from engine.rpc.grpc.server import CallLimiter, Context, Handlers, RequestObserver, deadline_s, wrap_stream_handler
 from engine.rpc.reads import home_records
 from engine.rpc.reads.queue import Read, ReadQueue, ReadResult, await_read
@@ -59,12 +60,24 @@ def _complete_accounts(request: bytes, response: bytes, is_only_group: bool) -> 
     return response if all(map(home_records.is_complete_account, accounts)) else DECLINED
 
 
-def _complete_lookup(request: bytes, response: bytes, is_only_group: bool) -> ReadResult:
+def _complete_lookup(replica: Replica, request: bytes, response: bytes, is_only_group: bool) -> ReadResult:
+    """Return a final response, or else a fault that names the group to which the client should send the lookup."""
     account = api.GetTransfersRequest.FromString(request).account
     if is_only_group and not account:
         return response
     transfers = api.GetTransfersResponse.FromString(response).transfers[:]
-    return response if all(home_records.is_final_at_home(item.stored, account) for item in transfers) else DECLINED
+    ids_always_unique = replica.machine.ledger_state.ids_always_unique and not is_only_group
+    if home_records.is_final_lookup(transfers, account, ids_always_unique=ids_always_unique):
+        return response
+    coordinator = home_records.find_named_coordinator(transfers, replica.identity.group)
+    return DECLINED if coordinator is None else _build_redirect(coordinator)
+
+
+@cache
+def _build_redirect(group: int) -> Fault:
+    return refused(
+        Reason.ROUTER_REQUIRED, f"group {group} has decided these transfers: send the lookup to it, or to a router"
+    )._replace(group=group)
 
 
 def _complete_history(response_type: Any, request: bytes, response: bytes, is_only_group: bool) -> ReadResult:
@@ -92,7 +105,6 @@ def _complete_page(request: bytes, response: bytes, is_only_group: bool) -> Read
 
 _COMPLETIONS: Final[Mapping[str, Callable[[bytes, bytes, bool], ReadResult]]] = {
     "GetAccounts": _complete_accounts,
-    "GetTransfers": _complete_lookup,
     "ListTransfers": _complete_page,
     "ListEntries": partial(_complete_history, api.ListEntriesResponse),
     "GetBalanceAt": partial(_complete_history, api.GetBalanceAtResponse),
@@ -118,7 +130,9 @@ class DirectReads:
         self._started_s: dict[Read, float] = {}
         """The start time of each unfinished read, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
-        for rpc in _COMPLETIONS:
+        self._completions = dict(_COMPLETIONS)
+        self._completions["GetTransfers"] = partial(_complete_lookup, replica)
+        for rpc in self._completions:
             observe = replica.identity.direct_post_metrics.observer_for(rpc)
             method = ReadMethod(partial(self.submit, rpc), partial(self._call, rpc, observe), observe)
             self._streams.methods[METHOD_NUMBERS[SERVICE + rpc]] = method
@@ -165,7 +179,9 @@ class DirectReads:
         del self._started_s[subread]
         read: Read = subread.tag
         if isinstance(result, bytes) and epoch == self._replica.placement_epoch:
-            read.finish(_COMPLETIONS[rpc](read.request, result, is_only_group))
+            result = self._completions[rpc](read.request, result, is_only_group)
+            # A caller who may see only some ledgers must not learn that another group has an id.
+            read.finish(result if isinstance(result, bytes) or read.context is None else DECLINED)
         else:
             read.finish(DECLINED)
 

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache, partial
+from functools import lru_cache, partial
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch_io import ReservationEnd
+from engine.core.cross_group.id_claims import read_coordinator_hints
 from engine.core.formats.records import (
     CREDIT,
     DEBIT,
@@ -186,19 +187,39 @@ def _find_overdue(replica: Replica, records: TransferRecords) -> OpenReferences:
     return machine.open_queries.find_overdue_on(accounts[accounts >= 0], now_ns)
 
 
-def encode_results(messages: Iterable[bytes], first_item: int = 0) -> bytes:
-    """Return a serialized GetTransfersResponse, without its read point, given `EncodedTransfers.messages`."""
+def encode_results(messages: Iterable[bytes], first_item: int = 0, coordinator: int | None = None) -> bytes:
+    """Return a serialized GetTransfersResponse, without its read point, given `EncodedTransfers.messages`.
+
+    "Not found" names the `coordinator` that probably has the transfer.
+    """
     return b"".join(
         [
-            encode_result_header(len(message)) + message if message else _encode_not_found(item)
+            encode_result_header(len(message)) + message if message else _encode_not_found(item, coordinator)
             for item, message in enumerate(messages, first_item)
         ]
     )
 
 
-@cache  # A request has at most 8190 items.
-def _encode_not_found(item: int) -> bytes:
-    result = TransferAnswer(fault=fault_to_status(with_item_index(_NOT_FOUND, item)))
+def _find_claimed_coordinators(replica: Replica, ids: Words, messages: Sequence[bytes]) -> dict[int, int]:
+    """Return the coordinators that claims name for the `ids` that this group does not store, by index of the id.
+
+    Runs on the apply thread.
+    """
+    state = replica.machine.ledger_state
+    if not (state.ids_always_unique and state.settings and state.settings.unique_ids) or all(messages):
+        return {}
+    items = np.array([item for item, message in enumerate(messages) if not message])
+    indexes, claims = replica.machine.loader.ids.find_claims(ids[items])
+    hints = read_coordinator_hints(claims)
+    is_own = (hints >= 0) & state.tables.slot_is_ours[
+        state.compute_slots(claims[:, :2].copy())
+    ]  # A cutover copies claims.
+    return dict(zip(items[indexes[is_own]].tolist(), hints[is_own].tolist(), strict=True))
+
+
+@lru_cache(maxsize=16_384)  # A request has at most 8190 items.
+def _encode_not_found(item: int, coordinator: int | None) -> bytes:
+    result = TransferAnswer(fault=fault_to_status(with_item_index(_NOT_FOUND._replace(group=coordinator), item)))
     return GetTransfersResponse(transfers=[result]).SerializeToString()
 
 
@@ -344,8 +365,13 @@ async def _serve(replica: Replica, reads: list[Read], requests: list[GetTransfer
         raise DivideBatch
     if not batch:
         return
-    job = partial(encode, replica, ids_to_words(ids))
-    transfers = await run_shared_job(replica, [read for read, _, _ in batch], consistency, job)
+    id_words = ids_to_words(ids)
+
+    def job() -> tuple[EncodedTransfers, dict[int, int]]:
+        transfers = encode(replica, id_words)
+        return transfers, _find_claimed_coordinators(replica, id_words, transfers.messages)
+
+    transfers, coordinators = await run_shared_job(replica, [read for read, _, _ in batch], consistency, job)
     read_at = GetTransfersResponse(read_at=[transfers.read_at]).SerializeToString()
     must_wait = None
     if transfers.may_be_outdated and not consistency.HasField("stale"):
@@ -355,4 +381,4 @@ async def _serve(replica: Replica, reads: list[Read], requests: list[GetTransfer
         if must_wait is not None and must_wait[items].any():
             read.continue_with(_read_in_steps(replica, request, read.deadline_s, encode))
         else:
-            read.finish(encode_results(transfers.messages[items]) + read_at)
+            read.finish(encode_results(transfers.messages[items], 0, coordinators.get(items.start)) + read_at)

@@ -16,6 +16,7 @@ from engine.core.settings_change import (
     AwaitCutover,
     MoveSlots,
     PendingCutover,
+    RequireUniqueIds,
     SettingsChange,
     apply_settings_change,
     encode_change,
@@ -38,6 +39,9 @@ async def log_cutover_announcement(
     pause, is_source = replica.cross_group_pause, source == replica.identity.group
     async with pause.log_lock:
         pause.restart_overdue_timer(timeout_s)
+        if replica.identity.config.unique_ids and not replica.settings().unique_ids:
+            # If this precedes the first cutover, the journal proves that no id was ever reused, and lookups stay short.
+            await replica.batcher.log_change(encode_change(RequireUniqueIds()), identity)
         if not is_source:
             await pause.pause_and_drain(new_group)
         await replica.batcher.log_change(encode_change(AwaitCutover(new_group, source=source)), identity)

@@ -268,6 +268,15 @@ class IdempotencyIndex:
         self._ranges.record(ids)
         self._id_memtable.insert_ids(keys, first_position)
 
+    def find_claims(self, ids: Words) -> tuple[npt.NDArray[np.int64], Words]:
+        """Return the indexes of those `ids`, shape (n, 2), that were claimed, and their claims, shape (m, 7)."""
+        keys = np.empty(len(ids), np.uint64)
+        fingerprint_ids(ids, self._seed ^ np.uint64(1), keys)
+        hits = self._filter.probe(keys, should_insert=False)
+        indexes, entries = self._search(EntryFamily.CLAIMS, ids, keys, hits)
+        is_same_id = (entries[:, 1:3] == ids[indexes]).all(axis=1)
+        return indexes[is_same_id], entries[is_same_id, 1:]
+
     def add_dependent_entries(self, rows: Words, first_position: int) -> None:
         """Index the dependent transfers and expiries among the latest block's rows under their originals' ids."""
         dependent_entries = self._get_scratch_array(EntryFamily.FOLLOWED, 2 * len(rows))

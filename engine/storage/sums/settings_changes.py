@@ -6,7 +6,7 @@ from typing import NamedTuple
 from engine.core.business_days import Calendar
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.reshard_history import extend_cutover_positions
-from engine.core.settings import Settings, decode_settings
+from engine.core.settings import Settings, allows_reused_ids, decode_settings
 from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
@@ -70,6 +70,16 @@ def find_cutover_positions(journal: Journal, settings: Settings | None) -> tuple
         for position, (_, settings_after) in zip(positions, replay_settings(journal, positions), strict=False):
             cutover_positions = extend_cutover_positions(cutover_positions, settings_after, position)
     return cutover_positions
+
+
+def were_ids_always_unique(journal: Journal, settings: Settings | None) -> bool:
+    """Return whether no settings in a group's history have allowed two transfers under one id."""
+    if settings is None or not (settings.unique_ids and settings.changes) or len(settings.slots) == 1:
+        return settings is None or not allows_reused_ids(settings)
+    for _, settings_after in replay_settings(journal, (0, *settings.changes)):
+        if allows_reused_ids(settings_after) or settings_after.unique_ids:
+            return settings_after.unique_ids
+    return False
 
 
 def _apply_settings_block(block: Block, before: Settings | None) -> Settings:
