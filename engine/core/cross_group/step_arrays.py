@@ -1,6 +1,6 @@
 """The compiled loops with which a router takes many simple transactions through their steps, without a driver for each.
 
-**The problem.** A driver with its plan, commands and replies costs a router more than its steps cost all replicas.
+**The problem.** A driver with its plan, commands and replies costs a router as much as its steps cost the leaders.
 Nearly every transaction succeeds in each step, and its next step then follows from its rows alone.
 
 **The steps.** A transaction is *simple* if it needs no lookup, and if its participants may prepare concurrently
