@@ -7,6 +7,8 @@ from tests.checker.controls.planted_faults import PLANTED_FAULTS
 from tests.checker.modes import MODES, plant
 from tests.support.seeds import seeds
 
+FIRST_SEEDS = {"new-maximum-refuses-several-sources": 4, "update-shows-a-pending-freeze": 11}
+"""The first seed to try for the faults that few seeds find."""
 TRIED_SEEDS_MAX = 60
 
 
@@ -20,7 +22,7 @@ def test_controls_and_prepared_transfers_fit_one_serial_order(seed: int) -> None
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_past_fault_of_controls_only_if_its_fix_is_reverted(name: str) -> None:
     mode = MODES["controls"]
-    for seed in range(1, TRIED_SEEDS_MAX):
+    for seed in range(FIRST_SEEDS.get(name, 1), TRIED_SEEDS_MAX):
         with plant(name):
             history = mode.check(mode.generate(seed), seed)
         if "fits no serial order" in str(history.violation):
