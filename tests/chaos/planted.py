@@ -53,6 +53,9 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
     result["outcome"] = Outcome.POSTED
 
     def post(batcher: Batcher, submission: Any, texts: Texts) -> None:
+        if submission.count > 1:
+            post_single(batcher, submission, texts)
+            return
         late_submission = copy.copy(submission)
         late_submission._reply = lambda _: None
         asyncio.get_running_loop().call_later(LOGGING_DELAY_S, post_single, batcher, late_submission, texts)
