@@ -162,9 +162,9 @@ class Endpoints:
             self._is_move_due, self._is_in_use, self._next_discovery_s = True, True, 0.0
         if self._is_in_use and self._discovery is None and self._loop.time() >= self._next_discovery_s:
             self._start_discovery()
-        if not current.load:
+        if not current.calls:
             return current
-        return min((current, *self._near), key=lambda endpoint: endpoint.load)
+        return min((current, *self._near), key=lambda endpoint: endpoint.calls)
 
     def find(self, address: str) -> Endpoint:
         """Return a connection to this address, preferring the current connection."""

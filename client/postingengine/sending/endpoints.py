@@ -22,7 +22,6 @@ from postingengine.sending.leader_links import LEADERS_PER_READ_MAX, LeaderLinks
 from postingengine.sending.link import RouterProcess, parse_router_process
 from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from postingengine.sending.read_batcher import ReadResult, Redirect
-from postingengine.sending.read_rounds import ReadRounds
 from postingengine.sending.routes import Routes
 from postingengine.sending.stream import (
     ABANDONED_S_MAX,
@@ -147,8 +146,6 @@ The pause doubles each time a stream ends without a response.
 """
 READS_BEFORE_STREAM: Final = 8
 """Number of reads after which a stream is opened for them. A short-lived program would not gain from a stream."""
-READS_PER_CALL: Final = 64
-"""This many reads in shared frames load a router about as much as one call."""
 _CONNECT_FAILURE_PREFIXES: Final = ("failed to connect to all addresses", "DNS resolution failed")
 """Prefixes of gRPC's error text when it had no connection on which to send a call."""
 _CLOSED: Final = ErrorStatus(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
@@ -197,8 +194,6 @@ class Endpoint:
         self.address, self._traces = address, traces
         self.calls = 0
         """The number of unary calls and posts in flight."""
-        self._framed_reads = 0
-        """The number of those calls that are reads in shared frames."""
         self.links_by_process: dict[bytes, AsyncBinaryConnection] = {}
         """The binary transport connections to each process of the router. All endpoints of an address share them."""
         self._credentials, self.version = credentials, 0
@@ -221,14 +216,8 @@ class Endpoint:
         self.read_stream: PostingStream | None = None
         """The StreamReads call. It supplies the routes for reads, and carries them if the binary transport cannot."""
         self._separate_reads, self._post_backoff, self._read_backoff = 0, _StreamBackoff(), _StreamBackoff()
-        self._read_rounds = ReadRounds()
         self._monitor: LivenessMonitor | None = None
         self._certificate_timer: asyncio.TimerHandle | None = None
-
-    @property
-    def load(self) -> int:
-        """The calls in flight, of which reads count only per full frame, because spreading them would shrink frames."""
-        return self.calls - self._framed_reads + self._framed_reads // READS_PER_CALL
 
     def enable_liveness_checks(self) -> None:
         """Enable liveness checks, so that the client fails over quickly if this server stalls."""
@@ -253,11 +242,9 @@ class Endpoint:
         if leaders.routes is None or not (spreads_load or leaders.routes.has_one_group):
             return None
         group = leaders.route_read(path, request, serialized, now_s)
-        rounds = None if leaders.routes.has_one_group else self._read_rounds
         for _ in range(LEADERS_PER_READ_MAX):
             if group is None or (stream := find_leader_stream(leaders, group)) is None or stream.reads is None:
                 return None
-            stream.reads.rounds = rounds
             result = await stream.reads.read(method, serialized, now_s + timeout_s)
             if isinstance(result, bytes):
                 return result
@@ -279,13 +266,13 @@ class Endpoint:
             return response
         started_s, monitor = self._loop.time(), self._monitor
         result: ReadResult = None
-        self.calls, self._framed_reads = self.calls + 1, self._framed_reads + 1
+        self.calls += 1
         if monitor is not None:
             monitor.begin_call()
         try:
             result = await stream.choose_reads(self.stream).read(method, request, started_s + timeout_s)
         finally:
-            self.calls, self._framed_reads = self.calls - 1, self._framed_reads - 1
+            self.calls -= 1
             if monitor is not None:
                 monitor.end_call(has_response=isinstance(result, bytes))
         if isinstance(result, bytes):

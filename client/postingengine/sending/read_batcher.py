@@ -14,7 +14,6 @@ from google.rpc.status_pb2 import Status
 from postingengine.faults import ErrorStatus, decode_status
 from postingengine.read_frames import FAILED, FRAME_READS_MAX, ResultDecoder, encode_requests
 from postingengine.sending.connection_policy import SilenceCheck
-from postingengine.sending.read_rounds import ReadRounds
 
 FRAME_READS: Final = 32
 """A frame is sent at this many reads per group, so that the servers work while the client prepares more."""
@@ -65,8 +64,6 @@ class ReadBatcher:
         self._silence_s_max, self._heartbeat_s_max = silence_s_max, silence_s_max if expects_heartbeats else inf
         self._silence = SilenceCheck(self._heartbeat_s_max)
         self.batch_scale = 1
-        self.rounds: ReadRounds | None = None
-        """The rounds that this connection shares with those to other groups' leaders."""
         self._unsent = defaultdict[int, list[_PendingRead]](list)
         self._pending: dict[int, _PendingRead] = {}
         self._decoder, self._next_number = ResultDecoder(), 0
@@ -83,10 +80,8 @@ class ReadBatcher:
     def read(self, method: int, request: bytes, deadline_s: float) -> "asyncio.Future[ReadResult]":
         """Send a read with the next frame."""
         future: asyncio.Future[ReadResult] = self._loop.create_future()
-        if self.rounds is not None:
-            self.rounds.add(self, deadline_s)
-        elif not self._unsent:
-            self._loop.call_soon(self.flush)
+        if not self._unsent:
+            self._loop.call_soon(self._flush)
         reads = self._unsent[method]
         reads.append((future, deadline_s, request))
         if (count := len(reads)) >= FRAME_READS * self.batch_scale or count == FRAME_READS_MAX:
@@ -101,8 +96,6 @@ class ReadBatcher:
                 read[0].set_result(result if number < FAILED else decode_failure(result))
         is_frame_due = self._pending and self._heartbeat_s_max < inf
         self._silent_since_s = self._loop.time() if is_frame_due else inf
-        if self.rounds is not None and not self._pending:
-            self.rounds.check_soon()
 
     def note_post_response(self) -> None:
         """Record that the server has responded to a post, so that a slow read does not end a working connection."""
@@ -120,16 +113,7 @@ class ReadBatcher:
         self._pending.clear()
         self._unsent.clear()
 
-    def count_sent(self) -> int:
-        """Return the number of reads that wait for the server's response."""
-        return len(self._pending)
-
-    def count_unsent(self) -> int:
-        """Return the number of reads that wait for `flush`."""
-        return sum(map(len, self._unsent.values()))
-
-    def flush(self) -> None:
-        """Send the waiting reads."""
+    def _flush(self) -> None:
         while self._unsent:
             self._send(*self._unsent.popitem())
 
