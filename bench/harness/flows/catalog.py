@@ -90,7 +90,8 @@ class Flows:
 
     async def post_declined(self) -> None:
         """Try to pay from an empty account."""
-        leg = self._draw_purchase()._replace(debit=self.random.choice(self._wallet.empty))
+        payer = self.random.choice(self._wallet.empty)
+        leg = Leg(self._create_id(payer), payer, self._draw_shop(), PRICE_MIN)
         _expect(not await self._ledger.post(leg), "an empty account paid")
 
     async def post_again(self) -> None:

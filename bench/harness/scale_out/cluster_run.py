@@ -32,6 +32,8 @@ AUTOMATIC_SPLITS_CONFIG: Final = f"\nhot_accounts: {{policy: automatic, window_s
 """The default policy with shorter windows, so that the splits take seconds instead of minutes."""
 FIRST_CALLS_S: Final = 2.0
 """How long a load first runs without limits, while the clients find the routers and the leaders."""
+FIRST_MIX_S: Final = 4.0
+"""The same time for a cluster's first mix, whose calls also make the servers load their code."""
 REST_S: Final = 0.5
 """The pause before a round, in which the replicas save and index the earlier transfers."""
 START_DELAY_S: Final = 0.05
@@ -73,7 +75,8 @@ class ClusterRun:
     def _measure_rounds(
         self, session: Session, wallet: Wallet, clients: Sequence[LoadProcess], load: Load, *, is_first: bool
     ) -> Iterator[Measurement]:
-        first_calls_s, split_shops = FIRST_CALLS_S, self._options.split_shops
+        first_calls_s = FIRST_MIX_S if is_first and not load.batch else FIRST_CALLS_S
+        split_shops = self._options.split_shops
         if load.is_tuned and self._shape.groups > 1:
             if split_shops is None:
                 first_calls_s = max(first_calls_s, self._options.split_time_s)
