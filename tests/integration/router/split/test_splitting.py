@@ -120,6 +120,18 @@ async def test_hot_accounts_are_split_automatically_up_to_the_configured_maximum
 
 
 @pytest.mark.long
+async def test_merchants_far_below_the_thresholds_of_a_hot_account_are_split_automatically(tmp_path: Path) -> None:
+    policy = HotAccountsConfig(policy=HotAccountsPolicy.AUTOMATIC, window_s=1, windows_min=1)
+    async with running(msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)) as cluster:
+        merchants, customers = cluster.accounts(0, 40), cluster.accounts(1, 3)
+        await cluster.node.make_accounts(*merchants, *customers)
+        loading = asyncio.create_task(pay_fees(cluster, dict.fromkeys(merchants, 3), customers))
+        await until(lambda: all(merchant in cluster.buckets.map for merchant in merchants), "all merchants are split")
+        loading.cancel()
+        await asyncio.gather(loading, return_exceptions=True)
+
+
+@pytest.mark.long
 async def test_split_account_gets_no_split_advice_and_adds_no_cross_group_traffic(tmp_path: Path) -> None:
     policy = HotAccountsConfig(window_s=3600, transfers_per_s_min=0)
     async with running(msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)) as cluster:
