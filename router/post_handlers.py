@@ -294,7 +294,9 @@ class PostHandlers:
     ) -> BatchResults:
         batch, deadline_s, caller = request
         origin = Origin(StepRequestOptions(caller, ANY_PLACEMENT), deadline_s, texts=batch.texts)
-        rows, results = await self._id_claimer.claim(transfers, self.lanes, origin, is_shared=batch.is_shared)
+        rows, results = await self._id_claimer.claim(
+            transfers, self.lanes, origin, self.buckets.map, is_shared=batch.is_shared
+        )
         request = request._replace(caller=(*caller, IDS_CLAIMED))
         if len(rows) == len(transfers):
             return await self._route_and_post(transfers, request, send_partial)

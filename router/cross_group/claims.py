@@ -240,7 +240,7 @@ async def find_id_conflicts(context: BatchContext, groups_by_row: Mapping[int, I
 
     `groups_by_row` maps a transfer's index in the batch to the groups to query. Raises `CallFailed`.
     """
-    look_up = partial(_look_up_ids, context.transfers, context.network.lanes, _build_query_origin(context))
+    look_up = partial(look_up_ids, context.transfers, context.network.lanes, _build_query_origin(context))
     in_other_groups, other_states = await look_up(groups_by_row), dict[int, TransactionState]()
     ends = [*chain_starts(context.transfers).tolist(), len(context.transfers)] if in_other_groups else []
     # An excerpt cannot show whether a chain with the same first leg has the same other legs.
@@ -322,7 +322,7 @@ async def review_lost_claims(
     belongs to a logged transfer. Raises `CallFailed`.
     """
     starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
-    look_up = partial(_look_up_ids, transfers, lanes, origin)
+    look_up = partial(look_up_ids, transfers, lanes, origin)
     states_by_row = await look_up(dict.fromkeys((*starts, *lost_rows), groups))
     linked_starts = [start for start in starts if start in states_by_row and transfers[start, 15] & LINKED_BIT]
     for whole_states in await asyncio.gather(*(look_up({start: groups}, attempt=0) for start in linked_starts)):
@@ -336,7 +336,7 @@ async def review_lost_claims(
 
 
 def _name_conflict(transfer: bytes, states: Sequence[TransactionState | None]) -> Outcome:
-    """Return the first field in which a transfer differs from the owner of its id. See `_look_up_ids` for `states`."""
+    """Return the first field in which a transfer differs from the owner of its id. See `look_up_ids` for `states`."""
     if None in states:
         return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
     owner = _choose_id_owner([state for state in states if state])
@@ -385,7 +385,7 @@ def _choose_id_owner(logged: Sequence[TransactionState]) -> TransactionState:
     )
 
 
-async def _look_up_ids(
+async def look_up_ids(
     transfers: Words,
     lanes: Lanes,
     origin: Origin,

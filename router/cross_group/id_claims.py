@@ -19,10 +19,11 @@ from engine.core.placement import compute_account_slots
 from engine.peer.v1.peer_service_pb2 import ClaimIdsRequest, ClaimIdsResponse
 from engine.rpc.cross_group.lanes import Lanes
 from engine.rpc.cross_group.origin import Origin
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, unavailable
 from engine.rpc.messages.batch import SHARED_BATCH_WAIT_S
 from engine.rpc.tcp_transport.frames import CLAIM_IDS, Metadata
 from router.cross_group.claims import review_lost_claims
+from router.cross_group.earlier_refusals import report_earlier_refusals
 from router.cross_group.refusals import record_unused_ids
 from router.directory import ClusterDirectory, Placement
 from router.posting.background_work import UNRESPONSIVE_RETRY_MS
@@ -44,7 +45,7 @@ class IdClaimer:
         """The requests in progress, including those for which a shared batch has stopped waiting."""
 
     async def claim(
-        self, transfers: Words, lanes: Lanes, origin: Origin, *, is_shared: bool
+        self, transfers: Words, lanes: Lanes, origin: Origin, splits: SplitMap, *, is_shared: bool
     ) -> tuple[RowIndexes, BatchResults]:
         """Claim the ids of valid transfers, shape (n, 16), which form complete chains.
 
@@ -53,10 +54,11 @@ class IdClaimer:
         results = BatchResults(len(transfers))
         coordinators = _locate_coordinators(transfers, self._directory, self._get_splits())
         claims = add_coordinator_hints(build_claims(transfers), coordinators)
-        conflicts, failures, stored_rows = await self._send_claims(
+        conflicts, failures, stored_rows, retried_rows = await self._send_claims(
             claims, origin.sent_as.caller, origin.deadline_s, is_shared
         )
-        if not failures and not conflicts.any():
+        retried_rows = retried_rows if splits.splits else retried_rows[:0]
+        if not (failures or len(retried_rows) or conflicts.any()):
             return np.arange(len(transfers)), results
         is_blocked = np.zeros(len(transfers), np.bool_)
 
@@ -75,17 +77,28 @@ class IdClaimer:
                 is_blocked[await self._refuse(transfers, conflicts, results, lanes, origin)] = True
             except CallFailed as error:
                 fail(np.flatnonzero(conflicts), error.fault)
+        if len(retried_rows := retried_rows[~is_blocked[retried_rows]]):
+            homes = _locate_homes(transfers, self._directory.placement)
+            sides = splits.route_batch(transfers, homes, routes_chains=bool(self._directory.chain_routing)).sides
+            try:
+                is_blocked[
+                    await report_earlier_refusals(transfers, retried_rows, homes, sides, results, lanes, origin)
+                ] = True
+            except CallFailed as error:
+                fail(retried_rows, after_unknown(error.fault))
         return np.flatnonzero(~is_blocked), results
 
     async def _send_claims(
         self, claims: Words, caller: Metadata, deadline_s: float, is_shared: bool
-    ) -> tuple[npt.NDArray[np.uint8], list[tuple[RowIndexes, Fault]], dict[int, int]]:
+    ) -> tuple[npt.NDArray[np.uint8], list[tuple[RowIndexes, Fault]], dict[int, int], RowIndexes]:
         """Return the conflict of each claim or 0, and the indexes of the claims that got a fault instead.
 
         The third result has the claim group of each claim whose only conflict is that the group has stored its id.
+        The fourth has the indexes of all claims whose ids were used before.
         """
         conflicts, failures = np.zeros(len(claims), np.uint8), list[tuple[RowIndexes, Fault]]()
         rows, stored_rows = np.arange(len(claims)), dict[int, int]()
+        is_first = np.ones(len(claims), np.bool_)
         while len(rows):
             placement, stale_rows = self._directory.placement, list[RowIndexes]()
             slots = compute_account_slots(claims, 0, placement.hash_seed, placement.placement_hash)
@@ -95,6 +108,8 @@ class IdClaimer:
             for group, response in (await self._request_all(payloads, caller, deadline_s, is_shared)).items():
                 if not isinstance(response, Fault):
                     conflicts[parts[group]] = np.frombuffer(response.conflicts, np.uint8)
+                    if response.is_first:
+                        is_first[parts[group]] = np.frombuffer(response.is_first, np.bool_)
                     if response.stored_indexes:
                         stored_rows |= dict.fromkeys(parts[group][response.stored_indexes[:]].tolist(), group)
                 elif response.reason != Reason.PLACEMENT_STALE:
@@ -111,7 +126,8 @@ class IdClaimer:
                     await self._directory.refresh_shared()
             if self._directory.placement is placement:
                 await asyncio.sleep(STALE_PAUSE_S)
-        return conflicts, failures, stored_rows
+        is_first[list(stored_rows)] = False
+        return conflicts, failures, stored_rows, np.flatnonzero(~is_first)
 
     async def _request_all(
         self, payloads: dict[int, bytes], caller: Metadata, deadline_s: float, is_shared: bool

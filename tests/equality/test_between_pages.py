@@ -451,8 +451,8 @@ def test_group_day_report_is_unchanged_on_a_router_that_missed_a_cutover() -> No
 
 
 def test_new_scan_of_entry_sums_includes_payments_made_since_an_earlier_scan() -> None:
-    request = SumEntriesRequest(date=DATE, first_date="2023-11-13", ledger=1, code=code_of("h"), page_size=1)
-    request.weights[:], request.paid_by = (1, 1), id_of("stays")
+    request = SumEntriesRequest(date=DATE, first_date="2023-11-12", ledger=1, code=code_of("h"), page_size=1)
+    request.weights[:], request.paid_by = (1, 1, 1), id_of("stays")
 
     async def live(caller: Caller) -> int:
         assert (await caller.ask(request, SumEntriesResponse)).next_page_token

@@ -183,3 +183,16 @@ def test_clients_of_earlier_releases_get_routes_for_posts_only_without_unique_id
 
     headers = run_scenario(HOMES, ACCOUNTS, scenario, unique_ids=unique_ids)
     assert (ROUTES_KEY in headers, Routes.from_headers(headers).claims_ids) == (not unique_ids, unique_ids)
+
+
+def test_retry_finds_the_refusal_of_a_group_that_a_split_has_removed_from_its_route() -> None:
+    commit = "commit ann shop 3 id=c of=h"
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        first = await cluster.send(commit)
+        for line in ("split ann", "wait 11"):
+            await cluster.send(line)
+        return [first, await cluster.send_with_retries(commit, OTHER_ROUTER)]
+
+    responses = run_scenario(HOMES, f"{ACCOUNTS}\nreserve ann bob 3 id=h", scenario, unique_ids=True)
+    assert responses == ["FOLLOWED_CREDIT_ACCOUNT_DIFFERS"] * 2

@@ -100,6 +100,8 @@ class ClaimResults(NamedTuple):
     """For each claim, 0 if it holds its id, and otherwise the `Outcome` that names the conflict. Shape (n,)."""
     stored_indexes: npt.NDArray[np.int64]
     """The indexes of the claims under whose time-ordered ids the group may have stored a transfer."""
+    is_first: npt.NDArray[np.bool_]
+    """Whether each claim is the first of its id. Shape (n,)."""
 
 
 @cached_jit(types.void(CONTIGUOUS_REQUEST_ROWS_TYPE, types.uint64[:, ::1]), nogil=True)

@@ -488,12 +488,14 @@ class ClaimIdsRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., claims: _Optional[bytes] = ...) -> None: ...
 
 class ClaimIdsResponse(_message.Message):
-    __slots__ = ("conflicts", "stored_indexes")
+    __slots__ = ("conflicts", "stored_indexes", "is_first")
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     STORED_INDEXES_FIELD_NUMBER: _ClassVar[int]
+    IS_FIRST_FIELD_NUMBER: _ClassVar[int]
     conflicts: bytes
     stored_indexes: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, conflicts: _Optional[bytes] = ..., stored_indexes: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_first: bytes
+    def __init__(self, conflicts: _Optional[bytes] = ..., stored_indexes: _Optional[_Iterable[int]] = ..., is_first: _Optional[bytes] = ...) -> None: ...
 
 class SumAccountsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "query", "cutoff")

@@ -17,6 +17,8 @@ _PACKED_TAG: Final = 0x12
 _ATTEMPT_TAG: Final = 0x18
 _SHARED_TAG: Final = 0x20
 _BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
+TYPED_TRANSFER_TAG: Final = b"\x0a"
+"""The byte that begins a PostTransfers request whose first field is a `Transfer` message."""
 SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
 """The protobuf bytes that begin a PostTransfers request with exactly one packed 128-byte transfer record.
 

@@ -26,7 +26,7 @@ from engine.rpc.messages.texts import NO_TEXTS, select_referenced_texts
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.streams import SHORT_MESSAGE_BYTES_MAX
-from engine.rpc.wire.post_requests import FIRST_ATTEMPT, encode_packed_header
+from engine.rpc.wire.post_requests import FIRST_ATTEMPT, TYPED_TRANSFER_TAG, encode_packed_header
 from engine.rpc.wire.post_responses import serialize_log_index, serialize_packed_results
 from engine.service.api.callers import (
     RequestMetadata,
@@ -56,7 +56,6 @@ SENDERS_MAX: Final = 1024
 _ROWS_START: Final = len(encode_packed_header(1))
 _ROW_COUNTS: Final = {encode_packed_header(count): count for count in range(1, SHORT_CHAIN_LEGS_MAX + 1)}
 """The number of transfers in a short request, by the bytes with which it starts."""
-_TYPED_TAG: Final = b"\x0a"
 _FLAGS_BYTE: Final = KIND_BYTE + 1
 _LINK_MARKS: Final = bytes(bool(flags & Flag.LINKED) for flags in range(256))
 _BEFORE_LOG: Final = RouteCheck.BEFORE_LOG
@@ -232,7 +231,7 @@ class SinglePost(SingleSubmission, _AcceptedCall):
 
 def _is_short_typed_request(data: bytes) -> bool:
     """Return whether a request has a few transfers as protobuf messages, and needs no read after its outcomes."""
-    if len(data) > SHORT_MESSAGE_BYTES_MAX or data[:1] != _TYPED_TAG:
+    if len(data) > SHORT_MESSAGE_BYTES_MAX or data[:1] != TYPED_TRANSFER_TAG:
         return False
     try:
         request = PostTransfersRequest.FromString(bytes(data))

@@ -130,7 +130,8 @@ class ClockExchange:
 
     async def _call_leader(self, shared: SharedTime, group: int, contact: _Contact) -> LeaderReading | None:
         """Try each replica of a group once, the probable leader first. Return None if none responds as the leader."""
-        assert self._get_client is not None
+        if self._get_client is None:
+            return None
         client, identity = self._get_client(group), self._replica.identity
         untried, address = dict.fromkeys(client.addresses), contact.address or client.leader
         while untried:

@@ -129,7 +129,7 @@ class RecordApplier:
         indexes = (mask_time_ordered(claims) & responds).nonzero()[0]
         if len(indexes):  # The result may differ between replicas, because it depends on hashes. It is never stored.
             indexes = indexes[self._ids.find_ids(copy_word_pairs(claims[indexes], 0)).key_indexes]
-        return ClaimResults(conflicts, indexes)
+        return ClaimResults(conflicts, indexes, is_first)
 
     def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
         """Apply a log record without transfers: settings, a change of them, a change of cold history, or texts."""

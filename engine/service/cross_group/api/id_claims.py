@@ -45,7 +45,8 @@ async def log_claims(replica: Replica, payload: bytes, identity: str, deadline_s
     stored_indexes = [index for index in dict.fromkeys(applied.stored_indexes) if not conflicts[index]]
     for index in stored_indexes:  # A router of an earlier release then compares the transfers too.
         conflicts[index] = Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
-    return ClaimIdsResponse(conflicts=bytes(conflicts), stored_indexes=stored_indexes)
+    is_first = applied.is_first if 0 in applied.is_first else b""
+    return ClaimIdsResponse(conflicts=bytes(conflicts), stored_indexes=stored_indexes, is_first=is_first)
 
 
 async def log_search_claims(replica: Replica, payload: bytes, caller: Caller, deadline_s: float) -> bytes:

@@ -21,8 +21,8 @@ class ClaimSubmission(QueuedRequest):
 
     def __init__(self, claims: bytes, loop: asyncio.AbstractEventLoop) -> None:
         self.claims, self.done, self.deadline_s = claims, loop.create_future(), math.inf
-        self.conflicts = b""
-        """One byte per claim, after the claims were applied."""
+        self.conflicts = self.is_first = b""
+        """One byte per claim each, after the claims were applied."""
         self.stored_indexes = list[int]()
         """See `ClaimResults.stored_indexes`."""
 
@@ -54,12 +54,13 @@ class ClaimQueue(RequestQueue[ClaimSubmission, ClaimSubmission]):
         )
 
     def _store_results(self, parts: list[ClaimSubmission], log_index: int, results: Results) -> None:
-        (conflicts, stored_indexes), start = cast(ClaimResults, results), 0
+        (conflicts, stored_indexes, is_first), start = cast(ClaimResults, results), 0
         for submission in parts:
             end = start + len(submission.claims) // CLAIM_BYTES
             if len(stored_indexes):
                 own_indexes = stored_indexes[(start <= stored_indexes) & (stored_indexes < end)]
                 submission.stored_indexes = (own_indexes - start).tolist()
+            submission.is_first = is_first[start:end].tobytes()
             submission.conflicts, start = conflicts[start:end].tobytes(), end
             submission.complete()
 

@@ -335,8 +335,11 @@ async def test_each_grpc_method_serves_only_its_senders(servers: Servers, listen
             actual[path, sender], expected[path, sender] = response, expect(listener, method.senders, sender)
             if sender in LISTENERS[listener] and listener.split(maxsplit=1)[0] not in method.servers:
                 expected[path, sender] = Decision.UNIMPLEMENTED
-    if listener == "node grpc":  # One of several groups refers this read to a router before it looks at any ledger.
-        expected[POSTING + "GetTransferBalances", Sender.OTHER_LEDGER] = Decision.SERVED
+    if listener == "node grpc":  # One of several groups refers these reads to a router before it looks at any ledger.
+        for name in ("GetTransferBalances", "GetChain", "GetTransferHistory"):
+            credentials, request = servers.find_credentials(Sender.OTHER_LEDGER), GRPC_METHODS[POSTING + name].request
+            assert await servers.call(listener, credentials, POSTING + name, request) is Decision.SERVED  # No data.
+            expected[POSTING + name, Sender.OTHER_LEDGER] = Decision.SERVED
     assert {key: value for key, value in actual.items() if value != expected[key]} == {}
 
 
