@@ -398,6 +398,9 @@ class TransactionDriver:
         if reply.flags & SHORT:
             error = BucketUnderfunded(command.transaction, has_leg=bool(reply.reason))
         elif is_other and reply.logged is not None and contains_original(reply.logged.transaction, self.own):
+            if self._is_refused(command.transaction):  # Every later plan would lead back to this one.
+                self._has_news = True
+                return False
             error = OriginalElsewhere(reply.logged.transaction)
         elif self.doubts_route and command.step is _RESERVE and reply.reason in _MISSING_ORIGINAL_REASONS:
             self.doubts_route = False
@@ -415,6 +418,12 @@ class TransactionDriver:
         if error is not None:
             self._errors += (error,)
         return error is None
+
+    def _is_refused(self, transaction: PlannedTransaction) -> bool:
+        """Return whether a participant has refused a plan, so that the others are asked only for their reasons."""
+        return any(
+            logged.state is State.REFUSED and logged.transaction is transaction for logged in self.states.values()
+        )
 
     def _on_fault(self, command: StepCommand, fault: Fault) -> None:
         is_own_prepare = command.step is _RESERVE and command.transaction.digest == self.own.digest

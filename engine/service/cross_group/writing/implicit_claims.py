@@ -44,8 +44,7 @@ from engine.service.writing.submission import QueuedRequest, Submission
 from engine.storage.ids.claim_filter import ClaimFilter
 
 IDS_NOT_CLAIMED: Final = stale_placement(
-    "this cluster has `unique_ids`, and this group cannot check these ids alone; send the transfers through a "
-    "router of this release"
+    "this cluster has `unique_ids`, and this group cannot check these ids alone; send the transfers to a router"
 )
 POLL_INTERVAL_S: Final = 0.002
 """How often an explicit claim checks whether an admitted request with the same id has ended."""
