@@ -30,10 +30,18 @@ from postingengine.v1.admin_service_pb2 import SplitAccountRequest
 SPLIT_WINDOW_S: Final = 3
 AUTOMATIC_SPLITS_CONFIG: Final = f"\nhot_accounts: {{policy: automatic, window_s: {SPLIT_WINDOW_S}}}\n"
 """The default policy with shorter windows, so that the splits take seconds instead of minutes."""
-FIRST_CALLS_S: Final = 2.0
-"""How long a load first runs without limits, while the clients find the routers and the leaders."""
-FIRST_MIX_S: Final = 4.0
-"""The same time for a cluster's first mix, whose calls also make the servers load their code."""
+LIGHT_LOAD_S: Final = 1.5
+"""How long a light load runs without limits before each round, while the clients connect to the leaders."""
+FIRST_LIGHT_LOAD_S: Final = 4.0
+"""The same time for a cluster's first round of a mix, whose calls also make the servers load their code."""
+LIGHT_CALLERS: Final = 8
+"""Callers per client of that load.
+
+A full load would starve the unlimited processes. Clients would then take a leader for unresponsive, and avoid it for
+longer than a whole round lasts by their slow clocks.
+"""
+SPLIT_CALLERS: Final = 64
+"""Callers per client while the accounts are split."""
 REST_S: Final = 0.5
 """The pause before a round, in which the replicas save and index the earlier transfers."""
 START_DELAY_S: Final = 0.05
@@ -75,23 +83,29 @@ class ClusterRun:
     def _measure_rounds(
         self, session: Session, wallet: Wallet, clients: Sequence[LoadProcess], load: Load, *, is_first: bool
     ) -> Iterator[Measurement]:
-        first_calls_s = FIRST_MIX_S if is_first and not load.batch else FIRST_CALLS_S
-        split_shops = self._options.split_shops
-        if load.is_tuned and self._shape.groups > 1:
-            if split_shops is None:
-                first_calls_s = max(first_calls_s, self._options.split_time_s)
-            elif is_first:
-                self._split_accounts(wallet, split_shops)
-        now_s = self._clock.to_slow(time.monotonic())
-        self._start_load(clients, load, now_s, now_s, now_s + first_calls_s)
-        self._collect(session, clients, load, first_calls_s)
-        for _ in range(self._options.rounds):
+        options = self._options
+        if is_first and load.is_tuned and self._shape.groups > 1 and options.split_shops is not None:
+            self._split_accounts(wallet, options.split_shops)
+        if is_first and not load.batch:
+            self._run_unlimited(session, clients, load, LIGHT_CALLERS, FIRST_LIGHT_LOAD_S - LIGHT_LOAD_S)
+        if load.is_tuned and self._shape.groups > 1 and options.split_shops is None:
+            self._run_unlimited(session, clients, load, SPLIT_CALLERS, options.split_time_s)
+        for number in range(options.rounds):
+            if not (load.batch and number):  # Batches need no connection to a leader, and would leave work behind.
+                self._run_unlimited(session, clients, load, 1 if load.batch else LIGHT_CALLERS, LIGHT_LOAD_S)
             time.sleep(REST_S)
             try:
                 yield self._measure_round(session, clients, load)
             except OSError as error:
                 message = f"a process ended during the measurement ({error}): check the machine's free memory"
                 raise EngineStopped(ExitCode.FAILED, message) from error
+
+    def _run_unlimited(
+        self, session: Session, clients: Sequence[LoadProcess], load: Load, callers_max: int, duration_s: float
+    ) -> None:
+        now_s = self._clock.to_slow(time.monotonic())
+        self._start_load(clients, load, now_s, now_s, now_s + duration_s, callers_max=callers_max)
+        self._collect(session, clients, load, duration_s)
 
     def _split_accounts(self, wallet: Wallet, shop_count: int) -> None:
         with self._cluster.target.connect() as server:
@@ -151,14 +165,22 @@ class ClusterRun:
         )
 
     def _start_load(
-        self, clients: Sequence[LoadProcess], load: Load, start_s: float, begin_s: float, end_s: float
+        self,
+        clients: Sequence[LoadProcess],
+        load: Load,
+        start_s: float,
+        begin_s: float,
+        end_s: float,
+        *,
+        callers_max: int | None = None,
     ) -> None:
         """Let the clients run a load. The times are slow, and the warm-up lasts until `begin_s`."""
         options, mix = self._options, self._options.build_mix(load)
+        callers = options.count_callers(self._shape, load)
         for index, client in enumerate(clients):
             calls_per_s = options.rate and options.rate / len(clients) / (load.batch or 1)
             schedule = Schedule(calls_per_s, start_s, end_s, index / len(clients)) if calls_per_s else None
-            turn = Turn(mix, options.count_callers(self._shape, load), begin_s, end_s, schedule)
+            turn = Turn(mix, min(callers, callers_max or callers), begin_s, end_s, schedule)
             cross_share = options.cross_share if self._shape.groups > 1 else None
             client.send(BatchTurn(turn, self._cluster.ledger, load.batch, cross_share) if load.batch else turn)
 
