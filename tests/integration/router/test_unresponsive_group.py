@@ -4,6 +4,7 @@ import asyncio
 import math
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -25,7 +26,7 @@ from engine.rpc.faults import (
     fault_to_status,
     stale_placement,
 )
-from engine.rpc.groups.group_client import LeaderResponse
+from engine.rpc.groups.group_client import FROM_SERVER, LeaderResponse
 from engine.rpc.grpc.server import deadline_s
 from operations.common.values import id_text
 from postingengine import AsyncClient, Consistency, DeadlineExceeded, Kind, Unavailable
@@ -256,11 +257,11 @@ async def test_both_groups_report_the_same_timestamp_for_a_cross_group_transfer(
         told = list[list[int]]()
         for group in cluster.config.groups:
             async with channel_to(group.replicas[0].grpc) as channel:
-                node = Node(group.replicas[0].grpc, channel)
+                read = partial(Node(group.replicas[0].grpc, channel).posting.GetTransfers, metadata=(FROM_SERVER,))
                 async with asyncio.timeout(30):
-                    while not all(one.stored.outcome for one in (await node.posting.GetTransfers(request)).transfers):
+                    while not all(one.stored.outcome for one in (await read(request)).transfers):
                         await asyncio.sleep(0.02)
-                found = await node.posting.GetTransfers(request)
+                found = await read(request)
                 told.append([one.stored.timestamp for one in found.transfers])
         assert told[0] == told[1]
 
