@@ -281,8 +281,8 @@ def test_refund_is_checked_against_the_originals_and_refunds_of_earlier_runs(tmp
 
 def test_further_run_refuses_unique_ids_that_the_first_run_did_not_have(tmp_path: Path) -> None:
     import_books(tmp_path / "data", 2, accounts=ACCOUNTS)
-    with (tmp_path / "data/cluster.yml").open("a") as file:
-        file.write("unique_ids: true\n")
+    config = tmp_path / "data/cluster.yml"
+    config.write_text(config.read_text().replace("unique_ids: false", "unique_ids: true"))
     with pytest.raises(EngineStopped, match="--unique-ids"):
         import_books(tmp_path / "data", transfers=HEADER + DEPOSIT)
 
