@@ -56,11 +56,15 @@ def add_rename_hint(stopped: EngineStopped, find: FindAccountsByName) -> None:
         stopped.args = (str(stopped) + "".join(hints),)
 
 
-def set_name_reader(read: ReadNames | None) -> None:
-    """Set the function that reads account names for this command's tables. None disables the lookup."""
-    ctx = click.get_current_context(silent=True)
-    if ctx is not None:
-        ctx.meta[_NAME_READER_KEY] = read
+def add_name_reader(read: ReadNames) -> None:
+    """Let this command's tables read account names with a function, until `remove_name_reader` is called."""
+    _list_name_readers().append(read)
+
+
+def remove_name_reader(read: ReadNames) -> None:
+    """Stop using a function. The reader of a connection that is still open then applies again."""
+    with suppress(ValueError):
+        _list_name_readers().remove(read)
 
 
 def format_account(account: bytes, name: str) -> str:
@@ -97,17 +101,17 @@ def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[li
         if UUID.fullmatch(row[index])
     ]
     ids = {row[index]: uuid.UUID(row[index]).bytes for row, index in id_cells}
-    name_reader = _current_name_reader() if ids else None
-    names = {} if name_reader is None else read_names(ids.values(), name_reader)
+    name_readers = _list_name_readers()
+    names = read_names(ids.values(), name_readers[-1]) if name_readers else {}
     for row, index in id_cells:
         account = ids[row[index]]
         row[index] = format_account(account, names.get(account, ""))
     return cells
 
 
-def _current_name_reader() -> ReadNames | None:
+def _list_name_readers() -> list[ReadNames]:
     ctx = click.get_current_context(silent=True)
-    return None if ctx is None else ctx.meta.get(_NAME_READER_KEY)
+    return [] if ctx is None else ctx.meta.setdefault(_NAME_READER_KEY, [])
 
 
 def _get_typed_text(id: bytes) -> str:

@@ -30,7 +30,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.groups.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
-from operations.common.account_names import add_rename_hint, set_name_reader
+from operations.common.account_names import add_name_reader, add_rename_hint, remove_name_reader
 from operations.common.credentials import speaks_tls
 from postingengine import Client, NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
@@ -217,14 +217,14 @@ class Server:
 
     def __enter__(self) -> Self:
         """Register this connection as the source of account names for printed tables."""
-        set_name_reader(self.read_account_names)
+        add_name_reader(self.read_account_names)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Close the connection."""
-        set_name_reader(None)
+        remove_name_reader(self.read_account_names)
         if isinstance(error, EngineStopped) and self._unverified_cluster_id is None:
             add_rename_hint(error, self.find_accounts_by_name)
         self._is_closed = True

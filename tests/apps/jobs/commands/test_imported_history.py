@@ -1,6 +1,7 @@
 """Tests every job on a cluster whose history, interest and account states were imported."""
 
 import json
+import re
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -58,7 +59,7 @@ def test_jobs_count_nothing_from_before_their_start_and_respect_imported_states(
         assert f"dated {since}" in command(*interest, since - timedelta(days=1), code=ExitCode.REFUSED)
         command(*interest, since)
         capitalise = ("job", "run", "capitalise", "--day", until, *customers)
-        assert "DEBITS_BLOCKED" in command(*capitalise, code=ExitCode.REFUSED)
+        assert re.search("name:ida .* DEBITS_BLOCKED", command(*capitalise, code=ExitCode.REFUSED))
         assert read_balances() == [10_510_50, -1000_00, -1_00]
         command("accounts", "update", "name:ida", "--unblock-debits")
         command(*capitalise)
