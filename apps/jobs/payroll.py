@@ -1,8 +1,8 @@
 """Reads a payroll from a CSV file as spreadsheets save it. The whole file is refused if any line is invalid."""
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, chain, islice
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import accumulate, chain, compress, islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -17,13 +17,15 @@ from operations.files.amounts import (
     AccountCurrency,
     AmountParser,
 )
-from operations.files.cell_kinds import SUBTOTAL_LABEL, TOTAL_LABEL
+from operations.files.cell_kinds import SUBTOTAL_LABEL, TOTAL_LABEL, is_void_flag_title, marks_void_row
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
+    SIGN_BY_SIDE,
     CsvDialect,
     HeaderRow,
     SplitAmountDetector,
+    find_debit_words,
     list_header_candidates,
     require_heading_currency,
 )
@@ -66,7 +68,19 @@ FULL_WIDTH_TO_ASCII: Final = {code + 0xFEE0: code for code in range(0x21, 0x7F)}
 NET_PAY_TITLES: Final = frozenset({"net", "net pay", "net amount", "netto", "auszahlungsbetrag", "net à payer"})
 """Titles of a net pay column. If a file has such a column, its `amount` column may hold the gross pay."""
 DO_NOT_PAY_VALUES: Final = frozenset(
-    {"on hold", "do not pay", "cancelled", "canceled", "rejected", "blocked", "gesperrt", "storniert", "annulé"}
+    {
+        "on hold",
+        "do not pay",
+        "cancelled",
+        "canceled",
+        "rejected",
+        "blocked",
+        "gesperrt",
+        "storniert",
+        "annulé",
+        "deleted",
+        "voided",
+    }
 )
 """Values in an ignored column that suggest that the line must not be paid."""
 SIDE_TITLE: Final = re.compile(r"s ?/ ?h|soll ?/ ?haben|d ?/ ?c|c ?/ ?d|dr ?/ ?cr|cr ?/ ?dr|debit ?/ ?credit")
@@ -94,9 +108,9 @@ class PayrollLine(NamedTuple):
     cells: dict[str, str]
     """The non-empty cells, by title."""
     is_labelled_total: bool = False
-    """Whether this payroll line has a label such as "Total" and a number in its account column.
+    """Whether this payroll line has a label such as "Total", although its account column is filled.
 
-    That number may be a spreadsheet's row count rather than an account.
+    That column may hold a spreadsheet's row count, or the payer's account.
     """
 
 
@@ -166,15 +180,17 @@ def read_payroll(
     *,
     repeated: bool = False,
     dialect: CsvDialect = DETECTED_DIALECT,
+    unchecked_titles: Collection[str] = (),
 ) -> Payroll:
     """Parse a payroll file. Raise `MatchingError` with the line number and the reason if it is invalid.
 
     - `decimal`: the decimal separator, if the file is ambiguous.
     - `default_description`: the description for lines without one.
     - `repeated`: whether several lines may have the same account, amount and reference.
+    - `unchecked_titles`: the columns whose cells never mark a line as cancelled, as a debit or as a total.
     """
     header, titles = _find_header(text, account_currency, dialect)
-    lines = CompressedList(_read_lines(text, header, titles))
+    lines = CompressedList(_read_lines(text, header, titles, unchecked_titles))
     total = lines.pop() if lines and _is_total(lines) else None
     if not lines:
         raise MatchingError("the file has no lines below its header: add one line per payment")
@@ -298,7 +314,9 @@ def _is_currency(currency_text: str, account_currency: AccountCurrency) -> bool:
     )
 
 
-def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Iterator[PayrollLine]:
+def _read_lines(
+    text: FileText, header: HeaderRow, titles: Sequence[str], unchecked_titles: Collection[str]
+) -> Iterator[PayrollLine]:
     """Yield the non-empty lines below the header, skipping repeated header rows."""
     keys = [title if title in TITLES else str(index) for index, title in enumerate(titles)]
     split_detector = (
@@ -306,10 +324,21 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
         if header.separator == "," and titles[-1] != "amount" and TRANSFER not in titles
         else None
     )
+    unchecked = set(map(str.lower, unchecked_titles))
+    are_checked = [
+        unchecked.isdisjoint((title, cell.lower())) for title, cell in zip(titles, header.cells, strict=True)
+    ]
     ignored_titles = {
-        key: title for key, title in zip(keys, titles, strict=True) if title not in (*TITLES, *UNSERVED_FILE_TITLES)
+        key: title
+        for key, title in compress(zip(keys, titles, strict=True), are_checked)
+        if title not in (*TITLES, *UNSERVED_FILE_TITLES)
     }
-    sides = {key: "" for key, title in ignored_titles.items() if SIDE_TITLE.fullmatch(title)}
+    flag_keys = {key for key, title in ignored_titles.items() if is_void_flag_title(title)}
+    side_keys, first_sides = (
+        {key for key, title in ignored_titles.items() if SIDE_TITLE.fullmatch(title)},
+        dict[str, str](),
+    )
+    debit_words = {key: find_debit_words(header.list_samples(int(key))) for key in ignored_titles}
     for row in TableReader(text, header, keys, TABLE_RULES).read_rows(str.strip):
         if row.line_number > LINES_MAX:
             raise MatchingError(f"the file has more than {LINES_MAX} lines: divide it, and give each part a --name")
@@ -318,20 +347,31 @@ def _read_lines(text: FileText, header: HeaderRow, titles: Sequence[str]) -> Ite
             split_detector.observe(row)
         for key, title in ignored_titles.items():
             cell = row.cell(key)
-            if key in sides:
-                sides[key] = sides[key] or cell
-            if cell.lower() in DO_NOT_PAY_VALUES or cell not in ("", sides.get(key, cell)):
-                message = (
-                    f"line {row.line_number} has {cell!r} under {title!r}, which suggests that the line must not "
-                    "be paid, but the payroll ignores that column"
+            side = cell if key in side_keys else _find_side(cell, debit_words[key])
+            if (
+                cell.lower() in DO_NOT_PAY_VALUES
+                or (side and side != first_sides.setdefault(key, side))
+                or (key in flag_keys and marks_void_row(title, cell))
+            ):
+                raise MatchingError(
+                    f"line {row.line_number} has {cell!r} under {title!r}, which suggests that the line must not be "
+                    "paid, but the payroll ignores that column: remove the line, or pass --unchecked-column "
+                    f"{title!r} if all lines are to be paid"
                 )
-                raise MatchingError(f"{message}: remove the line, or remove that column if all lines are to be paid")
-        says_sum = cells.get("account", "").isdecimal() and any(map(SUBTOTAL_LABEL.match, row.cells))
+        find_label = SUBTOTAL_LABEL.match if cells.get("account", "").isdecimal() else SUBTOTAL_LABEL.fullmatch
+        says_sum = "account" in cells and any(map(find_label, compress(row.cells, are_checked)))
         yield PayrollLine(
             row.line_number, cells if "account" in cells else _add_total_label(cells, row.cells), says_sum
         )
     if split_detector:
         split_detector.require_no_split_amount()
+
+
+def _find_side(cell: str, debit_words: Collection[str]) -> str:
+    """Return "debit", "credit" or "" for a cell, given the result of `find_debit_words` for its column."""
+    if not debit_words:
+        return ""
+    return "debit" if cell.lower() in debit_words else "credit" * (SIGN_BY_SIDE.get(cell.lower()) == 1)
 
 
 def _clean_cell(title: str, cell: str) -> str:
@@ -357,7 +397,7 @@ def _is_total(lines: Sequence[PayrollLine]) -> bool:
 
 
 def _require_no_sum(lines: Sequence[PayrollLine], amounts: Sequence[int]) -> None:
-    """Raise `MatchingError` if a payroll line may be a spreadsheet's total row that has a number in the account column,
+    """Raise `MatchingError` if a payroll line may be a spreadsheet's total row whose account column is filled,
     because it would be paid.
 
     A line is suspect if it is labelled as a total. The last line is also suspect if its account equals the number of
@@ -368,12 +408,16 @@ def _require_no_sum(lines: Sequence[PayrollLine], amounts: Sequence[int]) -> Non
         account = line.cells["account"]
         is_counted = account == str(other_count)
         if line.is_labelled_total or (is_counted and index == other_count > 1):
-            count = int(account) if len(account) <= len(str(LINES_MAX)) else 0
+            count = int(account) if account.isdecimal() and len(account) <= len(str(LINES_MAX)) else 0
             is_of_all = 2 * amounts[index] == sums[-1] and (is_counted or other_count > 1)
             is_of_some = 0 < count <= index and amounts[index] == sums[index] - sums[index - count]
             if is_of_all or is_of_some or (line.is_labelled_total and is_counted and index == other_count > 1):
                 message = f"line {line.number} may be the sum of others, not a payment to account {account}"
-                advice = "remove it. If it is a payment, move it to the top, and remove any word such as Total"
+                advice = "remove it. If it is a payment, " + (
+                    "pass the column that has a word such as Total as --unchecked-column"
+                    if line.is_labelled_total
+                    else "move it to the top"
+                )
                 raise MatchingError(f"{message}: {advice}")
 
 

@@ -29,7 +29,17 @@ from operations.files.amounts import (
     AccountCurrency,
     AmountParser,
 )
-from operations.files.cell_kinds import FAILED_STATUS, STATUS_TITLE
+from operations.files.cell_kinds import (
+    ANY_SET_CELL,
+    BALANCE_LABELS,
+    FAILED_STATUS,
+    STATUS_TITLE,
+    TOTAL_LABELS,
+    VALID_TITLE,
+    is_listed,
+    is_void_flag_title,
+    marks_void_row,
+)
 from operations.files.compressed_list import CompressedList
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
@@ -41,7 +51,9 @@ from operations.files.csv_tables import (
     CsvRow,
     HeaderRow,
     SplitAmountDetector,
+    find_debit_words,
     list_header_candidates,
+    quote_toml,
     require_heading_currency,
 )
 from operations.files.dates import detect_date_order, parse_day
@@ -65,7 +77,7 @@ COLUMN_KEYS_HELP: Final = (
     "credit indicator as `side`; `currency` may be a column or a currency code"
 )
 """The keys allowed in the `[columns]` table of a CSV column mapping file, as text for help and errors."""
-OTHER_MAPPING_KEYS: Final = ("kinds", "skip", "batch_has_payout", "several_currencies")
+OTHER_MAPPING_KEYS: Final = ("kinds", "skip", "batch_has_payout", "several_currencies", "check_totals")
 KINDS: Final = {"payment": LineKind.PAYMENT, "refund": LineKind.REFUND, "fee": LineKind.FEE, "payout": LineKind.PAYOUT}
 REQUIRED_FIELDS: Final = frozenset({"date"})
 """The keys that every CSV column mapping must define.
@@ -105,6 +117,8 @@ class ColumnMapping(NamedTuple):
     """Whether the column mapping declares that no CSV column holds our bank account number."""
     has_currency_heading: bool = False
     """Whether the text above this file's header row names the account's currency."""
+    checks_totals: bool = True
+    """Whether a row is refused if it has a label such as "Total", and the sum of the rows before or after it."""
 
     def resolve_titles(self, titles: Collection[str]) -> "ColumnMapping":
         """Return a copy of the column mapping that uses the column titles found in this file's header.
@@ -214,7 +228,7 @@ def read_mapping(path: Path) -> ColumnMapping:
         {name: _to_strings(titles) for name, titles in columns.items() if name in MULTI_COLUMN_FIELDS},
         {cell.lower(): KINDS[kind] for kind, cells in kinds.items() for cell in _to_strings(cells)},
         {
-            title: frozenset(map(str.lower, _to_strings(cells)))
+            title: frozenset([ANY_SET_CELL] if cells is True else map(str.lower, _to_strings(cells)))
             for title, cells in _get_table(document, "skip", path).items()
         },
         bool(document.get("batch_has_payout", True)),
@@ -222,6 +236,7 @@ def read_mapping(path: Path) -> ColumnMapping:
         {name: titles[1:] for name, titles in single_fields.items() if titles[1:]},
         currency,
         is_of_one_account,
+        checks_totals=bool(document.get("check_totals", True)),
     )
 
 
@@ -243,15 +258,8 @@ REFERENCE_PLACEHOLDERS: Final = frozenset({"", "<auto>"})
 CURRENCY_IN_TITLE: Final = re.compile(
     r"(?:\(|\[|\bin |, ?|[ _](?=EUR|USD|GBP|CHF|JPY|CAD|AUD|PLN|CZK|HUF|[SND][EOK]K))([A-Z]{3})(?:\)|\]|$)"
 )
-_BALANCE_LABELS_TEXT: Final = """
-anfangssaldo, endsaldo, kontostand, alter kontostand, neuer kontostand, alter saldo, neuer saldo, opening balance,
-closing balance, beginning balance, ending balance, balance brought forward, balance carried forward, solde initial,
-solde final, ancien solde, nouveau solde, saldo iniziale, saldo finale, saldo inicial, saldo final, beginsaldo,
-eindsaldo
-"""
-BALANCE_LABELS: Final = frozenset(map(str.strip, _BALANCE_LABELS_TEXT.split(",")))
-"""Labels that mark one of the first or last `END_ROWS` rows of a bank's CSV as a balance rather than a payment."""
 END_ROWS: Final = 2
+"""One of `BALANCE_LABELS` marks a row as a balance only among this many first or last rows of a bank's CSV."""
 RUNNING_BALANCE_TITLE: Final = re.compile(
     r"(?:(?:running |account |ledger )?balance|running bal\.|saldo(?: nach buchung| na mutatie)?|kontostand|solde)"
     r"(?: \(?[a-z]{3}\)?)?"
@@ -332,7 +340,9 @@ def read_settlement(
         return
     numbers = sorted({row.cell(title) for row in all_rows} - {""})
     if numbers[1:] and (
-        unassigned_row := next((row for row in all_rows if not row.cell(title) and not row.label), None)
+        unassigned_row := next(
+            (row for row in all_rows if not row.cell(title) and (not row.label or row.label in TOTAL_LABELS)), None
+        )
     ):
         raise MatchingError(
             f"line {unassigned_row.line_number} has no account under {title}, but the file covers several accounts: "
@@ -361,11 +371,12 @@ def _build_statements(
     edge_lines = {
         all_rows[index].line_number for index in range(-END_ROWS, END_ROWS) if -len(all_rows) <= index < len(all_rows)
     }
-    labelled_rows = (row for row in all_rows if row.label) if mapping.is_plain else ()
+    labels = {row.line_number: row.label for row in all_rows if row.label} if mapping.is_plain else {}
+    has_total_label = not TOTAL_LABELS.isdisjoint(labels.values())
     unbooked_labels = {
-        row.line_number: row.label
-        for row in labelled_rows
-        if row.label in PENDING_LABELS or row.line_number in edge_lines
+        line: label
+        for line, label in labels.items()
+        if label in PENDING_LABELS or (label in BALANCE_LABELS and line in edge_lines)
     }
     rows = all_rows
     if unbooked_labels or (mapping.skipped and not is_paypal):
@@ -374,6 +385,8 @@ def _build_statements(
         )
     formats = _detect_formats(rows, mapping, account_currency, hints)
     _check_unmapped_columns(rows, mapping, formats)
+    if mapping.checks_totals and has_total_label:
+        _require_no_total(rows, mapping, formats)
     gap, balance_only_rows = "", list[CsvRow]()
     if is_paypal:
         unmoved_lines, balance_only_rows, gap = _analyze_paypal_rows(all_rows, mapping, formats, account_currency)
@@ -676,7 +689,7 @@ def _read_rows(text: FileText, header: HeaderRow, titles: list[str], mapping: Co
         if amount_title in amounts
     ]
     kept_titles = {*(item.lower() for item in needed_titles), *(item.next_title for item in detectors)}
-    labels = BALANCE_LABELS | PENDING_LABELS if mapping.is_plain else frozenset()
+    labels = BALANCE_LABELS | PENDING_LABELS | TOTAL_LABELS if mapping.is_plain else frozenset()
     rows = CompressedList(TableReader(text, header, titles, TableRules(), kept_titles).read_rows(labels=labels))
     for detector in detectors:
         for row in rows:
@@ -695,7 +708,9 @@ def _find_significant_columns(header: HeaderRow, titles: Sequence[str], mapping:
         if (
             STATUS_TITLE.fullmatch(title)
             or ACCOUNT_TITLE.fullmatch(title)
+            or is_void_flag_title(title)
             or set(cells) <= SIGN_BY_SIDE.keys()
+            or find_debit_words(cells)
             or any(has_contents(cells) for has_contents in (has_currencies, has_amounts, has_statuses))
         ):
             yield title
@@ -723,6 +738,9 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
     for title in titles:
         if ACCOUNT_TITLE.fullmatch(title) and not (title in skip_titles or "account" in mapping.column):
             _require_one_account(rows, title, mapping)
+        if is_void_flag_title(title) and title not in skip_titles:
+            _require_no_void_row(rows, title)
+        has_dashes = "-" in find_debit_words(row.cell(title) for row in islice(rows, HEADER_ROWS_MAX))
         is_status = title in status_titles and title not in skip_titles
         for row in () if title in number_titles else rows:
             reason = (
@@ -735,7 +753,7 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
                 )
             is_out = (
                 SIGN_BY_SIDE.get(row.cell(title).lower(), 0) < 0
-                and row.cell(title) != "-"
+                and (has_dashes or row.cell(title) != "-")
                 and "side" not in mapping.column
             )
             if is_out and net and _parse_amount_cell(row, net, formats) > 0:
@@ -743,6 +761,34 @@ def _check_unmapped_columns(rows: Sequence[CsvRow], mapping: ColumnMapping, form
                     f"{reason}: if it distinguishes debits from credits, make that column the mapping's `side`; "
                     "otherwise map it as `text`"
                 )
+
+
+def _require_no_void_row(rows: Sequence[CsvRow], title: str) -> None:
+    """Raise `MatchingError` if a column such as `is_deleted` or `voided_at` says that a row moved no money."""
+    if row := next((row for row in rows if marks_void_row(title, row.cell(title))), None):
+        key = quote_toml(title, is_key=True)
+        cells = f"[{quote_toml(row.cell(title))}]" if VALID_TITLE.fullmatch(title) else "true"
+        raise MatchingError(
+            f"line {row.line_number} has {row.cell(title)!r} under {title!r}, a column that the mapping ignores: in "
+            f"the mapping's [skip], write {key} = {cells} to leave such rows out, or {key} = [] to import them"
+        )
+
+
+def _require_no_total(rows: Sequence[CsvRow], mapping: ColumnMapping, formats: _FileFormats) -> None:
+    """Raise `MatchingError` if a row has a total's label, and the sum of all rows before or after it.
+
+    The label alone proves nothing, because a merchant may have such a name.
+    """
+    amounts = [_parse_row_amounts(row, mapping, formats).gross for row in rows]
+    before, total = 0, sum(amounts)
+    for row, amount in zip(rows, amounts, strict=True):
+        if amount and row.label in TOTAL_LABELS and amount in (before, total - before - amount):
+            raise MatchingError(
+                f"line {row.line_number} could be a payment or the total of other rows, because it is marked "
+                f"{row.label!r} and has their sum: list that cell in the mapping's [skip] to leave the row out, or set "
+                "check_totals = false in the mapping to import it"
+            )
+        before += amount
 
 
 def _require_one_account(rows: Sequence[CsvRow], title: str, mapping: ColumnMapping) -> None:
@@ -827,7 +873,7 @@ def _find_fixed_currency(mapping: ColumnMapping) -> str | None:
 
 
 def _is_skipped(row: CsvRow, mapping: ColumnMapping) -> bool:
-    return any(row.cell(title).lower() in cells for title, cells in mapping.skipped.items())
+    return any(is_listed(row.cell(title), cells) for title, cells in mapping.skipped.items())
 
 
 def _detect_formats(

@@ -1,6 +1,7 @@
 """Recognizes what a cell of a table holds, such as a date, a marker for null, a total's label or a failed status."""
 
 import re
+from collections.abc import Collection
 from enum import IntEnum
 from typing import Final
 
@@ -12,19 +13,46 @@ NULL_WORDS: Final = frozenset(
     {"NULL", "null", "(null)", "<null>", "[NULL]", "None", "nan", "NaN", "NaT", "NA", "<NA>", "#N/A"}
 )
 """The words that some programs write for an empty cell, but that could also be text."""
-TOTAL_LABEL: Final = re.compile(
-    r"(?:grand )?(?:totale?|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計)"
-    r"(?: général| general| geral| generale)? ?:?",
-    re.IGNORECASE,
+_TOTAL_WORDS: Final = (
+    "total|totale|totaal|totalt|sum|summe|summa|suma|somme|soma|gesamt|gesamtsumme|razem|итого|合计|合計"
 )
+TOTAL_LABEL: Final = re.compile(
+    rf"(?:grand )?(?:{_TOTAL_WORDS})(?: général| general| geral| generale)? ?:?", re.IGNORECASE
+)
+TOTAL_LABELS: Final = frozenset(
+    {*_TOTAL_WORDS.split("|"), "totals", "grand total", "total général", "total general", "subtotal", "zwischensumme"}
+)
+"""The usual labels of totals in lower case, for a search that must be fast enough for every cell."""
 SUBTOTAL_LABEL: Final = re.compile(rf"(?:sub-? ?|zwischen|sous-)?{TOTAL_LABEL.pattern}s?(?!\w)", re.IGNORECASE)
 """Matches the start of a cell that labels a total or a subtotal."""
+_BALANCE_LABELS_TEXT: Final = """
+anfangssaldo, endsaldo, kontostand, alter kontostand, neuer kontostand, alter saldo, neuer saldo, opening balance,
+closing balance, beginning balance, ending balance, balance brought forward, balance carried forward, solde initial,
+solde final, ancien solde, nouveau solde, saldo iniziale, saldo finale, saldo inicial, saldo final, beginsaldo,
+eindsaldo
+"""
+BALANCE_LABELS: Final = frozenset(map(str.strip, _BALANCE_LABELS_TEXT.split(",")))
+"""The lower-case labels of a row that states a balance rather than a payment."""
 STATUS_TITLE: Final = re.compile(r"(?:(?:transaction|payment|buchungs)[ _]?)?(?:status|state|statut|état|estado|stato)")
 FAILED_STATUS: Final = re.compile(
-    "revert|declin|fail|cancel|reject|denied|void|storn|abgelehnt|fehlgeschl|annul|refus|rejet|rechaz|rifiut",
+    "revert|declin|fail|cancel|reject|denied|void|storn|abgelehnt|fehlgeschl|annul|refus|rejet|rechaz|rifiut"
+    "|delet|gelöscht",
     re.IGNORECASE,
 )
 """Matches the values of a status column that mean that the payment failed."""
+VOID_TITLE: Final = re.compile(
+    r"(?:is|was|ist|date)?[ _-]?(?:soft[ _-]?)?"
+    r"(?:deleted?|deletion|removed|void|voided|cancel|cancell?ed|cancellation|failed|rejected|declined|reverted|storno"
+    r"|storniert|gelöscht|geloescht|annulé)[ _-]?(?:at|on|am|by|date|datum|time|ts|flag|ind|yn)?\??"
+)
+"""Matches the lower-case title of a flag or a time that is set only in rows that moved no money."""
+VALID_TITLE: Final = re.compile(r"(?:is)?[ _-]?(?:active|valid|posted|booked|success|successful)\??")
+"""Matches the lower-case title of a flag that is false only in rows that moved no money."""
+_FALSE_WORDS: Final = frozenset({"f", "false", "n", "no", "0", "0.0", "nein", "falsch", "non", "faux"})
+_UNSET_WORDS: Final = _FALSE_WORDS | {"", "-", *map(str.lower, NULL_WORDS)}
+_PLACEHOLDER_DATES: Final = ("0000-00-00", "0001-01-01", "1900-01-01", "1970-01-01", "9999-12-31")
+ANY_SET_CELL: Final = "\0"
+"""The member of a mapping's list of cells that stands for every cell for which `is_set` holds."""
 _DECIMAL: Final = re.compile(r"[-+(]?[0-9][0-9.,'’ ]*[.,][0-9]+[-)]?")
 
 
@@ -41,6 +69,26 @@ class CellKind(IntEnum):
     def is_number(self) -> bool:
         """Whether the cell is an integer or a decimal."""
         return self >= CellKind.INTEGER
+
+
+def is_set(cell: str) -> bool:
+    """Return whether a cell is neither empty nor false, nor a date that databases use in place of null."""
+    return cell.lower() not in _UNSET_WORDS and not cell.startswith(_PLACEHOLDER_DATES)
+
+
+def is_listed(cell: str, listed_cells: Collection[str]) -> bool:
+    """Return whether a mapping's list of lower-case cells covers a cell."""
+    return cell.lower() in listed_cells or (ANY_SET_CELL in listed_cells and is_set(cell))
+
+
+def is_void_flag_title(title: str) -> bool:
+    """Return whether a lower-case title, such as `deleted_at` or `is_active`, names a column for `marks_void_row`."""
+    return bool(VOID_TITLE.fullmatch(title) or VALID_TITLE.fullmatch(title))
+
+
+def marks_void_row(title: str, cell: str) -> bool:
+    """Return whether a cell of a column that passes `is_void_flag_title` says that its row moved no money."""
+    return cell.lower() in _FALSE_WORDS if VALID_TITLE.fullmatch(title) else is_set(cell)
 
 
 def classify_cell(cell: str) -> CellKind:

@@ -13,7 +13,7 @@ from functools import lru_cache, partial
 from itertools import chain, compress, zip_longest
 from typing import Final, NamedTuple
 
-from operations.files.cell_kinds import NULL_MARKER, NULL_WORDS, SUBTOTAL_LABEL, CellKind, classify_cell
+from operations.files.cell_kinds import NULL_MARKER, NULL_WORDS, SUBTOTAL_LABEL, TOTAL_LABELS, CellKind, classify_cell
 from operations.files.csv_tables import LINE_END, CsvDialect, CsvRow, HeaderRow, RowSplitter, normalize_whitespace
 from operations.files.decoding import FileText, get_last_character, split_into_chunks
 from operations.files.errors import MatchingError
@@ -137,8 +137,9 @@ class TableReader:
         for lines, columns, rows in self.read_chunks():
             selections = zip(*(map(tidy, column) for column in columns.values()), strict=True)
             for line, selected, cells in zip(lines, selections, rows, strict=True):
-                found_labels = labels.intersection(cell.strip(" :").lower() for cell in cells) if labels else ()
-                yield CsvRow(line, selected, index_by_title, len(cells), min(found_labels, default=""))
+                found_labels = labels.intersection(cell.strip(" :").lower() for cell in cells) if labels else labels
+                label = min(found_labels - TOTAL_LABELS or found_labels) if found_labels else ""
+                yield CsvRow(line, selected, index_by_title, len(cells), label)
 
     def _select_columns(self, rows: Sequence[list[str]]) -> dict[str, list[str]]:
         columns = list(zip_longest(*rows, fillvalue=""))

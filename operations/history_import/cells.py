@@ -143,14 +143,15 @@ def _list_id_columns(chunk: Chunk) -> Iterator[tuple[Source, str]]:
 
 
 def require_no_total(chunk: Chunk) -> None:
-    """Refuse a row that has a label such as "Total" in place of an id."""
+    """Refuse a row that has a label such as "Total" in place of a known account."""
     for _, title in _list_id_columns(chunk):
-        if label := next(filter(_TOTAL_ID.match, chunk.columns[title]), None):
-            raise ValueError(
-                f"{label!r} could be an id or the label of a total row: remove the row, or write "
-                f'skip.{title} = ["{label}"] under [{chunk.layout.kind}] in --mapping; if it is an id, '
-                f"write name:{label}"
-            )
+        for label in filter(_TOTAL_ID.match, chunk.columns[title]):
+            if not chunk.layout.is_kept(title, label):
+                raise ValueError(
+                    f"{label!r} could be an id or the label of a total row: write "
+                    f"{chunk.layout.format_rule('skip', title, label)} under [{chunk.layout.kind}] in --mapping to "
+                    "leave the row out; if it is an account, add it to a file of accounts"
+                )
 
 
 def require_unformatted_ids(chunk: Chunk) -> None:

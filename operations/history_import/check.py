@@ -2,6 +2,7 @@
 
 from array import array
 from collections.abc import Callable, Collection, Iterator, Sequence
+from datetime import UTC
 from itertools import compress, islice
 from typing import Final
 
@@ -10,13 +11,15 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import BATCH_TRANSFERS_MAX, LOG_RECORD_BYTES_TARGET
+from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import LEDGER, RECORD_WORDS, TIMESTAMP, Flag, Kind, Words, as_records, as_words
 from engine.core.formats.texts import decode_texts, encode_texts
 from engine.core.outcomes import Outcome
 from engine.core.settings import Settings
 from engine.storage.journal.imported_blocks import assign_booking_times, locate_rows
+from operations.common.account_names import format_account
 from operations.common.output import report_progress
-from operations.common.values import format_amount, format_timestamp
+from operations.common.values import format_amount, format_timestamp, id_text
 from operations.history_import.accounts import AccountChanges
 from operations.history_import.mapping import FileKind
 from operations.history_import.mirrors import MirrorFinder
@@ -26,7 +29,7 @@ from operations.history_import.problems import Problems, format_location
 from operations.history_import.reading import HISTORY_KINDS, NEWEST_FIRST, FileReader, ImportFiles
 from operations.history_import.rehearsal import Rehearsal
 from operations.history_import.repeats import EARLIER_RUN, RepeatFinder
-from operations.history_import.report import ImportReport, LedgerTotals
+from operations.history_import.report import ChangedValueDate, ForcedRow, ImportReport, LedgerTotals
 from operations.history_import.row_texts import RowTextSpool
 from operations.history_import.rows import NS_PER_S, AccountDirectory, EncodedRows
 from operations.history_import.spool import (
@@ -51,6 +54,10 @@ _OUTCOME_NAMES: Final = (
     "skipped as the other side of a payment",
 )
 _IMPORTED, _FORCED, _CHANGED, _REPEATED, _MIRRORED = range(len(_OUTCOME_NAMES))
+_MERGE_NOTE: Final = (
+    "A merged payment keeps the id, time, value date and texts of its imported row. The skipped row's id is not "
+    "stored, so a later post with that id moves the money again."
+)
 RowNumbers = npt.NDArray[np.int64]
 
 
@@ -168,8 +175,8 @@ class BatchCheck:
             raise LimitsBelowUse(self._accounts_below_use)
         self._compare_balances(rehearsal)
         self._problems.require_none()
-        totals = self._totals.format(self._directory.ledgers_by_number)
-        self.report = ImportReport(self._sources.build_reports(self._outcomes, _OUTCOME_NAMES), totals)
+        self.report.files = self._sources.build_reports(self._outcomes, _OUTCOME_NAMES)
+        self.report.totals = self._totals.format(self._directory.ledgers_by_number)
         write_sections(self._batch.report, [msgspec.json.encode(self.report)])
         return self._summary
 
@@ -228,14 +235,21 @@ class BatchCheck:
 
     def _select_new_rows(self, first_transfer: int, first_hold: int) -> npt.NDArray[np.bool_]:
         """Return which rows are neither imported already nor the other side of a payment, and count the outcomes."""
-        pairs, mirrored = self._mirrors.resolve(self._batch, merges=self._files.mirrored != "keep")
-        for number, other in pairs[:1] if self._files.mirrored is None else ():
+        zone = self._files.formats.zone or UTC
+        pairs, mirrored = self._mirrors.resolve(self._batch, zone, merges=self._files.mirrored != "keep")
+        for number, other, _ in pairs[:1] if self._files.mirrored is None else ():
             self._problems.add(
                 self._locate(number),
-                f"this row and {'a row of an earlier run' if other == EARLIER_RUN else self._locate(other)} could be "
+                f"this row and {self._locate(other)} could be "
                 "one payment in the statements of both its accounts, or two payments: pass --mirrored merge to book "
                 f"each such pair once, or --mirrored keep to book both rows (pairs found: {len(pairs)})",
             )
+        self.report.notes += [_MERGE_NOTE] if len(mirrored) else []
+        self.report.changed_value_dates = [
+            ChangedValueDate(self._locate(dropped), str(dates[0]), self._locate(kept), str(dates[1]))
+            for dropped, kept, dates in pairs
+            if dates and self._files.mirrored == "merge"
+        ]
         is_new, summary = self._repeats.select_new_rows(self._report_conflict, mirrored), self._summary
         for number in np.flatnonzero(np.frombuffer(self._links, np.bool_)[:-1] & (is_new[:-1] != is_new[1:])).tolist():
             if not len(self._problems):
@@ -336,9 +350,20 @@ class BatchCheck:
             yield numbers, np.array(np.memmap(self._unsorted, np.uint64, "r").reshape(-1, RECORD_WORDS)[numbers])
 
     def _locate(self, number: int) -> str:
+        if number == EARLIER_RUN:
+            return "a row of an earlier run"
         if number >= len(self._sources.lines):
             return f"the row that an earlier run booked at {format_timestamp(self._times[number])}"
         return self._sources.locate(number)
+
+    def _describe_forced(self, rows: Words) -> Iterator[ForcedRow]:
+        """Name rows of earlier runs, shape (n, 16), by their fields, because their files are no longer known."""
+        for row in unpack(rows.tobytes()):
+            ledger = self._directory.ledgers_by_number[row.ledger]
+            sides = (row.credit, row.debit) if row.kind == Kind.REVERSE else (row.debit, row.credit)
+            payer, payee = (format_account(id, self._accounts.names.get(id, "")) for id in sides)
+            amount = f"{format_amount(row.amount, ledger.scale)} {ledger.code}"
+            yield ForcedRow(id_text(row.id), format_timestamp(row.timestamp), payer, payee, amount)
 
     def _locate_account(self, account: bytes) -> str:
         number = self._accounts.numbers.get(account)
@@ -362,9 +387,11 @@ class BatchCheck:
                 self._postpone_late_rows(rows, imported_ns)
                 summary.free_ns = assign_booking_times(rows, self._settings, summary.free_ns)
                 if self._overdrafts:
-                    forced = numbers[self._overdrafts.force(rows)]
+                    forced = self._overdrafts.force(rows)
                     summary.forced_rows += len(forced)
-                    self._outcomes[forced[forced < len(self._outcomes)]] = _FORCED
+                    is_earlier = numbers[forced] >= len(self._outcomes)
+                    self._outcomes[numbers[forced[~is_earlier]]] = _FORCED
+                    self.report.forced_earlier_rows += self._describe_forced(rows[forced[is_earlier]])
                 for index, outcome, message in rehearsal.apply(rows):
                     account, kind = as_records(rows)[["debit", "kind"]][index].tolist()
                     if self._overdrafts and outcome == Outcome.LIMIT_BELOW_USE and not self._is_tightened:

@@ -64,7 +64,7 @@ class EntryConverter:
         self._layout = Layout(table.layout.kind, {field: Source(field) for field in (*_LEG_FIELDS, *self.fields)})
 
     def parse_lines(self, chunk: Chunk) -> list[EntryLine]:
-        """Parse lines of any entries. A negative amount counts for the other side."""
+        """Parse lines of any entries. By default, a negative amount counts for the other side."""
         require_unformatted_ids(chunk)
         if not all(chunk.read("account")) or not all(chunk.read("entry")):
             require_no_total(chunk)
@@ -73,13 +73,17 @@ class EntryConverter:
         accounts = self._directory.find_accounts(chunk.read("account"))
         self._directory.require_ledgers(chunk.read("ledger"), accounts, "account")
         ledgers = [self._directory.ledgers_by_number[number] for number in accounts["ledger"].tolist()]
+        is_absolute = chunk.layout.negative_amounts == "absolute"
         if self._has_two_columns:
             debits, credits = (
                 list(map(column.parse, [cell or "0" for cell in chunk.read(column.field)], ledgers))
                 for column in self._amounts
             )
+            if is_absolute:
+                debits, credits = list(map(abs, debits)), list(map(abs, credits))
         else:
             amounts = map(self._amounts[0].parse, chunk.read(self._amounts[0].field), ledgers)
+            amounts = map(abs, amounts) if is_absolute else amounts
             signs = choose_values(SIGN_BY_SIDE, chunk.read("side"), "side")
             debits, credits = [0] * len(signs), [amount * sign for amount, sign in zip(amounts, signs, strict=True)]
         sides = [

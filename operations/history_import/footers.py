@@ -1,49 +1,100 @@
-"""Finds a row in a file of accounts that may be a footer, because any text would be a valid account."""
+"""Finds the rows that may be a total, a balance or a comment, because almost any text would be a valid id."""
 
 import re
-from pathlib import Path
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, islice
 from typing import Final
 
-from operations.files.cell_kinds import SUBTOTAL_LABEL
-from operations.history_import.problems import format_location
-from operations.history_import.tables import Chunk
+from operations.files.cell_kinds import BALANCE_LABELS, SUBTOTAL_LABEL
+from operations.history_import.mapping import FileKind
+from operations.history_import.problems import Problems, format_location
+from operations.history_import.tables import Chunk, Table
 from postingengine.ids import NAMED_PREFIXES
 
-_DECORATION: Final = re.compile(r"[-=_*+|\s]+$|#|--|\(?[0-9]+ (?:rows?|records?)\b")
-"""Matches the rules, comments and row counts that database clients print."""
+_ACCOUNT_LABEL: Final = re.compile(
+    rf"{SUBTOTAL_LABEL.pattern}(?:$|[\s(])|[-=_*+|\s]+$|#(?![0-9]+$)|--|\(?[0-9]+ (?:rows?|records?)\b", re.IGNORECASE
+)
+"""Matches the labels of totals, and the rules, comments and row counts that database clients print."""
+_PAYMENT_LABEL: Final = re.compile(
+    rf"{_ACCOUNT_LABEL.pattern}|(?:saldo|solde|balance|{'|'.join(sorted(BALANCE_LABELS))})(?:$|[\s(:])", re.IGNORECASE
+)
+"""Also matches the labels of balances, which are usual names of a general ledger's accounts."""
+_NUMBER_BYTES: Final = b"0123456789abcdefABCDEF-"
+_NON_DIGITS: Final = bytes(set(range(256)).difference(b"0123456789\n"))
+_EDGE_ROWS: Final = 2
+"""The first and the last row, where a file has its opening and closing lines."""
 
 
-class FooterFinder:
-    """Examines the accounts of one file."""
+class FooterFilter:
+    """Examines the ids of one file of accounts, transfers, entries or holds.
 
-    def __init__(self, path: Path) -> None:
-        self._path, self._row_count, self._spaced_count = path, 0, 0
-        self._suspect: tuple[int, str] | None = None
-        self._last_row: tuple[int, str, list[str]] = (0, "", [])
+    A row is doubtful if its id is a known label. To catch other labels, the file's last row, and the first row of
+    payments, is also doubtful if its id has another form than all ids between those rows.
+    """
 
-    def add(self, chunk: Chunk) -> None:
-        """Examine the next rows."""
-        titles = chunk.layout.sources["id"].titles
-        ids = chunk.columns[titles[-1]] if titles else chunk.read("id")
-        self._row_count, self._spaced_count = (
-            self._row_count + len(ids),
-            self._spaced_count + sum(" " in id for id in ids),
-        )
-        self._last_row = chunk.lines[-1], ids[-1], [cells[-1] for cells in chunk.columns.values()]
-        if self._suspect is None and (id := next(filter(_DECORATION.match, ids), None)):
-            self._suspect = chunk.lines[ids.index(id)], id
+    def __init__(self, table: Table, problems: Problems) -> None:
+        self._path, self._layout, self._problems = table.path, table.layout, problems
+        self._has_accounts = table.layout.kind is FileKind.ACCOUNTS
+        source = table.layout.sources["entry" if table.layout.kind is FileKind.ENTRIES else "id"]
+        self._titles = source.titles if source.values is None else []
+        self._row_count, self._unusual_ids = 0, dict[int, str]()
+        """The first ids of an unusual form, by line."""
 
-    def find_problem(self) -> tuple[str, str] | None:
-        """Return the location and the description of a doubtful row, after all rows were added.
+    def filter(self, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
+        """Yield the rows whose ids are no labels, and record a problem for each doubtful row."""
+        first_line, last_chunk = 0, None
+        for chunk in chunks:
+            kept = self._remove_labels(chunk) if self._titles else chunk
+            if kept.lines:
+                first_line, last_chunk = first_line or kept.lines[0], kept
+                self._row_count += len(kept.lines)
+                yield kept
+        if last_chunk and self._titles:
+            self._check_edges(first_line, last_chunk)
 
-        The last row is doubtful if it has a label such as "Total", or if only its id has a space.
-        """
-        line, id, cells = self._last_row
-        is_unusual = any(map(SUBTOTAL_LABEL.fullmatch, cells)) or (" " in id and self._spaced_count == 1)
-        is_explicit = id.startswith(NAMED_PREFIXES)
-        suspect = self._suspect or ((line, id) if is_unusual and self._row_count > 1 and not is_explicit else None)
-        return suspect and (
-            format_location(self._path, suspect[0]),
-            f"the row with the id {suspect[1]!r} could be an account, or a footer or comment: remove the row, or skip "
-            "it in --mapping; if it is an account, move it up, or write its id with the prefix name:",
+    def _remove_labels(self, chunk: Chunk) -> Chunk:
+        label = _ACCOUNT_LABEL if self._has_accounts else _PAYMENT_LABEL
+        for title in self._titles:
+            cells = chunk.columns[title]
+            if not self._has_accounts and not "".join(cells).encode().translate(None, _NUMBER_BYTES):
+                continue  # Numbers and UUIDs need no check per row.
+            labels = {cell for cell in filter(label.match, cells) if not self._layout.is_kept(title, cell)}
+            if labels:
+                for line, cell in compress(zip(chunk.lines, cells, strict=True), map(labels.__contains__, cells)):
+                    self._add_problem(line, title, cell, "the label of a total, a balance or a comment")
+                chunk = chunk.select([cell not in labels for cell in cells])
+            if title == self._titles[-1] and len(self._unusual_ids) <= _EDGE_ROWS:
+                self._collect_unusual_ids(chunk.lines, chunk.columns[title])
+        return chunk
+
+    def _collect_unusual_ids(self, lines: Sequence[int], ids: Sequence[str]) -> None:
+        """Record the ids that have a space, and the ids of payments that have no digit."""
+        text = "\n".join(("", *ids, "")).encode()
+        if b" " in text or (not self._has_accounts and b"\n\n" in text.translate(None, _NON_DIGITS)):
+            unusual = (
+                (line, id)
+                for line, id in zip(lines, ids, strict=True)
+                if " " in id or (id and not self._has_accounts and not any(map(str.isdigit, id)))
+            )
+            self._unusual_ids.update(islice(unusual, _EDGE_ROWS + 1))
+
+    def _check_edges(self, first_line: int, last_chunk: Chunk) -> None:
+        title, last_line = self._titles[-1], last_chunk.lines[-1]
+        edges, usual_min = ({last_line}, 1) if self._has_accounts else ({first_line, last_line}, _EDGE_ROWS)
+        is_rare = self._unusual_ids.keys() <= edges and self._row_count - len(self._unusual_ids) >= usual_min
+        suspects = dict(self._unusual_ids) if is_rare else {}
+        last_cells = [cells[-1] for cells in last_chunk.columns.values()]
+        if self._has_accounts and self._row_count > 1 and any(map(SUBTOTAL_LABEL.fullmatch, last_cells)):
+            suspects[last_line] = last_chunk.columns[title][-1]
+        for line, id in suspects.items():
+            if not id.startswith(NAMED_PREFIXES) and not self._layout.is_kept(title, id):
+                self._add_problem(line, title, id, "a footer or heading, because its row differs from the others")
+
+    def _add_problem(self, line: int, title: str, cell: str, reading: str) -> None:
+        layout = self._layout
+        self._problems.add(
+            format_location(self._path, line),
+            f"{cell!r} could be an id or {reading}: under [{layout.kind}] in --mapping, write "
+            f"{layout.format_rule('skip', title, cell)} to leave the row out, or "
+            f"{layout.format_rule('keep', title, cell)} to import it",
         )

@@ -11,8 +11,8 @@ from zoneinfo import available_timezones
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
-from operations.files.cell_kinds import NULL_MARKER
-from operations.files.csv_tables import MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX
+from operations.files.cell_kinds import ANY_SET_CELL, NULL_MARKER
+from operations.files.csv_tables import MAPPING_BYTES_MAX, MAPPING_LINE_BYTES_MAX, quote_toml
 from operations.files.input_files import InputFileError, read_input_file, require_short_lines
 
 Column: TypeAlias = Sequence[str]
@@ -94,7 +94,17 @@ class Layout(NamedTuple):
     skipped: Mapping[str, frozenset[str]] = {}
     """For each normalized title, the lower-case cells that exclude a row from the import."""
     kept: Mapping[str, frozenset[str]] = {}
-    """For each normalized title, the lower-case statuses such as "reverted" that are imported nevertheless."""
+    """For each normalized title, the lower-case cells such as "reverted" or "total" that must not stop the import."""
+    negative_amounts: str = ""
+    """"swap" or "absolute" for a negative amount in a row that names its sides, or empty for the kind's default."""
+
+    def format_rule(self, rule: str, title: str, cell: str | None = None) -> str:
+        """Return the mapping's line that applies `skip` or `keep` to a cell, or to all cells of a column."""
+        return f"{rule}.{quote_toml(title, is_key=True)} = {'true' if cell is None else f'[{quote_toml(cell)}]'}"
+
+    def is_kept(self, title: str, cell: str) -> bool:
+        """Return whether the mapping declares a doubtful cell harmless."""
+        return not self.kept.get(title, frozenset()).isdisjoint((cell.lower(), ANY_SET_CELL))
 
     @property
     def titles(self) -> set[str]:
@@ -107,13 +117,14 @@ class Layout(NamedTuple):
         The mapping does not apply to a file that has none of its columns but all required default titles.
         """
         if self.titles and self.titles.isdisjoint(titles):
-            default = Layout(self.kind, {}).complete(titles)
+            default = self._replace(sources={}, skipped={}).complete(titles)
             if not default.find_missing(titles):
                 return default
         defaults = {title: Source(title) for title in titles if title.startswith(METADATA_PREFIX)}
+        mapped_titles = self._replace(skipped={}).titles  # A column still holds its field if it also selects rows.
         for field in FIELDS[self.kind]:
             for title in (*_OTHER_TITLES.get(field, ()), field):
-                if title in titles and title not in self.titles:
+                if title in titles and title not in mapped_titles:
                     defaults[field] = Source(title)
         return self._replace(sources=defaults | dict(self.sources))
 
@@ -162,6 +173,9 @@ def read_layouts(path: Path | None) -> dict[FileKind, Layout]:
 
 def _parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
     skipped, kept = (_parse_cell_lists(table.pop(key, {})) for key in ("skip", "keep"))
+    negative_amounts = table.pop("negative_amounts", "")
+    if negative_amounts not in ("", "swap", "absolute"):
+        raise ValueError(f'negative_amounts must be "swap" or "absolute"; got {negative_amounts!r}')
     metadata = msgspec.convert(table.pop("metadata", {}), dict[str, str | Source])
     if unknown_fields := table.keys() - FIELDS[kind]:
         raise ValueError(f"[{kind}] has no field {min(unknown_fields)!r}, only {', '.join(FIELDS[kind])}")
@@ -175,11 +189,13 @@ def _parse_layout(kind: FileKind, table: dict[str, object]) -> Layout:
         {field: Source(source) if isinstance(source, str) else source for field, source in sources.items()},
         skipped,
         kept,
+        str(negative_amounts),
     )
 
 
 def _parse_cell_lists(table: object) -> dict[str, frozenset[str]]:
-    return {
-        normalize_title(title): frozenset("" if cell == NULL_MARKER else cell.lower() for cell in cells)
-        for title, cells in msgspec.convert(table, dict[str, list[str]]).items()
-    }
+    cell_lists = dict[str, frozenset[str]]()
+    for title, cells in msgspec.convert(table, dict[str, list[str] | bool]).items():
+        listed = [ANY_SET_CELL] * cells if isinstance(cells, bool) else cells
+        cell_lists[normalize_title(title)] = frozenset("" if cell == NULL_MARKER else cell.lower() for cell in listed)
+    return cell_lists

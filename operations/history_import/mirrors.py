@@ -1,13 +1,15 @@
 """Finds the payments that appear in the statements of both their accounts, also across runs.
 
 Two rows *mirror* each other if one is a debit in the payer's statement, the other is a credit of the same amount in the
-payee's statement, and their times are at most `MIRROR_DAYS` apart. Each row mirrors at most one other row.
+payee's statement, and their times are at most `MIRROR_DAYS` apart. Each row mirrors at most one other row. A merge
+keeps the debit row, unless an earlier run imported the credit row.
 """
 
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
+from datetime import UTC, date, datetime, tzinfo
 from itertools import groupby
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -23,9 +25,27 @@ MIRROR_DAYS: Final = 7
 _SECTION_ROWS: Final = 1 << 20
 _OPEN, _PAIRED, _DROPPED = range(3)
 _SIDE: Final = np.dtype(
-    [("payment", "<u8"), ("row", "<u8"), ("time", "<i8"), ("number", "<i8"), ("is_debit", "?"), ("state", "u1")]
+    [
+        ("payment", "<u8"),
+        ("row", "<u8"),
+        ("time", "<i8"),
+        ("value_date", "<i8"),
+        ("number", "<i8"),
+        ("is_debit", "?"),
+        ("state", "u1"),
+    ]
 )
 """One row of a statement. `payment` hashes its accounts and amount, and `row` also hashes its id and side."""
+
+
+class MirrorPair(NamedTuple):
+    """The numbers of two rows that mirror each other."""
+
+    dropped: int
+    kept: int
+    """The row that a merge books, which may be `EARLIER_RUN`."""
+    value_dates: tuple[date, date] | None
+    """The value dates of the dropped and the kept row, if they differ."""
 
 
 class MirrorFinder:
@@ -45,27 +65,46 @@ class MirrorFinder:
             packed = np.ascontiguousarray(columns).view(f"V{8 * columns.shape[1]}").ravel().tolist()
             sides[name] = list(map(xxh3_64_intdigest, packed))
         sides["time"], sides["is_debit"] = fields["timestamp"], are_debits
+        sides["value_date"] = fields["effective_at"]
         sides["number"] = first_number + np.arange(len(rows))
         self._sides += sides.tobytes()
 
-    def resolve(self, batch: BatchFiles, *, merges: bool) -> tuple[list[tuple[int, int]], npt.NDArray[np.int64]]:
+    def resolve(
+        self, batch: BatchFiles, zone: tzinfo, *, merges: bool
+    ) -> tuple[list[MirrorPair], npt.NDArray[np.int64]]:
         """Pair the rows, and save them for the next run.
 
-        Return the numbers of each new pair, of which the second may be `EARLIER_RUN`, and of the rows to leave out.
+        Return the new pairs, and the numbers of the rows to leave out. Booking times count as days of `zone`.
         """
-        all_sides, pairs = np.frombuffer(self._sides, _SIDE), list[tuple[int, int]]()
+        all_sides, pairs = np.frombuffer(self._sides, _SIDE), list[MirrorPair]()
         _, firsts, indexes = np.unique(all_sides["row"], return_index=True, return_inverse=True)
         sides = all_sides[firsts]
-        numbers, states = sides["number"], sides["state"]
+        numbers, states, value_dates_ns, times_ns = (sides[name] for name in ("number", "state", "value_date", "time"))
         for debit, credit in _pair_sides(sides):
             dropped, kept = (debit, credit) if numbers[credit] == EARLIER_RUN else (credit, debit)
             states[dropped], states[kept] = _DROPPED if merges else _PAIRED, _PAIRED
-            pairs.append((numbers.item(dropped), numbers.item(kept)))
+            first, second = ((value_dates_ns.item(index), times_ns.item(index)) for index in (dropped, kept))
+            value_dates = _compare_value_dates(first, second, zone)
+            pairs.append(MirrorPair(numbers.item(dropped), numbers.item(kept), value_dates))
         dropped_numbers = all_sides["number"][(states[indexes] == _DROPPED) & (all_sides["number"] != EARLIER_RUN)]
         numbers[:] = EARLIER_RUN
         starts = range(0, len(sides), _SECTION_ROWS)
         write_sections(batch.statement_rows, (sides[start : start + _SECTION_ROWS].tobytes() for start in starts))
         return sorted(pairs), dropped_numbers
+
+
+def _compare_value_dates(first: tuple[int, int], second: tuple[int, int], zone: tzinfo) -> tuple[date, date] | None:
+    """Return the value dates of two rows if they differ, given each row's value date or 0, and its booking time."""
+    if (first[0] or first) == (second[0] or second):
+        return None
+    first_day, second_day = (
+        # A value date without a time is midnight UTC in every zone.
+        datetime.fromtimestamp(
+            (value_ns or time_ns) // 10**9, UTC if value_ns and not value_ns % DAY_NS else zone
+        ).date()
+        for value_ns, time_ns in (first, second)
+    )
+    return None if first_day == second_day else (first_day, second_day)
 
 
 def _pair_sides(sides: npt.NDArray[np.void]) -> Iterator[tuple[int, int]]:

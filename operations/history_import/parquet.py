@@ -42,11 +42,20 @@ class ParquetReader:
             *self.exact_bounds
         }
         """The columns whose text has a decimal point in every locale."""
+        self._text_names = [
+            name for name, kind in value_types.items() if types.is_string(kind) or types.is_large_string(kind)
+        ]
         int96_names = {column.path for column in metadata.schema if column.physical_type == "INT96"}
         is_from_spark = any(key.startswith(_SPARK_KEY_PREFIX) for key in metadata.metadata or ())
         self._utc_names = int96_names if is_from_spark else set[str]()
         self.zoneless_names = int96_names - self._utc_names
         """The columns whose times may be in UTC or local, because the writers of the type INT96 disagree."""
+
+    def read_samples(self) -> dict[str, list[str]]:
+        """Return the first cells of each column of texts, by name."""
+        names = [name for name in self._text_names if self.names.count(name) == 1]
+        _, columns = next(self.read_chunks(names), (None, [])) if names else (None, [])
+        return dict(zip(names, columns, strict=False))
 
     def read_chunks(self, names: Sequence[str]) -> Iterator[tuple[range, list[list[str]]]]:
         """Yield the numbers of some consecutive rows, and their cells in these columns."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
 from engine.core.formats.records import TIMESTAMP, Flag, as_records
 from operations.common.output import report_progress
@@ -17,6 +18,7 @@ from operations.files.errors import MatchingError
 from operations.files.input_files import InputFileError
 from operations.files.table_reader import CHUNK_ROWS
 from operations.history_import.entries import EntryConverter
+from operations.history_import.footers import FooterFilter
 from operations.history_import.mapping import FileKind, Layout
 from operations.history_import.problems import Problems, format_location
 from operations.history_import.report import RowSources, SourceFile
@@ -27,6 +29,7 @@ from operations.history_import.times import FileOrder, Times
 T = TypeVar("T")
 NEWEST_FIRST: Final = "newest-first"
 HISTORY_KINDS: Final = (FileKind.TRANSFERS, FileKind.ENTRIES)
+_NUMBER_MAX: Final = (1 << 64) - 1
 
 
 class ImportFiles(NamedTuple):
@@ -51,6 +54,7 @@ class _OrderCheck:
         self._files, self._path, self._problems = files, path, problems
         self._previous_ns, self._previous_line, self._is_linked = 0, 0, False
         self._rises, self._falls, self._tie = 0, 0, ""
+        self._last_number, self._has_falling_ids = _NUMBER_MAX, True
 
     def add(self, lines: Sequence[int], encoded: EncodedRows) -> None:
         times: Times = encoded.rows[:, TIMESTAMP].astype(np.int64)
@@ -75,12 +79,28 @@ class _OrderCheck:
         if not self._tie and is_tie.any():
             index = int(is_tie.argmax())
             self._tie = f"lines {lines[index - 1] if index else self._previous_line} and {lines[index]}"
+        if self._has_falling_ids:
+            self._compare_ids(encoded.rows[~links[:-1], :2].view(">u8"))
         self._previous_ns, self._previous_line, self._is_linked = times.item(-1), lines[-1], links.item(-1)
 
-    def finish(self) -> None:
+    def _compare_ids(self, ids: npt.NDArray[np.uint64]) -> None:
+        """Record whether the next ids, shape (n, 2), continue a series of falling numbers."""
+        numbers = np.append(np.uint64(self._last_number), ids[:, 1])
+        self._has_falling_ids = bool(not ids[:, 0].any() and (numbers[1:] < numbers[:-1]).all())
+        self._last_number = numbers.item(-1)
+
+    def finish(self, report: Callable[[str], None]) -> None:
         if self._is_linked:
             self._add_problem(self._previous_line, "the last row is linked to no further row: empty its `linked`")
-        if self._files.sorts and self._files.order is None and self._tie and self._falls >= max(self._rises, 1):
+        if self._files.order is not None or not self._tie:
+            return
+        has_one_time = not (self._rises or self._falls)
+        if has_one_time and not self._has_falling_ids:
+            report(
+                f"{self._path}: all rows have the same time, and are booked from top to bottom: pass --order "
+                "newest-first if the file starts with its newest row"
+            )
+        elif has_one_time or (self._files.sorts and self._falls >= self._rises):
             self._problems.add(
                 str(self._path),
                 f"{self._tie} have the same time, and the file seems to start with its newest row, so either could be "
@@ -109,6 +129,7 @@ class FileReader:
             with self._report_malformed(path), report_progress(f"Reading {kind}", None, "rows") as advance:
                 file, table, encoder, chunks = self._open(path, kind)
                 order_check = _OrderCheck(self._files, path, self._problems)
+                chunks = FooterFilter(table, self._problems).filter(chunks)
                 if kind is FileKind.ENTRIES:
                     chunks = self._convert_entries(file, table, chunks)
                 encode = encoder.encode_accounts if kind is FileKind.ACCOUNTS else encoder.encode_transfers
@@ -119,9 +140,7 @@ class FileReader:
                     self.sources.add_lines(lines)
                     yield file.numbers.stop - len(lines), table.layout, encoded
                     advance(len(lines))
-                order_check.finish()
-                if kind is FileKind.ACCOUNTS and encoder.suspected_footer:
-                    self._problems.add(*encoder.suspected_footer)
+                order_check.finish(self._report)
 
     def read_balances(self) -> Iterator[tuple[Path, Sequence[int], Accounts, list[int]]]:
         """Yield the lines, the accounts and the balances in minor units of all files of balances."""

@@ -4,6 +4,7 @@ from array import array
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -40,12 +41,34 @@ class FileReport(msgspec.Struct):
     groups: list[LineGroup]
 
 
+class ForcedRow(msgspec.Struct):
+    """A transfer or hold of an earlier run that exceeds a balance limit after the history was written again."""
+
+    id: str
+    booked_at: str
+    debit: str
+    credit: str
+    amount: str
+
+
+class ChangedValueDate(msgspec.Struct):
+    """A row that was merged into the other side of its payment, and thereby got that side's value date."""
+
+    row: str
+    value_date: str
+    kept_row: str
+    kept_value_date: str
+
+
 class ImportReport(msgspec.Struct):
     """The details of one run."""
 
     files: list[FileReport] = []
     totals: dict[str, dict[str, str]] = {}
     """The sums of the new transfers and of the new holds in major units, by ledger code."""
+    forced_earlier_rows: list[ForcedRow] = []
+    changed_value_dates: list[ChangedValueDate] = []
+    notes: list[str] = []
 
     def format_lines(self) -> Iterator[str]:
         """Yield the report as text, with the first line numbers of each group."""
@@ -55,6 +78,17 @@ class ImportReport(msgspec.Struct):
                 ranges = group.lines.split(", ", RANGES_SHOWN_MAX)
                 ranges[RANGES_SHOWN_MAX:] = ["... (--json lists all)"] * (len(ranges) > RANGES_SHOWN_MAX)
                 yield f"  {group.count} {group.outcome}: {'line' if group.count == 1 else 'lines'} {', '.join(ranges)}"
+        yield from _shorten(
+            f"forced beyond a balance limit: {row.id} of an earlier run, {row.amount} from {row.debit} to {row.credit} "
+            f"at {row.booked_at}"
+            for row in self.forced_earlier_rows
+        )
+        yield from self.notes
+        yield from _shorten(
+            f"{change.row}: the value date {change.value_date} becomes {change.kept_value_date}, "
+            f"as in {change.kept_row}"
+            for change in self.changed_value_dates
+        )
         for code, totals in self.totals.items():
             yield from (f"total of the new {name}: {total} {code}" for name, total in totals.items())
 
@@ -136,6 +170,12 @@ class LedgerTotals:
         for (number, name), total in sorted(self._totals.items(), key=lambda item: (item[0][0], item[0][1] == "holds")):
             totals.setdefault(ledgers[number].code, {})[name] = format_amount(total, ledgers[number].scale)
         return totals
+
+
+def _shorten(lines: Iterator[str]) -> Iterator[str]:
+    yield from islice(lines, RANGES_SHOWN_MAX)
+    if next(lines, None):
+        yield "... (--json lists all)"
 
 
 def _format_ranges(lines: npt.NDArray[np.uint32]) -> str:

@@ -24,7 +24,6 @@ from operations.history_import.cells import (
     require_no_total,
     require_unformatted_ids,
 )
-from operations.history_import.footers import FooterFinder
 from operations.history_import.mapping import METADATA_PREFIX, STATE_FIELDS, Column, FileKind
 from operations.history_import.tables import Chunk, FileFormats, Table
 from operations.history_import.times import FileOrder, TimeColumn
@@ -161,16 +160,14 @@ class RowEncoder:
     def __init__(
         self, table: Table, formats: FileFormats, directory: AccountDirectory, order: FileOrder, now_ns: int
     ) -> None:
-        self._directory, self._order, self._now_ns = directory, order, now_ns
+        self._table, self._directory, self._order, self._now_ns = table, directory, order, now_ns
         amount_field = {FileKind.ACCOUNTS: "overdraft", FileKind.BALANCES: "balance"}.get(table.layout.kind, "amount")
         self._amounts = AmountColumn(table, amount_field, formats)
         time_fields = ("booked_at", "opened_at", "value_date", "expires_at")
         self._times = {field: TimeColumn(table, field, formats) for field in time_fields}
-        self._footers = FooterFinder(table.path)
 
     def encode_accounts(self, chunk: Chunk) -> EncodedRows:
         """Add accounts to the directory, and return their creations."""
-        require_no_total(chunk)
         require_unformatted_ids(chunk)
         ids, id_names = zip(*(parse_identity(cell, "id") for cell in chunk.read("id")), strict=True)
         ledgers = list(map(self._directory.find_ledger, chunk.read("ledger")))
@@ -190,13 +187,7 @@ class RowEncoder:
             self._directory.add_account(account_id, cell, ledger)
             if name:
                 self._directory.names[account_id] = name
-        self._footers.add(chunk)
         return encoded
-
-    @property
-    def suspected_footer(self) -> tuple[str, str] | None:
-        """The location and the problem of an account that may be a footer, after all accounts were encoded."""
-        return self._footers.find_problem()
 
     def encode_transfers(self, chunk: Chunk) -> EncodedRows:
         """Return posts and reversals, or reservations if the file holds those."""
@@ -221,7 +212,11 @@ class RowEncoder:
         if chunk.has("expires_at"):
             expiries_ns = self._times["expires_at"].parse(chunk.read("expires_at"))
             if ((expiries_ns > 0) & (expiries_ns <= self._now_ns)).any():
-                raise ValueError(f"the hold expired at {chunk.read('expires_at')[0]!r}: export only open holds")
+                raise ValueError(
+                    f"the hold expired at {chunk.read('expires_at')[0]!r}: if the old system has released it, leave it "
+                    'out with `skip` under [holds] in --mapping; otherwise write expires_at = { value = "" } there to '
+                    "import all holds without a deadline"
+                )
             timeouts_s = -((fields["timestamp"].astype(np.int64) - expiries_ns) // NS_PER_S)
             fields["timeout_s"] = timeouts_s.clip(0, TIMEOUT_S_MAX)
         return encoded._replace(are_debits=are_debits)
@@ -250,20 +245,29 @@ class RowEncoder:
         is_one_sided = chunk.layout.is_one_sided
         accounts, amounts = self._read_amounts(chunk, "account" if is_one_sided else "debit")
         others = self._directory.find_accounts(chunk.read("counterparty" if is_one_sided else "credit"))
-        if min(amounts) < 0 and (chunk.has("side") or not is_one_sided):
-            raise ValueError(
-                f"the amount {chunk.read(self._amounts.field)[0]!r} is negative, although the row names its sides: "
-                "remove the sign, and swap the sides if necessary"
-            )
-        if not is_one_sided:
+        has_negatives, rule = min(amounts) < 0, chunk.layout.negative_amounts
+        if not (is_one_sided or has_negatives):
             return accounts, others, amounts, None
-        signs = choose_values(SIGN_BY_SIDE, chunk.read("side"), "side") if chunk.has("side") else amounts
-        is_debit = np.array([sign < 0 for sign in signs])
+        if is_one_sided and not chunk.has("side"):
+            self._table.require_signed_debits(chunk, amounts)
+            is_debit = np.array([amount < 0 for amount in amounts])
+        else:
+            if has_negatives and not rule:
+                raise ValueError(
+                    f"the amount {chunk.read(self._amounts.field)[0]!r} is negative, although the row names its sides: "
+                    f'under [{chunk.layout.kind}] in --mapping, write negative_amounts = "absolute" if the sides are '
+                    'right and the sign only repeats them, or negative_amounts = "swap" if the money moved the '
+                    "other way"
+                )
+            signs = choose_values(SIGN_BY_SIDE, chunk.read("side"), "side") if is_one_sided else [-1] * len(amounts)
+            is_debit = np.array(signs) < 0
+            if has_negatives and rule == "swap":
+                is_debit ^= np.array([amount < 0 for amount in amounts])
         return (
             np.where(is_debit, accounts, others),
             np.where(is_debit, others, accounts),
             list(map(abs, amounts)),
-            is_debit,
+            is_debit if is_one_sided else None,
         )
 
     def _encode_shared_fields(self, chunk: Chunk, ids: bytes, amounts: Sequence[int], time_field: str) -> EncodedRows:

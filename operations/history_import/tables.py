@@ -9,19 +9,29 @@ from pathlib import Path
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo
 
-from operations.files.cell_kinds import FAILED_STATUS, STATUS_TITLE
+from operations.files.cell_kinds import (
+    ANY_SET_CELL,
+    FAILED_STATUS,
+    STATUS_TITLE,
+    VALID_TITLE,
+    is_listed,
+    is_void_flag_title,
+    marks_void_row,
+)
 from operations.files.csv_tables import (
     DETECTED_DIALECT,
     CsvDialect,
     HeaderRow,
     SplitAmountDetector,
+    find_debit_words,
     list_header_candidates,
+    quote_toml,
 )
 from operations.files.decoding import decode_file
 from operations.files.errors import MatchingError
 from operations.files.input_files import CHUNK_BYTES, InputFile, require_short_lines
 from operations.files.table_reader import SkippedLines, TableReader, TableRules, clear_nulls
-from operations.history_import.mapping import Column, FileKind, Layout, normalize_title
+from operations.history_import.mapping import ID_FIELDS, Column, FileKind, Layout, normalize_title
 from operations.history_import.parquet import ParquetReader, is_parquet
 
 SPLIT_AMOUNT_SAMPLE_ROWS: Final = 1000
@@ -34,6 +44,11 @@ _DOUBTFUL_STATUSES: Final = {
     FileKind.HOLDS: re.compile(f"{FAILED_STATUS.pattern}|expired|released|captured", re.IGNORECASE),
 }
 """The values of a status column that must not be ignored, by kind of file."""
+_STATE_FLAG_TITLES: Final = {
+    FileKind.ACCOUNTS: re.compile("(?:is|date)?_?(?:frozen|blocked|closed|suspended|locked)_?(?:at|on|date|flag)?"),
+    FileKind.HOLDS: re.compile("(?:is|date)?_?(?:expired|released|captured)_?(?:at|on|date|flag)?"),
+}
+"""The titles of further flags and times that must not be ignored if they are set, by kind of file."""
 
 
 class FileFormats(NamedTuple):
@@ -120,12 +135,20 @@ class Table:
             for title in titles
             if title in self.layout.skipped or (STATUS_TITLE.fullmatch(title) and title not in mapped_titles)
         ]
+        state_title = _STATE_FLAG_TITLES.get(layout.kind)
+        self._flag_titles = [
+            title
+            for title in titles
+            if title not in mapped_titles
+            and (is_void_flag_title(title) or (state_title and state_title.fullmatch(title)))
+        ]
+        self._debit_words = self._find_side_columns(names)
         if repeated := [title for title in self.layout.titles if titles.count(title) > 1]:
             raise MatchingError(f"the file has several columns {min(repeated)!r}: rename all but one")
         self._names = {
             title: name
             for title, name in zip(titles, names, strict=True)
-            if title in self.layout.titles or title in self._status_titles
+            if title in self.layout.titles or title in (*self._status_titles, *self._flag_titles, *self._debit_words)
         }
         self.ignored_columns = [name for name in names if name and normalize_title(name) not in self.layout.titles]
         self._text_titles = {
@@ -155,8 +178,11 @@ class Table:
                 is_filled = list(map(any, zip(*chunk.columns.values(), strict=True)))
                 kept = tally.select(kept, is_filled, "empty in all imported columns")
             for title, skipped_cells in self.layout.skipped.items():
-                is_kept = [cell.lower() not in skipped_cells for cell in kept.columns[title]]
-                kept = tally.select(kept, is_kept, f"skipped by the mapping for their {title}")
+                cells = kept.columns[title]
+                is_kept = {cell: not is_listed(cell, skipped_cells) for cell in set(cells)}
+                kept = tally.select(
+                    kept, [*map(is_kept.__getitem__, cells)], f"skipped by the mapping for their {title}"
+                )
             self._require_known_statuses(kept)
             if kept.lines:
                 yield kept
@@ -166,17 +192,57 @@ class Table:
         for chunk in self.read_chunks(lambda _: None, LineTally()):
             yield from zip(chunk.lines, chunk.read(field), strict=True)
 
+    def require_signed_debits(self, chunk: Chunk, amounts: Sequence[int]) -> None:
+        """Refuse a statement's positive amount if a column that is not mapped as `side` calls its row a debit."""
+        for title, words in self._debit_words.items():
+            cells = chunk.columns[title]
+            debit_cells = {
+                cell for cell in set(cells) if cell.lower() in words and not self.layout.is_kept(title, cell)
+            }
+            are_debits = list(map(debit_cells.__contains__, cells))
+            if max(compress(amounts, are_debits), default=0) > 0:
+                index = next(index for index, amount in enumerate(amounts) if amount > 0 and are_debits[index])
+                raise MatchingError(
+                    f"line {chunk.lines[index]} has {cells[index]!r} under {title!r} and a positive amount, so it "
+                    f"could be a withdrawal or a deposit: under [{self.layout.kind}] in --mapping, write side = "
+                    f"{quote_toml(title)} if that column decides, or {self.layout.format_rule('keep', title)} if the "
+                    "amount's sign decides"
+                )
+
+    def _find_side_columns(self, names: Sequence[str]) -> dict[str, frozenset[str]]:
+        """Return the cells that mean a debit by title, for a statement whose sides depend only on its signs."""
+        sources = self.layout.sources
+        is_payment = self.layout.kind in (FileKind.TRANSFERS, FileKind.HOLDS)
+        if not (is_payment and self.layout.is_one_sided) or "side" in sources:
+            return {}
+        samples = (
+            self._parquet.read_samples()
+            if self._parquet
+            else {name: self._header.list_samples(index) for index, name in enumerate(names)}
+        )
+        id_titles = {title for field in ID_FIELDS & sources.keys() for title in sources[field].titles}
+        words_by_title = {normalize_title(name): find_debit_words(cells) for name, cells in samples.items()}
+        return {title: words for title, words in words_by_title.items() if words and title not in id_titles}
+
     def _require_known_statuses(self, chunk: Chunk) -> None:
-        kind = self.layout.kind
-        for title in self._status_titles if kind in _DOUBTFUL_STATUSES else ():
-            cells, kept_cells = chunk.columns[title], self.layout.kept.get(title, frozenset())
-            for cell in dict.fromkeys(cells):
-                if _DOUBTFUL_STATUSES[kind].match(cell) and cell.lower() not in kept_cells:
-                    advice = f'status = "{title}"' if kind is FileKind.ACCOUNTS else f'skip.{title} = ["{cell}"]'
+        layout, kind = self.layout, self.layout.kind
+        for title in dict.fromkeys(self._status_titles + self._flag_titles) if kind in _DOUBTFUL_STATUSES else ():
+            cells, is_flag = chunk.columns[title], title in self._flag_titles
+            for cell in dict.fromkeys(cells) if ANY_SET_CELL not in layout.kept.get(title, ()) else ():
+                is_doubtful = marks_void_row(title, cell) if is_flag else _DOUBTFUL_STATUSES[kind].match(cell)
+                if is_doubtful and not layout.is_kept(title, cell):
+                    listed_cell = None if is_flag and not VALID_TITLE.fullmatch(title) else cell
+                    advice = f"{layout.format_rule('skip', title, listed_cell)} to leave such rows out"
+                    if kind is FileKind.ACCOUNTS:
+                        advice = (
+                            f"a `status` that reflects it, {advice}"
+                            if is_flag
+                            else f"status = {quote_toml(title)} to respect that value"
+                        )
                     raise MatchingError(
                         f"line {chunk.lines[cells.index(cell)]} has {cell!r} under {title!r}, which the import would "
-                        f"ignore: under [{kind}] in --mapping, write {advice} to respect that value, or "
-                        f'keep.{title} = ["{cell}"] to import such rows like all others'
+                        f"ignore: under [{kind}] in --mapping, write {advice}, or "
+                        f"{layout.format_rule('keep', title, listed_cell)} to import them like all others"
                     )
 
     def _list_names(self, field: str) -> list[str]:

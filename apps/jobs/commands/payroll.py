@@ -43,6 +43,14 @@ from operations.options.texts import description_option
     "is then paid twice.",
 )
 @click.option(
+    "--unchecked-column",
+    "unchecked_titles",
+    metavar="TITLE",
+    multiple=True,
+    help="Skip the check that this column marks no line as cancelled, as a debit or as a total. Such lines are then "
+    "paid. May be repeated.",
+)
+@click.option(
     "--late",
     is_flag=True,
     help="Skip the check that --day is open and within 31 days of today. The payments are dated --day even if it "
@@ -75,6 +83,7 @@ def command(
     quotes: str | None,
     nulls: tuple[str, ...],
     repeated: bool,
+    unchecked_titles: tuple[str, ...],
     late: bool,
     corrected: bool,
     anyway: bool,
@@ -113,6 +122,7 @@ def command(
                 description,
                 repeated=repeated,
                 dialect=CsvDialect(quotes, nulls),
+                unchecked_titles=unchecked_titles,
             ),
         )
     if payroll.refused_ids is None and chosen.unserved and exists(chosen.unserved) and chosen.unserved.samefile(file):

@@ -26,8 +26,10 @@ def read_history(folder: Path, text: str, dialect: CsvDialect) -> list[str]:
     return [cell for chunk in table.read_chunks(pytest.fail, LineTally()) for cell in chunk.read("description")]
 
 
-def read_statement(folder: Path, text: str, dialect: CsvDialect) -> list[str]:
-    (folder / "map").write_text('[columns]\ndate = "date"\nnet = "amount"\ntext = "description"\naccount = ""')
+def read_statement(folder: Path, text: str, dialect: CsvDialect, rules: str = "") -> list[str]:
+    (folder / "map").write_text(
+        f'{rules}\n[columns]\ndate = "date"\nnet = "amount"\ntext = "description"\naccount = ""'
+    )
     (statement,) = read_settlement(text, [read_mapping(folder / "map")], EURO, FormatHints(dialect=dialect))
     return [line.text for line in statement.lines]
 
@@ -90,3 +92,37 @@ def test_word_for_null_never_becomes_a_permanent_text_by_default(tmp_path: Path,
 def test_joined_statements_are_refused_because_they_may_overlap(tmp_path: Path) -> None:
     with pytest.raises(MatchingError, match="line 3 is a second header:"):
         read_statement(tmp_path, (HEADER + build_rows("a")) * 2, CsvDialect())
+
+
+def with_column(title: str, *cells: str) -> str:
+    return f"{HEADER[:-1]}\t{title}\n" + build_rows(*(f"text {n}\t{cell}" for n, cell in enumerate(cells)))
+
+
+@pytest.mark.parametrize(("title", "cells"), [("is_deleted", ("f", "t")), ("voided_at", ("", "2024-03-16"))])
+def test_statement_and_payroll_stop_at_a_deleted_row(tmp_path: Path, title: str, cells) -> None:
+    text = with_column(title, *cells)
+    for read, advice in ((read_statement, rf"{title} = true .* {title} = \[\]"), (read_payments, "--unchecked-column")):
+        with pytest.raises(MatchingError, match=f"line 3 has .* under '{title}'.*{advice}"):
+            read(tmp_path, text, CsvDialect())
+    assert read_statement(tmp_path, text, CsvDialect(), f"skip.{title} = true") == ["text 0"]
+    assert len(read_statement(tmp_path, text, CsvDialect(), f"skip.{title} = []")) == 2
+    assert len(read_payroll(text, EURO, parse_id, unchecked_titles=[title.upper()]).lines) == 2
+
+
+@pytest.mark.parametrize("read", [read_statement, read_payments])
+@pytest.mark.parametrize("cells", [("credit", "debit", "fee"), ("+", "-")])
+def test_statement_and_payroll_stop_at_an_ignored_side(tmp_path: Path, read, cells) -> None:
+    with pytest.raises(MatchingError, match=r"line 3 has .* under 'kind'"):
+        read(tmp_path, with_column("kind", *cells), CsvDialect())
+
+
+def test_statement_and_payroll_stop_at_a_total_with_a_date_and_an_account(tmp_path: Path) -> None:
+    other_amount = HEADER + build_rows("a", "b", "Total")
+    text = other_amount.replace("3.50", "4.00")
+    for read, advice in ((read_statement, "check_totals = false"), (read_payments, "--unchecked-column")):
+        assert len(read(tmp_path, other_amount, CsvDialect())) == 3
+        with pytest.raises(MatchingError, match=f"line 4 .*{advice}"):
+            read(tmp_path, text, CsvDialect())
+    assert read_statement(tmp_path, text, CsvDialect(), 'skip.description = ["Total"]') == ["a", "b"]
+    assert len(read_statement(tmp_path, text, CsvDialect(), "check_totals = false")) == 3
+    assert len(read_payroll(text, EURO, parse_id, unchecked_titles=["description"]).lines) == 3

@@ -84,3 +84,14 @@ def test_state_that_the_ledger_rules_forbid_is_named_by_its_line(tmp_path: Path)
     assert re.match(
         "accounts, line 2: .* LIMIT_BELOW_USE", list_problems(tmp_path / "data", accounts="id,limit\nbank,debits\n")
     )
+
+
+def test_rewrite_names_the_earlier_row_that_it_forces(tmp_path: Path) -> None:
+    folder, header, notes = tmp_path / "data", "id,limit,overdraft\nbank,,\n", list[str]()
+    import_books(folder, accounts=header + "ann,debits,9\n", transfers=HEADER + "1,2024-03-04 09:00,ann,bank,5\n")
+    summary = import_books(folder, accounts=header + "ann,debits,1\n", allows_overdrafts=True, notes=notes)
+    assert summary.forced_rows == 1
+    assert (
+        "forced beyond a balance limit: 00000000-0000-0000-0000-000000000001 of an earlier run, 5.00 EUR from name:ann "
+        "to name:bank at 2024-03-04T09:00:00Z"
+    ) in notes

@@ -2,6 +2,7 @@
 
 import re
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
@@ -34,11 +35,12 @@ def with_status(title: str, *statuses: str) -> str:
     [
         ({"accounts": "id,overdraft\nann,5\nTotal,5\n"}, "line 3: 'Total' could be an id or the label of a total"),
         ({"accounts": "id,name,overdraft\n7,Ann,5\n1,Summe:,5\n"}, "line 3: .* or a footer"),
-        ({"accounts": "id\nann\n(1 row)\n"}, "line 3: .* or a footer"),
+        ({"accounts": "id\nann\n(1 row)\n"}, "line 3: .* or a comment"),
         ({"accounts": "id,name\nann,Ann\nExported by Jo,\n"}, "line 3: .* or a footer"),
         ({"accounts": "id,name\nann,Ann\nBerg\nben,Ben\n"}, "line 3 has 1 of 2 cells"),
         ({"accounts": "id,name\nann,Ann\nname,id\nBen,ben\n"}, "line 3 is a second header"),
         ({"accounts": "id,state\nann,frozen\n"}, "line 2 has 'frozen' under 'state'"),
+        ({"accounts": "id,closed_at\nann,2024-01-01\n"}, "line 2 has '2024-01-01' under 'closed_at'"),
         ({"accounts": "n\n1.2E+11\n", "mapping": 'accounts.id = "c:{n}"'}, "line 2: .* a spreadsheet formatted"),
         ({"accounts": "c,n\n\\N,1\n", "mapping": 'accounts.id = "key:{c}~{n}"'}, "line 2: .*key"),
         ({"transfers": f"{HEADER}{DEPOSIT}Total,,,,5.00\n"}, "line 3: 'Total' could be an id or the label"),
@@ -58,6 +60,117 @@ def with_status(title: str, *statuses: str) -> str:
 def test_doubtful_file_is_refused_with_its_cause(tmp_path: Path, files: dict, message: str) -> None:
     assert re.search(message, list_problems(tmp_path / "data", **{"accounts": ACCOUNTS} | files))
     assert not (tmp_path / "data").exists()
+
+
+def find_advice(problem: str) -> list[str]:
+    """Return the lines of a mapping that a refusal offers."""
+    return re.findall(r'(?:skip|keep)\.(?:\w+|".*?") = (?:true|\[".*?"\])|(?:side|negative_amounts) = ".*?"', problem)
+
+
+def follow_advice(folder: Path, kind: str = "transfers", mapping: str = "", **files) -> list[str]:
+    """Return the total that each mapping gives which the refusal of some files offers."""
+    files, totals = {"accounts": ACCOUNTS, "is_dry_run": True} | files, list[str]()
+    for line in find_advice(list_problems(folder, mapping=f"[{kind}]\n{mapping}", **files)):
+        import_books(folder, mapping=f"[{kind}]\n{mapping}\n{line}", notes=(notes := []), **files)
+        totals.append(notes[-1].split()[-2])
+    return totals
+
+
+@pytest.mark.parametrize(
+    "label", ["Endsaldo", "Total", "TOTAL:", "Grand Total", "Closing balance", "# comment", "(40 rows)", "Summe"]
+)
+def test_labelled_row_with_a_date_and_accounts_is_refused(tmp_path: Path, label: str) -> None:
+    rows = HEADER + "".join(f"{id},2024-03-04,bank,ann,5\n" for id in ("TX-1", label, "#1002"))
+    assert follow_advice(tmp_path / "data", transfers=rows) == ["10.00", "15.00"]
+
+
+@pytest.mark.parametrize("ids", [("1", "2", "Yhteensä"), ("Vortrag 2024", "A1", "A2")])
+def test_first_or_last_id_of_another_form_is_refused(tmp_path: Path, ids) -> None:
+    rows = HEADER.replace("id", "Nr.") + "".join(f"{id},2024-03-04,bank,ann,5\n" for id in ids)
+    assert follow_advice(tmp_path / "data", mapping='id = "tx-{Nr.}"', transfers=rows) == ["10.00", "15.00"]
+
+
+def test_total_is_refused_among_holds_and_entries(tmp_path: Path) -> None:
+    holds = f"{HEADER}{DEPOSIT}Total{DEPOSIT[1:]}"
+    assert follow_advice(tmp_path / "data", "holds", holds=holds) == ["5.00", "10.00"]
+    lines = "".join(f"{id},2024-03-04,bank,5,\n{id},2024-03-04,ann,,5\n" for id in ("J1", "Total"))
+    entries = f"entry,booked_at,account,debit,credit\n{lines}"
+    assert follow_advice(tmp_path / "data", "entries", entries=entries) == ["5.00", "10.00"] * 2
+
+
+@pytest.mark.parametrize(
+    ("title", "sides"),
+    [("type", "credit debit"), ("Dr/Cr", "CR DR"), ("Soll/Haben", "H S"), ("sign", "+ -"), ("parquet", "C D")],
+)
+def test_ignored_side_column_is_refused_until_the_mapping_decides(tmp_path: Path, title: str, sides: str) -> None:
+    credit, debit = sides.split()
+    text = f"{STATEMENT[:-1]},{title}\n1,2024-03-04,ann,bank,100,{credit}\n2,2024-03-05,ann,bank,30,{debit}\n"
+    columns = {title: cells for title, *cells in zip(*(line.split(",") for line in text.split()), strict=True)}
+    files = {"accounts": ACCOUNTS, "transfers": write_parquet(columns) if title == "parquet" else text}
+    run = partial(import_books, tmp_path / "data", is_dry_run=True)
+    for line, balance in zip(find_advice(list_problems(tmp_path / "data", **files)), (70, 130), strict=True):
+        assert run(mapping=f"[transfers]\n{line}", balances=f"account,balance\nann,{balance}\n", **files).transfers == 2
+    assert run(accounts=ACCOUNTS, transfers=text.replace(",30,", ",-30,")).transfers == 2
+
+
+@pytest.mark.parametrize(
+    "rows", [f"{STATEMENT[:-1]},side\n1,2024-03-04,ann,bank,-5,debit\n", HEADER + "1,2024-03-04,ann,bank,-5\n"]
+)
+def test_mapping_decides_a_negative_amount_in_a_row_that_names_its_sides(tmp_path: Path, rows: str) -> None:
+    files = {"accounts": ACCOUNTS, "transfers": rows, "is_dry_run": True}
+    for line, balance in zip(find_advice(list_problems(tmp_path / "data", **files)), (-5, 5), strict=True):
+        balances = f"account,balance\nann,{balance}\n"
+        assert import_books(tmp_path / "data", mapping=f"[transfers]\n{line}", balances=balances, **files).transfers
+
+
+def test_signs_of_entries_may_repeat_their_sides(tmp_path: Path) -> None:
+    entries = "entry,booked_at,account,amount,side\n1,2024-03-04,ann,-5,debit\n1,2024-03-04,bank,5,credit\n"
+    files = {"entries": entries, "mapping": 'entries.negative_amounts = "absolute"'}
+    assert import_books(tmp_path / "data", accounts=ACCOUNTS, balances="account,balance\nann,-5\n", **files).transfers
+
+
+@pytest.mark.parametrize(
+    ("title", "cells"),
+    [
+        ("is_deleted", ("f", "t")),
+        ("voided_at", ("", "2024-03-16")),
+        ("deletedAt", ("0000-00-00 00:00:00", "2024-03-16 10:00:00")),
+        ("deleted_at", ("NULL", "2024-03-16")),
+        ("is_active", ("1", "0")),
+        ("status", ("booked", "deleted")),
+    ],
+)
+def test_ignored_flag_of_a_deleted_row_is_refused(tmp_path: Path, title: str, cells) -> None:
+    assert follow_advice(tmp_path / "data", transfers=with_status(title, *cells)) == ["5.00", "10.00"]
+
+
+def test_merge_reports_the_lost_id_and_each_changed_value_date(tmp_path: Path) -> None:
+    header, notes = f"{STATEMENT[:-1]},value_date\n", list[str]()
+    ann = "A1,2024-02-05,ann,ben,-1,2024-02-04\nA2,2024-02-06,ann,ben,-2,\nA3,2024-02-07,ann,ben,-3,\n"
+    ben = "B1,2024-02-05,ben,ann,1,2024-02-06\nB2,2024-02-07,ben,ann,2,2024-02-06\nB3,2024-02-08,ben,ann,3,\n"
+    files = {"accounts": ACCOUNTS, "transfers": [header + ann, header + ben]}
+    formats = FileFormats(zone=ZoneInfo("Europe/Berlin"))
+    import_books(tmp_path / "data", formats=formats, mirrored="merge", is_dry_run=True, notes=notes, **files)
+    assert "The skipped row's id is not stored" in notes[-4]
+    assert notes[-3:-1] == [
+        "transfers1, line 2: the value date 2024-02-06 becomes 2024-02-04, as in transfers, line 2",
+        "transfers1, line 4: the value date 2024-02-08 becomes 2024-02-07, as in transfers, line 4",
+    ]
+
+
+def test_file_of_one_day_needs_its_order_if_its_ids_fall(tmp_path: Path) -> None:
+    files, notes = {"accounts": ACCOUNTS, "is_dry_run": True}, list[str]()
+    falling = HEADER + "".join(f"{id}{DEPOSIT[1:]}" for id in (300, 20, 1))
+    assert "--order newest-first" in list_problems(tmp_path / "data", transfers=falling, **files)
+    assert import_books(tmp_path / "data", transfers=falling, order="oldest-first", **files).transfers == 3
+    import_books(tmp_path / "data", transfers=falling.replace("\n1,", "\n400,"), notes=notes, **files)
+    assert "all rows have the same time" in notes[0]
+
+
+def test_expired_hold_can_be_imported_without_a_deadline(tmp_path: Path) -> None:
+    files = {"accounts": ACCOUNTS, "holds": with_status("expires_at", "2024-04-01"), "is_dry_run": True}
+    (advice,) = re.findall("expires_at = {.*}", list_problems(tmp_path / "data", **files))
+    assert import_books(tmp_path / "data", mapping=f"[holds]\n{advice}", **files).holds == 1
 
 
 def test_report_accounts_for_every_line_and_totals_the_amounts(tmp_path: Path) -> None:
