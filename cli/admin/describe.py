@@ -297,6 +297,7 @@ def _cluster_to_json(description: DescribeClusterResponse, cluster: ClusterReade
     return {
         "cluster_id": description.cluster_id,
         "placement_epoch": description.placement_epoch,
+        "unique_ids": description.unique_ids,
         "ledgers": [
             {"ledger": ledger.ledger, "code": ledger.code, "scale": ledger.scale} for ledger in description.ledgers
         ],

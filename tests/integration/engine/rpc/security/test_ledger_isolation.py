@@ -9,6 +9,7 @@ contain.
 import asyncio
 import base64
 import random
+import re
 from itertools import product
 from pathlib import Path
 
@@ -50,6 +51,7 @@ SHARED_FIELDS = {
     *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),
     *("position", "next_position", "log_index", "read_at", "MakeIdsResponse.ids"),
     *("GroupDescription.replicas", "GroupDescription.accounts", "GroupDescription.open_reservations"),
+    "router_capacities",
 }
 """Times, random values, and the counters of a group, which docs/security.md lists as visible to every caller."""
 
@@ -209,7 +211,7 @@ async def read_pages(server, request, end_positions):
                 return pages
             request.page_token = token
     except grpc.aio.AioRpcError as error:
-        return error.code(), error.details()
+        return error.code(), re.sub(r":\d+", ":PORT", error.details())  # Some messages name the routers.
 
 
 async def record_responses(folder, seed, ledgers):

@@ -126,6 +126,8 @@ async def test_id_posted_in_two_groups_is_reported_until_one_transfer_is_reverse
         ((told,), code), address = await reconciled(cluster), cluster.node.address
         assert code == ExitCode.CHECK_FAILED
         assert [(one["group"], one["moved"]) for one in told["transfers"]] == [(0, 5), (1, 7)]
+        described = await asyncio.to_thread(CliRunner().invoke, posting_engine, ["describe", "--server", address])
+        assert "have posted different transfers under one id (ids: 1)" in described.stdout
         assert (await metrics(cluster))["reused_ids_total"] >= 41, "what was saved counts"
         assert 0 < (await metrics(cluster))["oldest_exception_seconds"] < 600
         assert sum([await told_to_followers(config, group) for group in range(2)]) >= 1
