@@ -96,12 +96,13 @@ def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:
         return
     seen.add(id(node))
     if isinstance(node, yaml.MappingNode):
-        lines: dict[str, int] = {}
+        lines, values = dict[str, int](), dict[str, Any]()
         for key, value in node.value:
             name, line = str(key.value), key.start_mark.line + 1
-            if name in lines:
+            # Scripts for earlier releases append `unique_ids: true` to a file in which `init` now writes that line.
+            if name in lines and not (name == "unique_ids" and value.value == values[name]):
                 yield f"{name} is set twice, in lines {lines[name]} and {line}; keep one of them"
-            lines[name] = line
+            lines[name], values[name] = line, value.value
             yield from _find_pitfalls_in_node(value, seen)
     elif isinstance(node, yaml.SequenceNode):
         for child in node.value:

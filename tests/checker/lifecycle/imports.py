@@ -54,7 +54,7 @@ class ImportingGenerator(FlowGenerator):
             legs = (draw(rng.choice(transfers.hot), other=rng.choice(transfers.plain)) for draw in draws)
             yield from self._import(tuple(replace(leg, ref="", flags=leg.flags & Flag.FORCE) for leg in legs))
         opening = transfers.accounts[rng.choice(transfers.plain)]
-        state = rng.choice(({"frozen": True}, {"debit_block": "Order 17"}, {"credit_block": "Order 18"}))
+        state = rng.choice(({"frozen": True}, {"debit_block": "order17"}, {"credit_block": "order18"}))
         update = Update(opening.name, STATE_PREFIX + opening.name, 1, opening.overdraft, ledger=opening.ledger, **state)
         if _fits_in_file(opening) and _try_import(transfers.ledger, update):
             yield update

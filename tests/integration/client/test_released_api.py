@@ -46,6 +46,8 @@ RELEASES = {
 """The recorded public API of commits ce02de2, 6013257c, 351d2de2, 59b1e38d, de45fffd and e1690eda."""
 KEPT = frozenset({"--money-in"})
 """Options whose default is what was said before, and at first what it was."""
+NOW_ON_BY_DEFAULT = {"--unique-ids": "--unique-ids --no-unique-ids"}
+"""Flags that still mean the same, but became the default because omitting them let a reused id pay twice."""
 each_release = pytest.mark.parametrize("seen_then", RELEASES.values(), ids=RELEASES)
 HOLD = Transfer(b"\1" * 16, b"\2" * 16, 1250, 1, Kind.RESERVE, b"\3" * 16)
 OF_OLD = (HOLD, 1250, Outcome.POSTED, 17, 1, 4, 0, ChainState.NONE, ReservationState.OPEN, 0)
@@ -95,8 +97,8 @@ def test_cli_commands_options_and_defaults_stay_backward_compatible(seen_then: A
     today = seen_of_commands(command)
     for name, seen in seen_then["commands"].items():
         for written, (default, *choices) in seen.items():
-            now_default, *now_choices = today[name][written]
-            assert written in KEPT or (name, written, default) == (name, written, now_default)
+            now_default, *now_choices = today[name][NOW_ON_BY_DEFAULT.get(written, written)]
+            assert written in {*KEPT, *NOW_ON_BY_DEFAULT} or (name, written, default) == (name, written, now_default)
             assert set(choices) <= set(now_choices)
         assert [one for one, now in today[name].items() if now[0] == "required"] == [
             one for one, was in seen.items() if was[0] == "required"

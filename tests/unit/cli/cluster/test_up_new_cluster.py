@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from cli.cluster.up import init
 from engine.config import load_config
+from engine.exit_codes import EngineStopped
 from engine.rpc.process.new_groups import only_adds_groups
 from operations.common.group_sections import add_group
 
@@ -43,3 +44,12 @@ def test_file_of_several_groups_without_the_setting_keeps_its_meaning(tmp_path: 
     path = write_older_cluster(tmp_path)
     add_group(path, 0, 1)
     assert not load_config(path).unique_ids
+
+
+def test_script_may_still_append_the_setting_but_not_contradict_it(tmp_path: Path) -> None:
+    text = (path := write_cluster(tmp_path)).read_text()
+    path.write_text(text + "unique_ids: true\n")
+    assert load_config(path).unique_ids
+    path.write_text(text + "unique_ids: false\n")
+    with pytest.raises(EngineStopped, match="unique_ids is set twice"):
+        load_config(path)
