@@ -123,6 +123,19 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
         assert read_totals(cluster) == totals
 
 
+EDITS_AFTER_IMPORT = {
+    "back-office": {
+        "EUR     total               3          900.00           900.00": (
+            "EUR     900                 3            3.00             3.00     0.00  credit\n"
+            "EUR     total               6          903.00           903.00"
+        ),
+        "ida (...)  EUR     ...600.00": "name:old-b  EUR  ...frozen...\nida (...)  EUR     ...600.00",
+    },
+    "events-to-database": {"consume(2)": "consume(4)"},
+}
+"""The changes to the recipes that read a complete cluster, and so see the imported accounts and two transfers."""
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "page",
@@ -130,7 +143,12 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
     ids=page_name,
 )
 def test_cookbook_example_prints_the_same_output_after_an_import(page: Path, cluster: ExampleCluster) -> None:
-    folder, examples = cluster.working_directory, read_examples(page)
+    folder, text = cluster.working_directory, page.read_text()
+    for old, new in EDITS_AFTER_IMPORT.get(page.stem, {}).items():
+        assert text.count(old) == 1
+        text = text.replace(old, new)
+    (folder / page.name).write_text(text)
+    examples = read_examples(folder / page.name)
     (folder / "old-accounts.csv").write_text(
         "id,ledger,code,status\nold-a,EUR,900,\nold-b,EUR,900,frozen\nold-c,EUR,900,\n"
     )
