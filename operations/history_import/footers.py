@@ -21,15 +21,15 @@ _PAYMENT_LABEL: Final = re.compile(
 """Also matches the labels of balances, which are usual names of a general ledger's accounts."""
 _NUMBER_BYTES: Final = b"0123456789abcdefABCDEF-"
 _NON_DIGITS: Final = bytes(set(range(256)).difference(b"0123456789\n"))
-_EDGE_ROWS: Final = 2
-"""The first and the last row, where a file has its opening and closing lines."""
+_UNUSUAL_IDS_MAX: Final = 2
+"""This many ids of an unusual form show that the form is no sign of a footer."""
 
 
 class FooterFilter:
     """Examines the ids of one file of accounts, transfers, entries or holds.
 
-    A row is doubtful if its id is a known label. To catch other labels, the file's last row, and the first row of
-    payments, is also doubtful if its id has another form than all ids between those rows.
+    A row is doubtful if its id is a known label. To catch other labels, the file's last row is also doubtful if its
+    id has another form than all other ids.
     """
 
     def __init__(self, table: Table, problems: Problems) -> None:
@@ -37,20 +37,20 @@ class FooterFilter:
         self._has_accounts = table.layout.kind is FileKind.ACCOUNTS
         source = table.layout.sources["entry" if table.layout.kind is FileKind.ENTRIES else "id"]
         self._titles = source.titles if source.values is None else []
-        self._row_count, self._unusual_ids = 0, dict[int, str]()
-        """The first ids of an unusual form, by line."""
+        self._row_count, self._unusual_lines = 0, list[int]()
+        """The lines of the first ids that have an unusual form."""
 
     def filter(self, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
         """Yield the rows whose ids are no labels, and record a problem for each doubtful row."""
-        first_line, last_chunk = 0, None
+        last_chunk = None
         for chunk in chunks:
             kept = self._remove_labels(chunk) if self._titles else chunk
             if kept.lines:
-                first_line, last_chunk = first_line or kept.lines[0], kept
+                last_chunk = kept
                 self._row_count += len(kept.lines)
                 yield kept
         if last_chunk and self._titles:
-            self._check_edges(first_line, last_chunk)
+            self._check_last_row(last_chunk)
 
     def _remove_labels(self, chunk: Chunk) -> Chunk:
         label = _ACCOUNT_LABEL if self._has_accounts else _PAYMENT_LABEL
@@ -63,7 +63,7 @@ class FooterFilter:
                 for line, cell in compress(zip(chunk.lines, cells, strict=True), map(labels.__contains__, cells)):
                     self._add_problem(line, title, cell, "the label of a total, a balance or a comment")
                 chunk = chunk.select([cell not in labels for cell in cells])
-            if title == self._titles[-1] and len(self._unusual_ids) <= _EDGE_ROWS:
+            if title == self._titles[-1] and len(self._unusual_lines) < _UNUSUAL_IDS_MAX:
                 self._collect_unusual_ids(chunk.lines, chunk.columns[title])
         return chunk
 
@@ -72,23 +72,22 @@ class FooterFilter:
         text = "\n".join(("", *ids, "")).encode()
         if b" " in text or (not self._has_accounts and b"\n\n" in text.translate(None, _NON_DIGITS)):
             unusual = (
-                (line, id)
+                line
                 for line, id in zip(lines, ids, strict=True)
                 if " " in id or (id and not self._has_accounts and not any(map(str.isdigit, id)))
             )
-            self._unusual_ids.update(islice(unusual, _EDGE_ROWS + 1))
+            self._unusual_lines += islice(unusual, _UNUSUAL_IDS_MAX)
 
-    def _check_edges(self, first_line: int, last_chunk: Chunk) -> None:
-        title, last_line = self._titles[-1], last_chunk.lines[-1]
-        edges, usual_min = ({last_line}, 1) if self._has_accounts else ({first_line, last_line}, _EDGE_ROWS)
-        is_rare = self._unusual_ids.keys() <= edges and self._row_count - len(self._unusual_ids) >= usual_min
-        suspects = dict(self._unusual_ids) if is_rare else {}
-        last_cells = [cells[-1] for cells in last_chunk.columns.values()]
-        if self._has_accounts and self._row_count > 1 and any(map(SUBTOTAL_LABEL.fullmatch, last_cells)):
-            suspects[last_line] = last_chunk.columns[title][-1]
-        for line, id in suspects.items():
-            if not id.startswith(NAMED_PREFIXES) and not self._layout.is_kept(title, id):
-                self._add_problem(line, title, id, "a footer or heading, because its row differs from the others")
+    def _check_last_row(self, chunk: Chunk) -> None:
+        title, line, other_count = self._titles[-1], chunk.lines[-1], self._row_count - 1
+        id, is_unusual = chunk.columns[title][-1], self._unusual_lines == [line]
+        if self._has_accounts:
+            has_label = any(SUBTOTAL_LABEL.fullmatch(cells[-1]) for cells in chunk.columns.values())
+            is_doubtful = other_count > 0 and (is_unusual or has_label)
+        else:
+            is_doubtful = other_count > 1 and is_unusual
+        if is_doubtful and not id.startswith(NAMED_PREFIXES) and not self._layout.is_kept(title, id):
+            self._add_problem(line, title, id, "a footer, because the last row differs from the others")
 
     def _add_problem(self, line: int, title: str, cell: str, reading: str) -> None:
         layout = self._layout

@@ -84,10 +84,12 @@ def test_labelled_row_with_a_date_and_accounts_is_refused(tmp_path: Path, label:
     assert follow_advice(tmp_path / "data", transfers=rows) == ["10.00", "15.00"]
 
 
-@pytest.mark.parametrize("ids", [("1", "2", "Yhteensä"), ("Vortrag 2024", "A1", "A2")])
-def test_first_or_last_id_of_another_form_is_refused(tmp_path: Path, ids) -> None:
+@pytest.mark.parametrize("ids", [("1", "2", "Yhteensä"), ("A1", "A2", "Übertrag 2024")])
+def test_last_id_of_another_form_is_refused(tmp_path: Path, ids) -> None:
     rows = HEADER.replace("id", "Nr.") + "".join(f"{id},2024-03-04,bank,ann,5\n" for id in ids)
     assert follow_advice(tmp_path / "data", mapping='id = "tx-{Nr.}"', transfers=rows) == ["10.00", "15.00"]
+    rows = HEADER + "".join(f"{id},2024-03-04,bank,ann,5\n" for id in ("deposit", *ids[:2]))
+    assert import_books(tmp_path / "data", accounts=ACCOUNTS, transfers=rows, is_dry_run=True).transfers == 3
 
 
 def test_total_is_refused_among_holds_and_entries(tmp_path: Path) -> None:
