@@ -1,6 +1,7 @@
 """Finds the rows that may be a total, a balance or a comment, because almost any text would be a valid id."""
 
 import re
+import string
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress, islice
 from typing import Final
@@ -16,13 +17,19 @@ _ACCOUNT_LABEL: Final = re.compile(
 )
 """Matches the labels of totals, and the rules, comments and row counts that database clients print."""
 _PAYMENT_LABEL: Final = re.compile(
-    rf"{_ACCOUNT_LABEL.pattern}|(?:saldo|solde|balance|{'|'.join(sorted(BALANCE_LABELS))})(?:$|[\s(:])", re.IGNORECASE
+    rf"{_ACCOUNT_LABEL.pattern}|(?:saldo|solde|balance|{'|'.join(sorted(BALANCE_LABELS))}):?(?:$|[\s(])", re.IGNORECASE
 )
 """Also matches the labels of balances, which are usual names of a general ledger's accounts."""
-_NUMBER_BYTES: Final = b"0123456789abcdefABCDEF-"
+_CODE_BYTES: Final = f"{string.ascii_letters}{string.digits}-_./:~\n".encode()
 _NON_DIGITS: Final = bytes(set(range(256)).difference(b"0123456789\n"))
 _UNUSUAL_IDS_MAX: Final = 2
 """This many ids of an unusual form show that the form is no sign of a footer."""
+
+
+def _are_codes(ids: Sequence[str]) -> bool:
+    """Return whether all ids are single words with a digit, and so are no labels. This needs no step per row."""
+    text = "\n".join(("", *ids, "")).encode()
+    return not (text.translate(None, _CODE_BYTES) or b"\n--" in text or b"\n\n" in text.translate(None, _NON_DIGITS))
 
 
 class FooterFilter:
@@ -56,8 +63,8 @@ class FooterFilter:
         label = _ACCOUNT_LABEL if self._has_accounts else _PAYMENT_LABEL
         for title in self._titles:
             cells = chunk.columns[title]
-            if not self._has_accounts and not "".join(cells).encode().translate(None, _NUMBER_BYTES):
-                continue  # Numbers and UUIDs need no check per row.
+            if _are_codes(cells):
+                continue
             labels = {cell for cell in filter(label.match, cells) if not self._layout.is_kept(title, cell)}
             if labels:
                 for line, cell in compress(zip(chunk.lines, cells, strict=True), map(labels.__contains__, cells)):
@@ -69,14 +76,12 @@ class FooterFilter:
 
     def _collect_unusual_ids(self, lines: Sequence[int], ids: Sequence[str]) -> None:
         """Record the ids that have a space, and the ids of payments that have no digit."""
-        text = "\n".join(("", *ids, "")).encode()
-        if b" " in text or (not self._has_accounts and b"\n\n" in text.translate(None, _NON_DIGITS)):
-            unusual = (
-                line
-                for line, id in zip(lines, ids, strict=True)
-                if " " in id or (id and not self._has_accounts and not any(map(str.isdigit, id)))
-            )
-            self._unusual_lines += islice(unusual, _UNUSUAL_IDS_MAX)
+        unusual = (
+            line
+            for line, id in zip(lines, ids, strict=True)
+            if " " in id or (id and not self._has_accounts and not any(map(str.isdigit, id)))
+        )
+        self._unusual_lines += islice(unusual, _UNUSUAL_IDS_MAX)
 
     def _check_last_row(self, chunk: Chunk) -> None:
         title, line, other_count = self._titles[-1], chunk.lines[-1], self._row_count - 1
