@@ -29,6 +29,8 @@ The last one also applies to a group that keeps failing, such as a group of an e
 """
 CALLS_PER_S_MAX: Final = 20
 """Lengthens the intervals of a leader in a cluster with very many groups."""
+BUSY_CALLS_PER_S_MAX: Final = 4
+"""Lengthens the interval of a busy leader with more than four other groups, because each call costs a millisecond."""
 CALL_TIMEOUT_S: Final = 2.0
 JOINING_S_MAX: Final = 1.0
 """How long a restarted group's writes wait for another group's time."""
@@ -109,7 +111,8 @@ class ClockExchange:
         if contact.revision != shared.revision:
             return 0.0
         is_busy = contact.activity_count != self._activity.count
-        interval_s = CHANGING_INTERVAL_S if shared.is_changing else BUSY_INTERVAL_S if is_busy else IDLE_INTERVAL_S
+        busy_s = min(max(BUSY_INTERVAL_S, group_count / BUSY_CALLS_PER_S_MAX), IDLE_INTERVAL_S)
+        interval_s = CHANGING_INTERVAL_S if shared.is_changing else busy_s if is_busy else IDLE_INTERVAL_S
         return max(interval_s, group_count / CALLS_PER_S_MAX)
 
     def _finish_joining(self, shared: SharedTime) -> None:
