@@ -21,5 +21,10 @@ def test_generated_and_reused_ids_respond_like_one_group(mode, seed):
 
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_checker_finds_a_claim_and_a_transfer_that_miss_each_other(name):
-    with plant(name):
-        assert any(find_violation("generated-contention", seed) for seed in range(1, 12))
+    for seed in range(16, 76):
+        with plant(name):
+            is_found = find_violation("generated-contention", seed) is not None
+        if is_found:
+            assert find_violation("generated-contention", seed) is None
+            return
+    pytest.fail(f"no seed finds {name}")

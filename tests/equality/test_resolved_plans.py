@@ -97,6 +97,21 @@ def test_concurrent_partial_capture_does_not_abort_a_chain_capturing_the_same_re
     assert (response, rival_response) == ("POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED" if has_locked else "POSTED")
 
 
+@pytest.mark.parametrize(("has_fault", "state"), [(False, "committed"), (True, "open")])
+def test_lookup_waits_for_the_chain_that_has_locked_its_reservation(has_fault: bool, state: str, monkeypatch) -> None:
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        cluster.crash_router_before(lambda call: call.has_step(Step.COMMIT, "c1"))
+        first_attempt = asyncio.create_task(cluster.send(CAPTURE))
+        await asyncio.sleep(0.2)
+        responses = [await cluster.send(line, OTHER_ROUTER) for line in ("read far", "transfer h1")]
+        await first_attempt
+        return responses
+
+    if has_fault:
+        monkeypatch.setattr("engine.service.reading.transfers._find_locks", lambda *_: {})
+    assert run_scenario(HOMES, HISTORY, scenario) == ["posted 0/6, available 6", f"POSTED, moved 9, {state}"]
+
+
 def test_chain_with_several_coordinators_is_replanned_after_a_concurrent_partial_capture() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         cluster.before(

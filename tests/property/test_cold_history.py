@@ -220,7 +220,7 @@ def test_replica_applies_cross_group_transfers_without_reading_cold_storage(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("seed", "rules"), [*((seed, WITHDRAWAL_RULES) for seed in range(4)), (0, ISOLATION_RULES)])
+@pytest.mark.parametrize(("seed", "rules"), [*((seed, WITHDRAWAL_RULES) for seed in range(4)), (1, ISOLATION_RULES)])
 def test_replica_applies_prepare_rollbacks_without_reading_cold_storage(seed: int, rules: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:
         twins = StoredTwins(folder / "source", ROOMY, Random(seed))

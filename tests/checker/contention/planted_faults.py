@@ -12,6 +12,7 @@ from engine.core.outcomes import Outcome
 from engine.core.settings_change import encode_change
 from engine.service.api.post_requests import post
 from engine.service.writing.request_queue import QueueContext
+from router.cross_group.coordinator_choice import _find_obstacles
 
 _choose_version = QueueContext.choose_version
 
@@ -35,17 +36,22 @@ async def _post_and_label(replica, commands, caller, deadline_s):
     return response
 
 
+def _find_obstacles_without_limits(transaction, coordinator):
+    return {obstacle for obstacle in _find_obstacles(transaction, coordinator) if not obstacle.flags}
+
+
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "rejected-payment-posts": {
         "engine.service.writing.write_scope.WriteScope.__exit__": lambda *_: None,
         "engine.service.split.underfunded_steps.Reason": mock.Mock(),
     },
-    "lookup-sees-half-a-capture": {"engine.service.reading.transfers._find_locks": lambda *_: {}},
     "sweeps-swap-balances": {
         "engine.service.writing.request_queue.QueueContext.choose_version": _choose_version_without_locks
     },
     "full-wallets-deadlock": {"engine.service.cross_group.recovery.deadlocks.must_step_back": lambda *_: False},
-    "sources-exceed-maximum": {"engine.service.api.lookups.HAS_BALANCE_MAX": 0},
+    "sources-exceed-maximum": {
+        "router.cross_group.coordinator_choice._find_obstacles_by_shape": _find_obstacles_without_limits
+    },
     "name-has-its-own-record": {
         "engine.service.api.account_commands._post_in_parts": _post_and_label,
         "engine.storage.sums.account_selection.CLOSED": np.uint64(0),

@@ -15,7 +15,6 @@ from tests.support.seeds import seeds
 
 FINDINGS = {
     "rejected-payment-posts": (79, "reported as not logged.*POSTED"),
-    "lookup-sees-half-a-capture": (40, "transfer fits no serial order"),
     "sweeps-swap-balances": (1, "write fits no serial order.*BALANCING"),
     "full-wallets-deadlock": (0, "request is late in a healthy cluster"),
     "sources-exceed-maximum": (11, "write fits no serial order.*REMAINDER.*refused"),

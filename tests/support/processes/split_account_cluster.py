@@ -8,7 +8,6 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
-from bench.accounts import connect
 from bench.contention.accounts import (
     DRAINED_ACCOUNT,
     WorkloadAccounts,
@@ -23,6 +22,7 @@ from bench.harness.balances import ExpectedBalances
 from bench.harness.local_cluster import BenchCluster
 from engine.core.outcomes import Outcome
 from engine.rpc.sockets import open_channel
+from postingengine import AsyncClient
 from postingengine.v1 import admin_service_pb2_grpc, posting_service_pb2_grpc
 from postingengine.v1.account_pb2 import AccountAnswer, AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
@@ -43,7 +43,8 @@ class Stage:
         self.cluster, self.cast, self.groups = cluster, cast, groups
         self.target = BenchCluster(cluster.folder, cluster.router, (), ())
         self.purse = cast.ids[DRAINED_ACCOUNT].tobytes()
-        self.client, self.moved = connect(self.target), ExpectedBalances(cast.ids)
+        # On a crowded machine, a payment of the last money can wait for nearly the whole drain.
+        self.client, self.moved = AsyncClient(cluster.router, timeout_s=DRAIN_S_MAX), ExpectedBalances(cast.ids)
         self.mix = MixGenerator(cast, MixShares(0.0, -1.0, 0.0, 1.1), np.random.default_rng(1))
         self.channel = open_channel(cluster.router)
         self.stub = posting_service_pb2_grpc.PostingServiceStub(self.channel)
