@@ -58,11 +58,15 @@ class Placement:
         if invalid_items:
             ids = [account if len(account) == 16 else bytes(16) for account in ids]
         id_words = np.frombuffer(bytearray().join(ids), np.uint64).reshape(-1, 2)
-        slots = compute_account_slots(id_words, 0, self.hash_seed, self.placement_hash)
-        groups = self.pinned_accounts.correct_homes(id_words, self.group_of_slot.take(slots))
+        groups = self.groups_of_words(id_words)
         if invalid_items:
             groups[invalid_items] = self.groups[0]
         return groups
+
+    def groups_of_words(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
+        """Return the home group of each account id in a C-contiguous array of shape (n, 2)."""
+        slots = compute_account_slots(ids, 0, self.hash_seed, self.placement_hash)
+        return self.pinned_accounts.correct_homes(ids, self.group_of_slot.take(slots))
 
     def home_group(self, account: bytes) -> int:
         """Return the home group of one account."""

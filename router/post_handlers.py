@@ -13,6 +13,7 @@ import numpy.typing as npt
 from engine.config import LimitsConfig
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import Words
+from engine.core.roles import Role
 from engine.core.routing.batch_routing import are_unflagged_posts
 from engine.core.routing.id_tables import RecentIds
 from engine.failpoints import Failpoint, is_armed, reach
@@ -27,7 +28,13 @@ from engine.rpc.messages.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.messages.checks import find_item_faults, refuse_commands
 from engine.rpc.messages.moved_amounts import mask_open_amounts, start_moved_amounts
 from engine.rpc.messages.responses import BatchResponse, empty_results, serialize_post_response
-from engine.rpc.security.callers import apply_caller_limits, denied_transfers, limit_short_calls, may_post_anything
+from engine.rpc.security.callers import (
+    apply_caller_limits,
+    denied_transfers,
+    get_owner_scope,
+    limit_short_calls,
+    may_post_anything,
+)
 from engine.rpc.short_calls import ShortCall
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
@@ -45,6 +52,7 @@ from router.posting.dispatch import BatchDispatcher, PartialResultsCallback
 from router.posting.gathered_calls import CallGatherer
 from router.posting.local_posts import post_local, post_with_retries
 from router.posting.network import SMALL_CALL_ROWS_MAX, GroupNetwork
+from router.posting.original_check import confirm_originals
 from router.posting.state import PostingState
 from router.reading.fan_out import GroupFanOut
 from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
@@ -201,15 +209,22 @@ class PostHandlers:
             refuse_commands(batch.words)
             is_open = mask_open_amounts(batch.words)
         item_faults = find_item_faults(batch.words, batch.faults)
-        if denied_faults := denied_transfers(context, batch.words):
+        await self.directory.wait_until_loaded(deadline_s)
+        if (owners := get_owner_scope(context, Role.POST, deadline_s)) is None:
+            denied_faults = denied_transfers(context, batch.words)
+        else:
+            confirm = partial(confirm_originals, self.lanes, self.directory.placement)
+            denied_faults = await owners.find_denied_transfers(
+                batch.words, item_faults, confirm, is_shared=batch.is_shared
+            )
+        if denied_faults:
             item_faults = sorted(
                 {item_fault.item: item_fault for item_fault in denied_faults + item_faults}.values(),
                 key=lambda fault: fault.item or 0,
             )
-        await self.directory.wait_until_loaded(deadline_s)
         on_partial = (
             None
-            if send_partial is None or item_faults or not batch.is_packed
+            if send_partial is None or item_faults or not batch.is_packed or owners is not None
             else _partial_response_sender(send_partial, batch.words, is_open)
         )
         posting_deadline_s = deadline_s - compute_bulk_margin_s(len(batch.words), deadline_s - time.monotonic())
@@ -222,6 +237,9 @@ class PostHandlers:
         self.transfer_counters.count_results(response.results, reportable_faults)
         if reportable_faults:
             self._failures.log_transfers(batch.words, reportable_faults, context)
+        if owners is not None:
+            response = BatchResponse(response.results.copy(), response.faults, response.log_indexes)
+            await owners.hide_conflicts(batch.words, response.results)
         moved = None
         if is_open is not None and posted is not None:
             amounts, is_known = posted.collect_moved()

@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from engine.config import LimitsConfig
 from engine.core.formats.records import ID, Words, copy_word_pairs
+from engine.core.roles import Role
 from engine.peer.v1.peer_service_pb2 import SumAccountsRequest, SumAccountsResponse
 from engine.rpc.faults import CallFailed
 from engine.rpc.messages.message_codec import ID_BYTES
@@ -22,7 +23,8 @@ from engine.rpc.messages.totals import TotalsHandler
 from engine.rpc.messages.transfer_balances import add_balances
 from engine.rpc.reads.internal_reads import InternalContext, Response
 from engine.rpc.reads.queue import LOOKUPS
-from engine.rpc.security.callers import denied_read
+from engine.rpc.security.callers import denied_read, get_owner_scope
+from engine.rpc.security.owner_rules import hide_balances
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.types_pb2 import Consistency, GroupLogIndex
@@ -86,17 +88,20 @@ class DerivedReads:
         """Create the reads on top of the router's read `handlers`, by RPC name."""
         self._handlers, self._directory, self._limits = handlers, directory, limits
         self._fan_out, self._batches = GroupFanOut(directory.client, directory.replicas), BatchRouter(directory, limits)
-        self._totals = TotalsHandler(self._read, self._sum_groups)
+        self._totals = TotalsHandler(self.read, self._sum_groups)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
-        route = ReceiptRouter(self._directory, self._batches, self._read, self._look_up).route
+        route = ReceiptRouter(self._directory, self._batches, self.read, self._look_up).route
         receipts = self._batches.build_queue(api.GetTransferBalancesRequest, route, LOOKUPS)
         return {"GetTransferBalances": receipts, "GetTotals": self.get_totals}
 
     async def add_balances(self, request: bytes, response: bytes, deadline_s: float, context: ServerContext) -> bytes:
         """Add the balances to the serialized response of a PostTransfers request that has `with_balances`."""
-        return await add_balances(request, response, self._read, partial(denied_read, context), deadline_s)
+        if (scope := get_owner_scope(context, Role.READ, deadline_s)) is not None:
+            response = await add_balances(request, response, self.read, lambda _: None, deadline_s)
+            return await hide_balances(scope, request, response)
+        return await add_balances(request, response, self.read, partial(denied_read, context), deadline_s)
 
     async def get_totals(self, request: bytes, context: ServerContext) -> bytes:
         """Serve GetTotals."""
@@ -141,10 +146,11 @@ class DerivedReads:
         }
         if items := [item for item in range(len(query.ids)) if item not in lookups]:
             request = api.GetTransfersRequest(ids=[query.ids[item] for item in items])
-            response = await self._read("GetTransfers", request, api.GetTransfersResponse, deadline_s)
+            response = await self.read("GetTransfers", request, api.GetTransfersResponse, deadline_s)
             lookups.update(zip(items, response.transfers, strict=True))
         return [lookups[item] for item in range(len(query.ids))]
 
-    async def _read(self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /) -> Response:
+    async def read(self, rpc: str, request: Message, response_type: type[Response], deadline_s: float, /) -> Response:
+        """Serve a read for this router itself. Implements `ReadRpc`."""
         context = cast(ServerContext, InternalContext(deadline_s))
         return response_type.FromString(await self._handlers[rpc](request.SerializeToString(), context))

@@ -19,6 +19,7 @@ from engine.rpc.process.metrics import MetricsServer
 from engine.rpc.process.new_groups import GroupConfigReloader
 from engine.rpc.process.process import ProcessLifetime, finish_startup
 from engine.rpc.process.tracing import set_up_tracing
+from engine.rpc.reads.internal_reads import ReadRpc
 from engine.rpc.reads.queue import ReadQueue
 from engine.rpc.reads.streams import ReadMethod, ReadStreams
 from engine.rpc.security.access import AccessControl
@@ -31,6 +32,7 @@ from engine.rpc.security.certificates import (
     unprotected_port_warnings,
     watch_certificates,
 )
+from engine.rpc.security.owner_directory import OwnerDirectory
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
 from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
@@ -130,9 +132,9 @@ class Router:
         limits = (
             CallerLimits(config.limits) if worker is None else SharedCallerLimits(config.limits, worker, time.monotonic)
         )
-        self._rules = CallerRules(access, limits)
         self._read_streams = ReadStreams(self._calls, limits, self._read_stream_metadata)
-        unary_handlers = self._build_unary_handlers()
+        unary_handlers, read = self._build_unary_handlers()
+        self._rules = CallerRules(access, limits, OwnerDirectory(read, access.owner_numbers))
         self._shares_ports = self._joins or worker is not None
         self._server = make_server(
             section.grpc,
@@ -239,7 +241,7 @@ class Router:
             submit = handler.submit if self._tracing is None and isinstance(handler, ReadQueue) else None
             self._read_streams.methods[number] = ReadMethod(submit, call, self._requests.observer_for(name))
 
-    def _build_unary_handlers(self) -> dict[str, Handler]:
+    def _build_unary_handlers(self) -> tuple[dict[str, Handler], ReadRpc]:
         directory, limits = self._directory, self._config.limits
         read_handlers = ReadHandlers(directory, limits, self._buckets)
         search_handlers = SearchHandlers(directory, limits, read_handlers).handlers()
@@ -249,7 +251,7 @@ class Router:
         reads = read_handlers.handlers() | search_handlers | cursor_handlers
         derived_reads = DerivedReads(reads, directory, limits)
         self._posting.add_balances = derived_reads.add_balances
-        return {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}
+        return {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}, derived_reads.read
 
     def _services(self, unary_handlers: dict[str, Handler]) -> dict[str, Handlers]:
         admin_handlers = AdminHandlers(self._directory, self._config.limits, self._list_capacities).handlers()

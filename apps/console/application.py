@@ -325,6 +325,7 @@ class Console:
         result, at_ns = await self._live.latest_result(), time.time_ns()
         self._update_ledgers(result)
         server, allowed = self._servers.router(result and result.snapshot), visitor.ledgers(Role.READ)
+        allowed = allowed if visitor.owner_rights is None else None  # Any role reveals the list of ledgers.
         ledgers = {
             number: ledger for number, ledger in self._renderer.ledgers.items() if allowed is None or number in allowed
         }

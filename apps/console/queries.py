@@ -13,9 +13,8 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from apps.console.visitors import UNRESTRICTED_VISITOR, Visitor
+from apps.console.visitors import UNRESTRICTED_VISITOR, OwnerDenial, Visitor
 from engine.core.accounts.name_pattern import WILDCARD
-from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import INVALID_ARGUMENT
 from operations.common.account_names import IDS_PER_CALL_MAX
@@ -349,6 +348,7 @@ class PageQueries:
             _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None),
             [search.id] if search.id else [],
         )
+        calls.skips_denied = True
         transfer_request = GetTransfersRequest(ids=ids, consistency=consistency)
         account_request = GetAccountsRequest(ids=ids, consistency=consistency)
         transfers = [calls("GetTransfers", transfer_request, GetTransfersResponse()) for _ in ids]
@@ -358,7 +358,7 @@ class PageQueries:
         name_responses = [calls("ListAccounts", name_request, ListAccountsResponse())] if search.name else []
         with_metadata, accounts_with_metadata, more_with_metadata = _find_by_metadata(calls, search.metadata)
         by_reference = _find_by_reference([calls], search.references, None)
-        if calls.is_partial:
+        if calls.is_partial and visitor.owner_rights is None:
             leader_calls = [_ConcurrentCalls(self._pool, leader, visitor) for leader in leaders]
             by_reference = _find_by_reference(leader_calls, search.references, STALE)
         stored_transfers = [record for wait in transfers for record in calls.extract_transfers(wait())]
@@ -424,8 +424,13 @@ class PageQueries:
         shown_legs, sides = legs[:SEARCH_RESULTS_MAX], _list_parties(stored_transfers)
         history = wait_for_history()
         calls.is_partial |= bool(history.missing)
-        funds = [funds_at_refusal(server, record, history, consistency) for record in stored_transfers]
+        calls.skips_denied = True
         accounts = calls.read_accounts([side] for side in sides)
+        shows_funds = visitor.owner_rights is None or sides <= accounts.keys()
+        funds = [
+            funds_at_refusal(server, record, history, consistency) if shows_funds else None
+            for record in stored_transfers
+        ]
         if other_parties := _list_parties(shown_legs) - sides:
             accounts |= readable_by(visitor, self.read_accounts(server, other_parties, is_partial=calls.is_partial))
         return TransferDetails(stored_transfers, history, funds, accounts, shown_legs, len(legs), calls.is_partial)
@@ -457,6 +462,7 @@ class PageQueries:
             matches[0] if matches else None,
             sorted({entry.counter_account for entry in displayed_lines}),
         )
+        calls.skips_denied = True
         counterparties = calls.read_accounts([counterparty_ids] if counterparty_ids else [])
         response = wait_for_reservations()
         reservations, more_reservations = list(response.transfers), bool(response.next_page_token)
@@ -539,8 +545,7 @@ class PageQueries:
 
 def readable_by(visitor: Visitor, accounts: Mapping[bytes, AccountMessage]) -> dict[bytes, AccountMessage]:
     """Return the accounts that a visitor may read. An auditor without the read role sees ids, but no names."""
-    ledgers = visitor.ledgers(Role.READ)
-    return {id: account for id, account in accounts.items() if ledgers is None or account.ledger in ledgers}
+    return {id: account for id, account in accounts.items() if visitor.may_read(account)}
 
 
 class _ConcurrentCalls:
@@ -553,6 +558,8 @@ class _ConcurrentCalls:
         self._pool, self._server, self._visitor = pool, server, visitor
         self.is_partial = is_partial
         """Whether results may be missing or stale because a group was unavailable."""
+        self.skips_denied = False
+        """Whether a read that the visitor's grants for owners do not cover has an empty result, as a search needs."""
 
     def __call__(self, rpc: str, request: Message, fallback: ResponseT) -> Callable[..., ResponseT]:
         """Start an RPC, and return a function that waits for the response with an optional timeout in seconds.
@@ -561,7 +568,7 @@ class _ConcurrentCalls:
         """
         self._visitor.require_roles_loaded()  # Inside `wait`, this failure would pass for an unavailable group.
         call = partial(self._server.call, getattr(self._server.posting, rpc))
-        future: Future[ResponseT] = self._pool.submit(self._visitor.read, rpc, request, call)
+        future: Future[ResponseT] = self._pool.submit(self._visitor.read, rpc, request, call, self._server)
 
         def wait(timeout_s: float | None = None) -> ResponseT:
             try:
@@ -569,6 +576,10 @@ class _ConcurrentCalls:
             except TimeoutError:
                 self.is_partial = True
                 return fallback
+            except OwnerDenial:
+                if self.skips_denied:
+                    return fallback
+                raise
             except EngineStopped as error:
                 if (fault := underlying_fault(error)) and fault.code == INVALID_ARGUMENT:  # Such as a page token.
                     raise EngineStopped(ExitCode.USAGE, str(error)) from error.__cause__

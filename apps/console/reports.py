@@ -9,7 +9,7 @@ from unicodedata import normalize
 from urllib.parse import urlencode
 
 from apps.console.visitors import Visitor
-from engine.core.roles import Role
+from engine.core.roles import ALL_LEDGERS, Role
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import CODE_MAX, ChartOfAccounts
 from operations.common.connection import Server
@@ -106,9 +106,8 @@ class ReportReader:
         at_ns = day_start_ns(_parse_date(query.end) + timedelta(days=1)) - 1 if query.end else None
         codes = [parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
         ledger = parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
-        allowed = _find_allowed_ledgers(visitor, grouping, ledger)
-        # Other ledgers are not read at all, because the error for too many accounts would reveal their size.
-        ledgers = [ledger] if ledger or allowed is None else sorted(allowed)
+        # Other accounts are not read at all, because the error for too many accounts would reveal their number.
+        owners_by_ledger = _select_accounts(visitor, grouping, ledger)
         reports, has_more_lines = list[LedgerReport](), False
         reads_names = bool(query.prefix) or grouping == "level"
         is_slow = grouping != "account" and (reads_names or at_ns is not None or from_ns or basis == "value")
@@ -119,12 +118,13 @@ class ReportReader:
                     self._turns,
                     AsyncClient(server.address, credentials=server.identity, timeout_s=REQUEST_TIMEOUT_S) as client,
                 ):
-                    for ledger in ledgers:
+                    for ledger, owners in owners_by_ledger.items():
                         select = partial(
                             client.totals,
                             name=query.prefix and query.prefix + WILDCARD,
                             codes=codes,
                             ledger=ledger,
+                            owners=owners,
                             at=at_ns,
                             from_time=from_ns,
                             basis=Basis[basis.upper()],
@@ -139,6 +139,27 @@ class ReportReader:
             message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from None
         return Report(reports, grouping, from_ns, totals.at, basis, has_more_lines)
+
+
+def _select_accounts(visitor: Visitor, grouping: Grouping, requested: int) -> dict[int, list[str]]:
+    """Return the ledgers to read, each with its visible owners. Raises `EngineStopped` if a report may show nothing.
+
+    Ledger 0 stands for all ledgers, and an empty list for all accounts.
+    """
+    rights, selection = visitor.owner_rights, dict[int, list[str]]()
+    if rights is not None:
+        ledgers = {requested} if requested else rights.ledgers.union(*rights.owners.values())
+        if ALL_LEDGERS in ledgers and len(ledgers) > 1:
+            raise EngineStopped(ExitCode.USAGE, "your role covers different owners in each ledger: choose a ledger")
+        for ledger in sorted(ledgers):
+            if rights.covers_ledger(ledger):
+                selection[ledger] = []
+            elif owners := [owner for owner in rights.owners if rights.covers_owner(owner, ledger)]:
+                selection[ledger] = owners
+    if selection:
+        return selection
+    allowed = _find_allowed_ledgers(visitor, grouping, requested)
+    return {ledger: [] for ledger in ([requested] if requested or allowed is None else sorted(allowed))}
 
 
 def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) -> Collection[int] | None:

@@ -6,33 +6,42 @@ the roles in structured form.
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import Message
 
-from engine.core.roles import ALL_LEDGERS, Grant, Policy, Role, Roles
+from engine.core.roles import ALL_LEDGERS, Grant, OwnerGrant, Policy, Role, Roles, parse_grant
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.grpc.server import Context
-from engine.rpc.security.access import ROLE_REQUIREMENTS, AccessControl
+from engine.rpc.security.access import ROLE_REQUIREMENTS, AccessControl, OwnerRights
 from engine.rpc.security.callers import AUTHORIZATION, CallerAuthenticator, TokenVerifier
 from engine.rpc.security.certificates import Security
+from engine.rpc.security.owner_directory import OwnerDirectory
+from engine.rpc.security.owner_rules import OWNER_RULES, OwnerCheck
+from engine.rpc.security.owner_scope import OwnerScope
 from operations.common.cluster_reader import ClusterReader
+from operations.common.connection import Server
+from postingengine.shared import run_without_loop
+from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2 import ReadSettingsRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesResponse
 
 ROLE_RELOAD_INTERVAL_S: Final = 5.0
 POLICY_SETTING: Final = "roles"
 GRANT_SETTING_PREFIX: Final = "roles of "
-LEDGER_SEPARATOR: Final = " in ledger "
 POSTING_METHOD_PREFIX: Final = "/postingengine.v1.PostingService/"
-_ROLES: Final = frozenset(map(str, Role))
 _POLICIES: Final = frozenset(map(str, Policy))
 
 M = TypeVar("M", bound=Message)
 
 LOG: Final = logging.getLogger(__name__)
+
+
+class OwnerDenial(EngineStopped):
+    """Raised if a visitor's grants for owners do not cover a read. It does not say whether the data exists."""
 
 
 class Visitor(NamedTuple):
@@ -46,7 +55,8 @@ class Visitor(NamedTuple):
     def require_any_role(self) -> None:
         """Raise `EngineStopped` if the visitor has no role, or if the roles have not been loaded yet."""
         self.require_roles_loaded()
-        if not self._is_unrestricted and not self._granted_ledgers(*Role):
+        has_owner_grants = self.access is not None and self.access.has_owner_grants(self.name)
+        if not (self._is_unrestricted or has_owner_grants or self._granted_ledgers(*Role)):
             raise EngineStopped(
                 ExitCode.REFUSED,
                 f"{self.name} has no role in this cluster: an administrator can grant one with `posting-engine "
@@ -58,12 +68,28 @@ class Visitor(NamedTuple):
         granted_ledgers = frozenset({ALL_LEDGERS}) if self._is_unrestricted else self._granted_ledgers(*roles)
         return None if ALL_LEDGERS in granted_ledgers else granted_ledgers
 
-    def read(self, rpc: str, request: Message, call: Callable[[Message], M]) -> M:
-        """Make a PostingService read through `call`, confined to the ledgers that the visitor may read.
+    @property
+    def owner_rights(self) -> OwnerRights | None:
+        """The visitor's read role, if a grant for an owner is part of it. `ledgers` ignores such grants."""
+        if self.access is None or self._is_unrestricted or not self.access.find_owner_role(self.name, (Role.READ,)):
+            return None
+        return self.access.get_owner_rights(self.name, Role.READ)
 
-        Raises `EngineStopped` if the read fails or is denied.
+    def may_read(self, account: Account) -> bool:
+        """Return whether the visitor may read an account."""
+        if (rights := self.owner_rights) is not None:
+            return rights.covers_owner(account.owner, account.ledger)
+        return (ledgers := self.ledgers(Role.READ)) is None or account.ledger in ledgers
+
+    def read(self, rpc: str, request: Message, call: Callable[[Message], M], server: Server | None = None) -> M:
+        """Make a PostingService read through `call`, confined to the accounts that the visitor may read.
+
+        Without a `server` that can look up owners, grants for owners allow nothing. Raises `EngineStopped` if the read
+        fails or is denied.
         """
         self.require_roles_loaded()
+        if server is not None and (response := self._read_for_owners(rpc, request, call, server)) is not None:
+            return response
         requirement = ROLE_REQUIREMENTS[POSTING_METHOD_PREFIX + rpc]
         if rpc == "ListEntries":  # The entries name their ledger, which saves a lookup of the account.
             requirement = requirement._replace(response_ledgers=_extract_entry_ledgers)
@@ -75,6 +101,27 @@ class Visitor(NamedTuple):
             return response.FromString(scope.check_response(response.SerializeToString()))
         except CallFailed as error:
             raise EngineStopped(ExitCode.REFUSED, str(error)) from error
+
+    def _read_for_owners(self, rpc: str, request: Message, call: Callable[[Message], M], server: Server) -> M | None:
+        """Do the work of `read` by a router's rules, or return None if no grant for an owner applies."""
+        rule = OWNER_RULES.get(POSTING_METHOD_PREFIX + rpc)
+        if self.access is None or self.owner_rights is None or rule is None:
+            return None
+
+        async def look_up(rpc: str, request: Message, _: object, __: float, /) -> Any:
+            return server.call(getattr(server.posting, rpc), request)
+
+        directory = OwnerDirectory(look_up, self.access.owner_numbers)
+        scope = OwnerScope(self.access, directory, self.name, Role.READ, math.inf)
+        try:
+            if (check := OwnerCheck(scope, rule, request.SerializeToString())).is_for_ledgers:
+                return None
+            response = call(request.FromString(run_without_loop(check.check_request())))
+            return response.FromString(run_without_loop(check.check_response(response.SerializeToString())))
+        except CallFailed as error:
+            if scope.has_denied:
+                raise OwnerDenial(ExitCode.REFUSED, str(error)) from error
+            raise EngineStopped(ExitCode.INCOMPLETE, str(error)) from error
 
     def require_roles_loaded(self) -> None:
         """Raise `EngineStopped` if the roles have not been loaded yet."""
@@ -141,14 +188,17 @@ def parse_roles(settings: Mapping[str, str]) -> Roles:
 
     A role from a newer version grants nothing, and a policy from a newer version is treated as enforced.
     """
-    grants, policy = [], settings.get(POLICY_SETTING, Policy.OFF)
-    for name, value in settings.items():
-        for grant in value.split(", ") if name.startswith(GRANT_SETTING_PREFIX) else ():
-            role, _, ledger = grant.partition(LEDGER_SEPARATOR)
-            if role in _ROLES:
-                grants.append(Grant(name.removeprefix(GRANT_SETTING_PREFIX), Role(role), int(ledger or ALL_LEDGERS)))
+    grants = [
+        parse_grant(name.removeprefix(GRANT_SETTING_PREFIX), text)
+        for name, value in settings.items()
+        if name.startswith(GRANT_SETTING_PREFIX)
+        for text in value.split(", ")
+    ]
+    policy = settings.get(POLICY_SETTING, Policy.OFF)
     effective_policy = Policy(policy) if policy in _POLICIES else Policy.ENFORCED
-    return Roles(int(POLICY_SETTING in settings), effective_policy, tuple(sorted(grants)))
+    ledger_grants = tuple(sorted(grant for grant in grants if isinstance(grant, Grant)))
+    roles = Roles(int(POLICY_SETTING in settings), effective_policy, ledger_grants)
+    return roles.with_owner_grants(grant for grant in grants if isinstance(grant, OwnerGrant))
 
 
 class _BrowserCallContext:

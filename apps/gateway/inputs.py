@@ -18,6 +18,7 @@ from apps.gateway.schema_types import (
     KindName,
     LedgerCode,
     Metadata,
+    Owner,
     Reference,
     RemovableSetting,
     SideName,
@@ -98,6 +99,8 @@ class NewAccount(Input, kw_only=True):
     """The reason to block credits."""
     balance_max: Amount | None = None
     """The maximum balance, including incoming holds. Only a transfer with `force` can exceed it."""
+    owner: Owner | None = None
+    """The permanent owner, to which roles can be limited: ASCII letters, digits and the signs `._:/@-`."""
 
 
 class NewAccounts(Input):
@@ -144,6 +147,8 @@ class NewAccountUpdate(Input, kw_only=True):
     """The blocks to lift and the limits to remove. Prefer this field to null, which a gateway may reject."""
     limit: BalanceLimit | None = None
     """A balance limit to add permanently. The update is refused if the account already exceeds it."""
+    owner: Owner | None = None
+    """The owner for an account that has none. It can never be changed or removed."""
     redact: bool = False
     """Remove the name, description, metadata and blocks from all reads and searches of accounts. It requires `closed`,
     and is the only update that a closed account accepts. The journal and past events keep those texts."""
@@ -381,6 +386,8 @@ class AccountQuery(PageQuery, kw_only=True):
     """Only accounts whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
     code: list[Code] = []
     """Only accounts with one of these codes."""
+    owner: list[Owner] = []
+    """Only accounts with one of these owners. If your `read` role is limited to owners, the default is those."""
     status: list[StatusName] = []
     """Only accounts with at least one of these statuses. An `active` account is not frozen, closed or blocked."""
     overdrawn: bool | None = None
@@ -477,6 +484,8 @@ class TotalsQuery(Input):
     """Only accounts with one of these codes."""
     ledger: LedgerCode | None = None
     """Only accounts of this ledger."""
+    owner: list[Owner] = []
+    """Only accounts with one of these owners. If your `read` role is limited to owners, the default is those."""
     at: Time | None = None
     """The time of the totals, inclusive. The default is now."""
     from_time: Time | None = field(default=None, name="from")

@@ -216,6 +216,8 @@ class Account(Struct):
     """The maximum balance, including incoming holds."""
     redacted: bool
     """Whether the name, description and metadata of this closed account were removed."""
+    owner: str | None
+    """The permanent owner, to which roles can be limited."""
     code: Code
     """The category from your chart of accounts."""
     reference: str | None

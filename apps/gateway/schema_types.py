@@ -34,6 +34,7 @@ Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]
 Unsigned32: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF, extra_json_schema={"format": "int64"})]
 Text: TypeAlias = Annotated[str, Meta(max_length=256)]
 BlockReason: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256, examples=["Court order 17"])]
+Owner: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, examples=["cards"])]
 Reference: TypeAlias = Annotated[str, Meta(max_length=64)]
 Metadata: TypeAlias = Annotated[dict[str, str], Meta(max_length=20, examples=[{"order": "17"}])]
 

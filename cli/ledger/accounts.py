@@ -54,6 +54,7 @@ from operations.options.common import (
     with_server,
     with_server_to_read,
 )
+from operations.options.owners import OWNER, owners_option
 from operations.options.texts import (
     DESCRIPTION,
     NAME,
@@ -75,10 +76,12 @@ from postingengine.messages import (
     CONTROLS_IGNORED,
     LIMITS_IGNORED,
     METADATA_IGNORED,
+    OWNER_IGNORED,
     account_state,
     ignored_controls,
     ignored_limits,
     ignored_metadata,
+    ignored_owner,
 )
 from postingengine.metadata import contains_pairs
 from postingengine.v1.account_pb2 import (
@@ -251,6 +254,7 @@ def account_to_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         **text_fields_to_json(state.account),
         "name": state.account.name,
         "kept_by": state.account.kept_by,
+        "owner": state.account.owner or None,
         "version": state.version,
         "created_at": format_timestamp(state.created_at),
         "debits_posted": unsigned(balances.debits_posted),
@@ -309,6 +313,8 @@ def _format_account_row(server: Server, state: AccountState) -> list[str]:
     limits = [*flag_names(state.account.flags), *([f"overdraft {format_amount(limit, scale)}"] if limit else [])]
     limits += [f"{name} {format_amount(maximum, scale)}" for name, maximum in velocity_limits(state.account).items()]
     limits += list_controls(state, scale)
+    if state.account.owner:
+        limits.append(f"owner {state.account.owner}")
     if state.account.limits_time_zone not in ("", BUSINESS_DAYS):
         limits.append(f"days in {state.account.limits_time_zone}")
     return [
@@ -407,6 +413,9 @@ def accounts() -> None:
 @description_option
 @metadata_option
 @click.option("--name", type=NAME, help="Display name. Defaults to TEXT if ACCOUNT is name:TEXT.")
+@click.option(
+    "--owner", type=OWNER, help="Permanent owner, such as a tenant or a service, to which roles can be limited."
+)
 @click.option("--frozen", is_flag=True, help="Create the account frozen.")
 @add_control_options
 @json_option
@@ -422,6 +431,7 @@ def create(
     description: str,
     metadata: dict[str, str],
     name: str | None,
+    owner: str | None,
     frozen: bool,
     block_debits: str | None,
     block_credits: str | None,
@@ -449,6 +459,7 @@ def create(
         description=description,
         metadata=metadata,
         name=get_typed_name(account) if name is None else name,
+        owner=owner,
         debit_limits=_parse_velocity_limits(limits, "debit", ledger_info.scale),
         credit_limits=_parse_velocity_limits(limits, "credit", ledger_info.scale),
         limits_time_zone=limits_time_zone,
@@ -503,6 +514,7 @@ def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None
     multiple=True,
     help="Show only accounts with this status. If it is repeated, any may match.",
 )
+@owners_option
 @click.option("--overdrawn", is_flag=True, help="Show only accounts that are past zero on the side that they limit.")
 @click.option("--balance-min", metavar="AMOUNT", help="Lowest balance to show, in major units. Requires --ledger.")
 @click.option("--balance-max", metavar="AMOUNT", help="Highest balance to show, in major units. Requires --ledger.")
@@ -523,6 +535,7 @@ def list_accounts(
     metadata: dict[str, str],
     name: str,
     statuses: tuple[str, ...],
+    owners: tuple[str, ...],
     overdrawn: bool,
     balance_min: str | None,
     balance_max: str | None,
@@ -553,6 +566,7 @@ def list_accounts(
                 name=name.removeprefix(NAME_PREFIX),
                 metadata=metadata,
                 statuses=[f"ACCOUNT_STATUS_{status.upper().replace('-', '_')}" for status in statuses],
+                owners=owners,
                 overdrawn=overdrawn,
                 balance_min=lowest_balance,
                 balance_max=highest_balance,
@@ -569,6 +583,7 @@ def list_accounts(
                 # A group that runs a version without account names or metadata ignores those filters.
                 matches = (answer for answer in page.accounts if answer.state.account.name or not request.name)
                 matches = (answer for answer in matches if contains_pairs(answer.state.account.metadata, metadata))
+                matches = (answer for answer in matches if not owners or answer.state.account.owner in owners)
                 yield from (answer for answer in matches if not answer.HasField("fault"))
 
     def to_json(answer: AccountAnswer) -> dict[str, object]:
@@ -623,6 +638,7 @@ def list_accounts(
     help="Close the account permanently. Its balance must be zero, with nothing reserved.",
 )
 @click.option("--name", type=NAME, help="New display name, or '' to remove it. The account's id does not change.")
+@click.option("--owner", type=OWNER, help="Owner for an account that has none. It can never be changed or removed.")
 @click.option("--description", type=DESCRIPTION, help="New description, or '' to remove it.")
 @build_metadata_option("Pair of the new metadata, which replaces all earlier pairs. May be repeated.")
 @click.option("--clear-metadata", is_flag=True, help="Remove all metadata.")
@@ -651,6 +667,7 @@ def update(
     unblock_credits: bool,
     closed: bool,
     name: str | None,
+    owner: str | None,
     description: str | None,
     metadata: dict[str, str],
     clear_metadata: bool,
@@ -696,6 +713,7 @@ def update(
         **_parse_control_amounts(limits, scale, is_creation=False),
         add_balance_limit=BALANCE_LIMIT_FLAGS[added_limit] if added_limit else None,
         redact=redact,
+        owner=owner,
     )
     has_balance_limit = added_limit or any(flag in state.account.flags for flag in BALANCE_LIMIT_FLAGS.values())
     if not has_balance_limit and unsigned(account_update.overdraft_limit) not in (0, unsigned(limit)):
@@ -753,6 +771,8 @@ def _report_outcome(
         raise EngineStopped(code, format_fault(result.fault))
     if ignored_controls(request, result):
         raise EngineStopped(ExitCode.REFUSED, CONTROLS_IGNORED)
+    if ignored_owner(request, result):
+        raise EngineStopped(ExitCode.REFUSED, OWNER_IGNORED)
     if ignored_limits(request, result):
         raise EngineStopped(ExitCode.REFUSED, LIMITS_IGNORED)
     if ignored_metadata(request, result):

@@ -29,6 +29,7 @@ from operations.common.totals_report import (
 )
 from operations.common.values import PointInTime, format_timestamp, id_text
 from operations.options.common import POINT_IN_TIME, TIME, basis_option, chart_option, server_options
+from operations.options.owners import owners_option
 from postingengine import AsyncClient, Basis, Totals
 from postingengine.total_lines import LEVELS_MAX, Grouping
 from postingengine.totals import ACCOUNTS_MAX, WILDCARD
@@ -40,6 +41,7 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
     "--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only this account code. May be repeated."
 )
 @click.option("--ledger", help="Only this ledger, by code or number.")
+@owners_option
 @click.option("--at", type=POINT_IN_TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
 @click.option(
     "--from",
@@ -73,6 +75,7 @@ def totals(
     name: str,
     codes: tuple[int, ...],
     ledger: str | None,
+    owners: tuple[str, ...],
     at: PointInTime | None,
     from_ns: int,
     basis: str,
@@ -107,6 +110,7 @@ def totals(
                 name=name,
                 codes=codes,
                 ledger=ledger_number,
+                owners=owners,
                 at=at.last_ns if at else None,
                 from_time=min(from_ns, at.last_ns) if at and from_ns == at.written_ns else from_ns,
                 basis=Basis[basis.upper()],

@@ -1,7 +1,8 @@
 """The `roles` commands, which control what each caller may do in a secure cluster."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Any, Final
 
 import click
@@ -15,9 +16,11 @@ from operations.common.output import json_option, print_json, print_line, print_
 from operations.common.settings_changes import build_incomplete_error
 from operations.common.values import format_timestamp
 from operations.options.common import with_cluster
+from operations.options.owners import OWNER
 from postingengine.v1.admin_service_pb2 import (
     ChangeRolesRequest,
     ChangeRolesResponse,
+    OwnerGrant,
     ReadSettingsRequest,
     RoleGrant,
     SettingChange,
@@ -35,6 +38,16 @@ ledger_option = click.option(
     "ledgers",
     multiple=True,
     help="Limit the role to this ledger (code or number). May be repeated. Defaults to all ledgers.",
+)
+owner_option = click.option(
+    "--owner",
+    "owners",
+    type=OWNER,
+    multiple=True,
+    help="Limit the role to the accounts of this owner. May be repeated. Defaults to all accounts.",
+)
+credit_option = click.option(
+    "--credit-only", is_flag=True, help="With --owner, for post and force: money may only move into those accounts."
 )
 
 
@@ -102,38 +115,75 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
 @click.argument("name")
 @role_argument
 @ledger_option
+@owner_option
+@credit_option
 @json_option
 @with_cluster
-def grant(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tuple[str, ...], as_json: bool) -> None:
+def grant(
+    cluster: ClusterReader,
+    name: str,
+    role: tuple[str, ...],
+    ledgers: tuple[str, ...],
+    owners: tuple[str, ...],
+    credit_only: bool,
+    as_json: bool,
+) -> None:
     """Grant roles to a caller.
 
     NAME is the URI or DNS name in the caller's certificate. Use `client/shop` for the certificate from `posting-engine
     certs --client shop`, and `me` for yourself.
 
+    Grants add up, so a role with --owner limits nothing while the caller also has that role for all accounts.
+
     Example: `posting-engine roles grant client/shop read post`
     """
-    _change_roles(cluster, ChangeRolesRequest(grant=_build_grants(cluster, name, role, ledgers)), as_json)
+    grants = _build_grants(cluster, name, role, ledgers)
+    if not (owner_grants := _limit_to_owners(grants, owners, credit_only=credit_only)):
+        _change_roles(cluster, ChangeRolesRequest(grant=grants), as_json)
+        return
+    response = _change_roles(cluster, ChangeRolesRequest(grant_for_owners=owner_grants), as_json)
+    for other in response.grants:
+        if other.name == grants[0].name and any(
+            other.role == limited.role and other.ledger in (ALL_LEDGERS, limited.ledger) for limited in grants
+        ):
+            option = f" --ledger {other.ledger}" * bool(other.ledger)
+            message = f"{name} also has the role {other.role} for all accounts, so the owner limits nothing"
+            click.echo(f"warning: {message}: run `posting-engine roles revoke {name} {other.role}{option}`", err=True)
 
 
 @roles.command()
 @click.argument("name")
 @role_argument
 @ledger_option
+@owner_option
+@credit_option
 @json_option
 @with_cluster
-def revoke(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tuple[str, ...], as_json: bool) -> None:
+def revoke(
+    cluster: ClusterReader,
+    name: str,
+    role: tuple[str, ...],
+    ledgers: tuple[str, ...],
+    owners: tuple[str, ...],
+    credit_only: bool,
+    as_json: bool,
+) -> None:
     """Revoke roles from a caller.
 
-    Give NAME, ROLE and --ledger exactly as they were granted.
+    Give NAME, ROLE and the options exactly as they were granted.
     """
     grants = _build_grants(cluster, name, role, ledgers)
-    response = _change_roles(cluster, ChangeRolesRequest(revoke=grants), as_json)
+    owner_grants = _limit_to_owners(grants, owners, credit_only=credit_only)
+    request = ChangeRolesRequest(revoke_for_owners=owner_grants) if owners else ChangeRolesRequest(revoke=grants)
+    response = _change_roles(cluster, request, as_json)
     caller_names = {role_grant.name for role_grant in grants}
+    _require_no_owner_grant(name, owner_grants or grants, response)
     for remaining_grant in response.grants:
         if (
             remaining_grant.name in caller_names
             and remaining_grant.role in role
             and (not ledgers or not remaining_grant.ledger)
+            and not owners
         ):
             remedy = (
                 f"repeat this with --ledger {remaining_grant.ledger}"
@@ -202,6 +252,36 @@ def _build_grants(
     return [RoleGrant(name=caller, role=role, ledger=ledger_number) for ledger_number in numbers for role in roles]
 
 
+def _limit_to_owners(grants: list[RoleGrant], owners: tuple[str, ...], *, credit_only: bool) -> list[OwnerGrant]:
+    """Return each grant once per owner. Raises `EngineStopped` for invalid arguments."""
+    if credit_only and not owners:
+        raise EngineStopped(ExitCode.USAGE, "--credit-only needs the owner of the accounts: add --owner")
+    return [
+        OwnerGrant(name=grant.name, role=grant.role, ledger=grant.ledger, owner=owner, credit_only=credit_only)
+        for grant in grants
+        for owner in owners
+    ]
+
+
+def _require_no_owner_grant(
+    name: str, revoked: Sequence[RoleGrant | OwnerGrant], response: ChangeRolesResponse
+) -> None:
+    """Raise `EngineStopped` if a remaining grant for an owner allows a part of what was revoked."""
+    for remaining, item in product(response.owner_grants, revoked):
+        is_same_role = (remaining.name, remaining.role) == (item.name, item.role)
+        shares_ledger = ALL_LEDGERS in (remaining.ledger, item.ledger) or remaining.ledger == item.ledger
+        if is_same_role and shares_ledger and isinstance(item, OwnerGrant) and item.owner == remaining.owner:
+            options = (
+                f" --ledger {remaining.ledger}" * bool(remaining.ledger) + " --credit-only" * remaining.credit_only
+            )
+            message = f"{name} still has the role {remaining.role} for owner {remaining.owner}"
+            raise EngineStopped(
+                ExitCode.REFUSED, f"{message}: repeat this with only --owner {remaining.owner}{options}"
+            )
+        if is_same_role and shares_ledger and isinstance(item, RoleGrant):
+            click.echo(f"{name} keeps the role {remaining.role} for owner {remaining.owner}", err=True)
+
+
 def _resolve_ledger_number(ledgers: Iterable[Ledger], ledger: str) -> int:
     for candidate in ledgers:
         if ledger in (candidate.code, str(candidate.ledger)):
@@ -212,17 +292,27 @@ def _resolve_ledger_number(ledgers: Iterable[Ledger], ledger: str) -> int:
 
 def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: bool) -> ChangeRolesResponse:
     response: ChangeRolesResponse = cluster.call("ChangeRoles", request)
+    if request.grant_for_owners and not response.owner_grants:
+        message = "nothing was granted, because the server runs a release without owners: upgrade it, and retry"
+        raise EngineStopped(ExitCode.REFUSED, message)
     if as_json:
         grants = [
             {"name": role_grant.name, "role": role_grant.role, "ledger": role_grant.ledger or None}
             for role_grant in response.grants
         ]
         missing_groups = [unreachable_group_json(unreachable) for unreachable in response.unreachable]
-        print_json({"policy": response.policy, "grants": grants, "missing": missing_groups})
+        owner_grants = [
+            {"name": item.name, "role": item.role, "ledger": item.ledger or None}
+            | {"owner": item.owner, "credit_only": item.credit_only}
+            for item in response.owner_grants
+        ]
+        print_json(
+            {"policy": response.policy, "grants": grants, "owner_grants": owner_grants, "missing": missing_groups}
+        )
     if response.unreachable:
         raise build_incomplete_error("some groups may still use the old roles", response.unreachable)
     if not as_json:
-        count = len(response.grants)
+        count = len(response.grants) + len(response.owner_grants)
         count_text = "1 role is" if count == 1 else f"{count} roles are"
         print_line(f"{count_text} granted, and the policy is {response.policy}, in every group")
         if response.policy == Policy.OFF:

@@ -50,6 +50,7 @@ def _decode_account(account: account_pb2.Account) -> Account:
         limits_time_zone=account.limits_time_zone,
         metadata=decode_metadata(account.metadata),
         **decode_controls(account),
+        owner=account.owner,
     )
 
 
@@ -73,4 +74,5 @@ def _decode_update(update: account_pb2.AccountUpdate) -> AccountUpdate:
         **decode_controls(update),
         add_balance_limit=AccountFlag(update.add_balance_limit),
         redact=update.redact,
+        owner=update.owner,
     )

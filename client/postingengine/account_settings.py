@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from postingengine.accounts import NO_LIMIT
-from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX
+from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, OWNER_BYTES_MAX
 
 BLOCK_REASON_BYTES_MAX: Final = 256
 
@@ -41,7 +41,9 @@ class AccountSetting(NamedTuple):
         return NO_LIMIT if self.is_amount else ""
 
 
-LABELS: Final = (AccountSetting("name", NAME_BYTES_MAX), AccountSetting("kept_by", KEPT_BY_BYTES_MAX))
+OWNER: Final = AccountSetting("owner", OWNER_BYTES_MAX)
+"""The only setting that can be neither changed nor removed."""
+LABELS: Final = (AccountSetting("name", NAME_BYTES_MAX), AccountSetting("kept_by", KEPT_BY_BYTES_MAX), OWNER)
 """The texts that no ledger rule reads. Events omit them, and a retry need not repeat them."""
 CONTROLS: Final = (
     AccountSetting("debit_block", BLOCK_REASON_BYTES_MAX),

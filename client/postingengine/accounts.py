@@ -143,6 +143,12 @@ class Account:
 
     A transfer without FORCE that would exceed it is refused with CREDIT_LIMIT_EXCEEDED.
     """
+    owner: str = ""
+    """The permanent owner, such as a tenant or a service, to which roles can be limited, or "" for no owner.
+
+    It has up to 64 ASCII letters, digits and the signs `._:/@-`. If the account exists with another owner or with none,
+    the request fails with the reason OWNER_DIFFERS.
+    """
 
 
 @accept_older_pickles
@@ -200,6 +206,8 @@ class AccountUpdate:
 
     The journal, its backups and past events keep those texts. This is the only update that a closed account accepts.
     """
+    owner: str = ""
+    """The owner to give an account that has none, or "" to keep the owner. Another owner fails with OWNER_DIFFERS."""
 
 
 class ControlChanges(NamedTuple):
@@ -324,6 +332,8 @@ class AccountState(Extended, _AccountState):
     """The maximum balance in minor units, or None if there is no maximum."""
     redacted: bool = False
     """Whether the account's name, description and metadata were removed by `AccountUpdate.redact`."""
+    owner: str = ""
+    """The account's permanent owner, or "" if it has none yet."""
 
     def changed(self, **changes: Any) -> AccountUpdate:
         """Build an `AccountUpdate` that changes only the given fields, such as `state.changed(frozen=True)`."""

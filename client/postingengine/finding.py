@@ -11,7 +11,7 @@ from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
 from postingengine.metadata import NO_METADATA, check_metadata
 from postingengine.reading import Freshness
 from postingengine.statements import Listed, Page, Side, StoredTransfer
-from postingengine.texts import REFERENCE_BYTES_MAX, Reference, checked, reference_of
+from postingengine.texts import OWNER_BYTES_MAX, REFERENCE_BYTES_MAX, Reference, checked, reference_of
 from postingengine.transfers import Kind, Time, time_ns
 from postingengine.v1 import finding_pb2, types_pb2
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
@@ -92,6 +92,8 @@ class AccountSearch(TypedDict, total=False):
     """Lowest posted balance (credits minus debits), in minor units, inclusive. It may be negative."""
     balance_max: int
     """Highest posted balance, in minor units, inclusive. It may be negative."""
+    owners: Iterable[str]
+    """Only accounts with one of these owners. A caller whose role covers only some owners gets those by default."""
 
 
 class TransferPage(Listed[StoredTransfer], Page[StoredTransfer]):
@@ -117,6 +119,7 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
         overdrawn=search.get("overdrawn"),
         balance_min=_encode_balance(search.get("balance_min"), "balance_min"),
         balance_max=_encode_balance(search.get("balance_max"), "balance_max"),
+        owners=_check_owners(search.get("owners", ())),
     )
 
 
@@ -167,6 +170,13 @@ def _check_codes(codes: Iterable[int]) -> list[int]:
     if not isinstance(codes, Iterable):
         raise invalid(f"codes must be a list, such as [7]; got {codes!r}", "codes")
     return [whole(code, "codes", CODE_MAX) for code in codes]
+
+
+def _check_owners(owners: Iterable[str]) -> list[str]:
+    names = list(owners) if isinstance(owners, Iterable) and not isinstance(owners, str) else [""]
+    if not all(isinstance(name, str) and name for name in names):
+        raise wrong_type(f'owners must be a list of names, such as ["cards"]; got {owners!r}', "owners")
+    return [checked(name, "owners", OWNER_BYTES_MAX) for name in names]
 
 
 def _check_statuses(statuses: Iterable[AccountStatus]) -> list[finding_pb2.AccountStatus]:

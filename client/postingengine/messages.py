@@ -36,6 +36,7 @@ from postingengine.texts import (
     DESCRIPTION_BYTES_MAX,
     KEPT_BY_BYTES_MAX,
     NAME_BYTES_MAX,
+    OWNER_BYTES_MAX,
     checked,
     reference_fields,
     reference_told,
@@ -84,6 +85,7 @@ def account_message(account: Account, overdraft_minor: int) -> account_pb2.Accou
         limits_time_zone=checked(account.limits_time_zone, "limits_time_zone", ZONE_BYTES_MAX),
         metadata=check_metadata(account.metadata) or None,
         **_encode_controls(account),
+        owner=checked(account.owner, "owner", OWNER_BYTES_MAX),
     )
 
 
@@ -138,6 +140,7 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         **_encode_controls(update),
         add_balance_limit=_check_balance_rule(update.add_balance_limit),
         redact=update.redact,
+        owner=checked(update.owner, "owner", OWNER_BYTES_MAX),
     )
 
 
@@ -258,6 +261,17 @@ def ignored_controls(
     return any(field.name in _CONTROL_FIELDS for field, _ in request.ListFields())
 
 
+OWNER_IGNORED: Final = (
+    "the engine runs a version without owners, and applied this request without its owner: upgrade the servers, then "
+    "set the owner in an update with a new id"
+)
+
+
+def ignored_owner(request: account_pb2.Account | account_pb2.AccountUpdate, result: account_pb2.AccountResult) -> bool:
+    """Return whether an older engine applied a request but ignored its owner."""
+    return not result.knows_owners and bool(request.owner) and 1 <= result.outcome <= TOOK_EFFECT_MAX
+
+
 def account_answers(
     asked: Iterable[account_pb2.Account | account_pb2.AccountUpdate],
     results: Iterable[account_pb2.AccountResult],
@@ -274,6 +288,8 @@ def account_answers(
         elif ignored_controls(request, result):
             # The outcome is not reported as unknown, because a retry with the same id cannot help.
             statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, CONTROLS_IGNORED, "CONTROLS_IGNORED", "no")
+        elif ignored_owner(request, result):
+            statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, OWNER_IGNORED, "OWNER_IGNORED", "no")
         elif ignored_limits(request, result):
             statuses[index] = ErrorStatus(grpc.StatusCode.UNIMPLEMENTED, LIMITS_IGNORED, "LIMITS_IGNORED", "no")
         elif ignored_metadata(request, result):
@@ -354,6 +370,8 @@ def account_state(
     )
     decoded = _new_tuple(AccountState, fields)
     decoded.description, decoded.name, decoded.kept_by = account.description, account.name, account.kept_by
+    if owner := account.owner:
+        decoded.owner = owner
     if metadata := account.metadata:
         decoded.metadata = decode_metadata(metadata)
     if account.debit_block or account.credit_block:

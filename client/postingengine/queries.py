@@ -350,6 +350,7 @@ class Queries(ABC):
             # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
             matches = (state for state in states if state is not None and (state.name or not request.name))
             matches = (state for state in matches if contains_pairs(state.metadata, request.metadata))
+            matches = (state for state in matches if not request.owners or state.owner in request.owners)
             yield Page(matches, page.next_page_token)
 
     find_accounts = flatten_pages(

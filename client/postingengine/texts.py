@@ -25,6 +25,7 @@ REFERENCE_BYTES_MAX: Final = 64
 DESCRIPTION_BYTES_MAX: Final = 256
 NAME_BYTES_MAX: Final = 256
 KEPT_BY_BYTES_MAX: Final = 64
+OWNER_BYTES_MAX: Final = 64
 _REFERENCE_HASH_PREFIX: Final = b"posting-engine reference\0"
 _DESCRIPTION_HASH_PREFIX: Final = b"posting-engine description\0"
 _METADATA_HASH_PREFIX: Final = b"posting-engine metadata\0"

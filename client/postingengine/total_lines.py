@@ -28,7 +28,7 @@ def decode_totals(response: totals_pb2.GetTotalsResponse) -> Totals:
     return Totals(
         response.time,
         {total.ledger.code: _decode_total(total) for total in response.ledgers},
-        accounts=(),
+        accounts=[_decode_account(account) for account in response.accounts] or (),
         codes=[_decode_line(line) for line in response.codes],
         levels=[_decode_line(line) for line in response.levels],
         has_more_levels=response.has_more_levels,
@@ -38,6 +38,11 @@ def decode_totals(response: totals_pb2.GetTotalsResponse) -> Totals:
 def _decode_total(total: totals_pb2.LedgerTotal) -> Total:
     sums = (total.opening, total.debits, total.credits, total.debit_balance, total.credit_balance)
     return Total(Ledger(total.ledger.ledger, total.ledger.code, total.ledger.scale), total.accounts, *map(int, sums))
+
+
+def _decode_account(account: totals_pb2.AccountTotal) -> AccountTotal:
+    sums = map(int, (account.opening, account.debits, account.credits))
+    return AccountTotal(IdBytes(account.id), account.name, account.ledger, account.code, *sums)
 
 
 def _decode_line(line: totals_pb2.TotalLine) -> TotalLine:

@@ -319,7 +319,8 @@ class TotalsReader:
                 raise _rejected(f"{message}: narrow it by name, code or ledger", TOO_MANY_ACCOUNTS)
             for state in (item.state for item in page.accounts):
                 account, balances = state.account, state.balances
-                if account.id and name_matches(request.name, account.name):
+                has_owner = not request.owners or account.owner in request.owners  # An older server ignores the filter.
+                if account.id and has_owner and name_matches(request.name, account.name):
                     sums = _Sums(unsigned(balances.debits_posted), unsigned(balances.credits_posted))
                     is_split = ACCOUNT_FLAG_BUCKET in account.flags
                     accounts[account.id] = _ListedAccount(

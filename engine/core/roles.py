@@ -1,13 +1,20 @@
 """The replicated access control state: the roles granted to each authenticated caller, and the enforcement policy."""
 
+import re
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 GRANTS_MAX: Final = 1000
 """The maximum number of role grants in a cluster, which must all fit in one log record."""
 ALL_LEDGERS: Final = 0
+_OWNER_NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,64}")
+_GRANT_TEXT: Final = re.compile(
+    r"(?P<role>\S+)( for (?P<credits>credits to )?owner (?P<owner>\S+))?( in ledger (?P<ledger>[0-9]+))?"
+)
 
 
 class Role(StrEnum):
@@ -31,6 +38,10 @@ class Role(StrEnum):
 
 PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role is not Role.ADMIN)
 """The roles that can be limited to one ledger. The admin role always applies to the whole cluster."""
+PER_OWNER_ROLES: Final = PER_LEDGER_ROLES - {Role.OPERATE, Role.AUDIT}
+"""The roles that can be limited to the accounts of one owner."""
+CREDIT_ROLES: Final = frozenset({Role.POST, Role.FORCE})
+"""The roles that can be limited to crediting the accounts of one owner."""
 
 
 class Policy(StrEnum):
@@ -56,6 +67,20 @@ class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=True)
     ledger: int = ALL_LEDGERS
 
 
+class OwnerGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=True):
+    """One role granted to one caller, for the accounts of one owner.
+
+    It is not a `Grant`, so that code which knows nothing of owners cannot take it for a grant of a whole ledger.
+    """
+
+    name: str
+    role: Role
+    ledger: int
+    owner: str
+    credit_only: bool = False
+    """Whether money may only move into the owner's accounts."""
+
+
 class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A cluster's grants and enforcement policy. Every group logs its own copy."""
 
@@ -64,6 +89,17 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     policy: Policy = Policy.OFF
     grants: tuple[Grant, ...] = ()
     """The grants in ascending order, without duplicates."""
+    for_owners: tuple[OwnerGrant, ...] | UnsetType = UNSET
+    """The grants for owners, in the same order. It is unset if there are none, because format level 9 rejects it."""
+
+    @property
+    def owner_grants(self) -> tuple[OwnerGrant, ...]:
+        """The grants that are limited to an owner."""
+        return () if self.for_owners is UNSET else self.for_owners
+
+    def with_owner_grants(self, grants: Iterable[OwnerGrant]) -> "Roles":
+        """Return a copy that has these grants for owners in place of its own."""
+        return msgspec.structs.replace(self, for_owners=tuple(sorted(grants)) or UNSET)
 
     def administrators(self) -> set[str]:
         """Return the identities of the callers that have the admin role."""
@@ -85,23 +121,59 @@ def rebind_roles_to_cluster(roles: Roles, old_cluster_id: str, new_cluster_id: s
 
     This is necessary because the identity in a certificate contains the cluster id.
     """
-    replace = msgspec.structs.replace
-    grants = (
-        replace(grant, name=grant.name.replace(f"//{old_cluster_id}/", f"//{new_cluster_id}/", 1))
-        for grant in roles.grants
-    )
-    return replace(roles, grants=tuple(sorted(grants)))
+    replace, old, new = msgspec.structs.replace, f"//{old_cluster_id}/", f"//{new_cluster_id}/"
+    grants = (replace(grant, name=grant.name.replace(old, new, 1)) for grant in roles.grants)
+    owner_grants = (replace(grant, name=grant.name.replace(old, new, 1)) for grant in roles.owner_grants)
+    return replace(roles, grants=tuple(sorted(grants))).with_owner_grants(owner_grants)
+
+
+def check_owner(owner: str) -> str | None:
+    """Return why a text is not the name of an owner, or None if it is valid."""
+    if _OWNER_NAME.fullmatch(owner):
+        return None
+    return f"an owner must have 1 to 64 ASCII letters, digits and the signs . _ : / @ -; got {owner[:80]!r}"
+
+
+def check_owner_grant(grant: OwnerGrant) -> str | None:
+    """Return why a grant for an owner is invalid, or None if it is valid."""
+    if grant.role not in PER_OWNER_ROLES:
+        return f"the role {grant.role} cannot be limited to an owner: leave out the owner"
+    if grant.credit_only and grant.role not in CREDIT_ROLES:
+        return f"only the roles post and force can be limited to credits; got {grant.role}: grant it separately"
+    return check_owner(grant.owner)
 
 
 def check_roles(roles: Roles) -> str | None:
     """Return why these roles are invalid, or None if they are valid."""
-    if len(roles.grants) > GRANTS_MAX:
+    if len(roles.grants) + len(roles.owner_grants) > GRANTS_MAX:
         return f"more than {GRANTS_MAX} roles are granted"
     if roles.policy is not Policy.OFF and not roles.administrators():
         return "no caller would have the admin role, so roles could no longer be granted"
     if any(grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES for grant in roles.grants):
         return "the admin role cannot be limited to one ledger"
-    return None
+    return next(filter(None, map(check_owner_grant, roles.owner_grants)), None)
+
+
+def describe_grant(grant: Grant | OwnerGrant) -> str:
+    """Return a grant without its caller, such as "post for credits to owner fees in ledger 1".
+
+    The owner precedes the ledger, so that a console of format level 9 reads an unknown role, which grants nothing.
+    """
+    text = str(grant.role)
+    if isinstance(grant, OwnerGrant):
+        text += f" for {'credits to ' * grant.credit_only}owner {grant.owner}"
+    return text if grant.ledger == ALL_LEDGERS else f"{text} in ledger {grant.ledger}"
+
+
+def parse_grant(name: str, text: str) -> Grant | OwnerGrant | None:
+    """Parse the output of `describe_grant` for the caller `name`. Return None for a grant of a later release."""
+    parts = _GRANT_TEXT.fullmatch(text)
+    if parts is None or parts["role"] not in list(Role):
+        return None
+    role, ledger = Role(parts["role"]), int(parts["ledger"] or ALL_LEDGERS)
+    if parts["owner"] is None:
+        return Grant(name, role, ledger)
+    return OwnerGrant(name, role, ledger, parts["owner"], bool(parts["credits"]))
 
 
 def describe_roles(roles: Roles) -> dict[str, str]:
@@ -109,11 +181,9 @@ def describe_roles(roles: Roles) -> dict[str, str]:
     if not roles.version:
         return {}
     roles_by_caller: dict[str, list[str]] = {}
-    for grant in roles.grants:
-        is_for_all_ledgers = grant.ledger == ALL_LEDGERS
-        roles_by_caller.setdefault(grant.name, []).append(
-            grant.role if is_for_all_ledgers else f"{grant.role} in ledger {grant.ledger}"
-        )
+    grants: tuple[Grant | OwnerGrant, ...] = (*roles.grants, *roles.owner_grants)
+    for grant in grants:
+        roles_by_caller.setdefault(grant.name, []).append(describe_grant(grant))
     return {
         "roles": str(roles.policy),
         **{f"roles of {name}": ", ".join(role_texts) for name, role_texts in roles_by_caller.items()},

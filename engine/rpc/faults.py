@@ -160,6 +160,8 @@ class Reason(StrEnum):
     """The caller presented neither a certificate nor a valid token. The message says why."""
     ROLE_MISSING = "ROLE_MISSING"
     """The caller does not have the role that the message names. Nothing was logged."""
+    OWNER_DIFFERS = "OWNER_DIFFERS"
+    """The account exists, and does not have the owner in the request. An owner never changes after it is set."""
     NAME_UNPROVEN = "NAME_UNPROVEN"
     """Roles require authenticated callers, but this port does not authenticate them. Turn on `security` first."""
     PLAN_DIFFERS = "PLAN_DIFFERS"

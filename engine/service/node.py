@@ -54,7 +54,7 @@ from engine.rpc.tcp_transport.frames import (
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from engine.service.activity import IdleSleep
 from engine.service.api.admin import AdminServicer
-from engine.service.api.callers import with_placement_check
+from engine.service.api.callers import build_owner_fault, with_placement_check
 from engine.service.api.direct_reads import DirectReads
 from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
@@ -366,7 +366,10 @@ async def _serve(
     statements = StatementReader(replica, folder.views)
     rules = CallerRules(
         AccessControl(
-            replica_identity.config.cluster_id, partial(_applied_roles, replica), startup_paths=(DESCRIBE_CLUSTER,)
+            replica_identity.config.cluster_id,
+            partial(_applied_roles, replica),
+            startup_paths=(DESCRIBE_CLUSTER,),
+            build_router_fault=partial(build_owner_fault, replica),
         ),
         CallerLimits(replica_identity.config.limits),
     )

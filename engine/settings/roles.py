@@ -14,7 +14,18 @@ from typing import Final
 import msgspec
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
-from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Grant, Policy, Role, Roles, check_roles, decode_roles
+from engine.core.roles import (
+    ALL_LEDGERS,
+    PER_LEDGER_ROLES,
+    Grant,
+    OwnerGrant,
+    Policy,
+    Role,
+    Roles,
+    check_owner_grant,
+    check_roles,
+    decode_roles,
+)
 from engine.core.settings_change import SetRoles
 from engine.rpc.faults import (
     PERMISSION_DENIED,
@@ -28,6 +39,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.security.callers import CallerIdentity
 from engine.settings.ledgers import ROUNDS_MAX, SendSettingsRequest, SettingsCoordinator
+from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesResponse, RoleGrant, UnreachableGroup
 
 GRANT_SELF_COMMAND: Final = "posting-engine roles grant me admin"
@@ -56,6 +68,7 @@ class RoleChanges(SettingsCoordinator):
     async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
         """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`."""
         grants, revocations = (self._parse_grants(items) for items in (request.grant, request.revoke))
+        added, removed = map(self._parse_owner_grants, (request.grant_for_owners, request.revoke_for_owners))
         policy = _parse_policy(request.policy)
         for _ in range(ROUNDS_MAX):
             current_roles = await self._change_first_group(None)
@@ -63,7 +76,7 @@ class RoleChanges(SettingsCoordinator):
                 current_roles.version + 1,
                 current_roles.policy if policy is None else policy,
                 tuple(sorted({*current_roles.grants, *grants} - revocations)),
-            )
+            ).with_owner_grants({*current_roles.owner_grants, *added} - removed)
             self._require_administrator(current_roles, updated_roles)
             if msgspec.structs.replace(updated_roles, version=current_roles.version) == current_roles:
                 return await self._propagate(current_roles)
@@ -74,6 +87,8 @@ class RoleChanges(SettingsCoordinator):
                         f"nothing was changed, because the resulting roles would be invalid: {problem}",
                     )
                 )
+            if updated_roles.owner_grants and not current_roles.owner_grants:
+                await self._require_owner_support()
             if await self._change_first_group(updated_roles) == updated_roles:
                 return await self._propagate(updated_roles)
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
@@ -97,6 +112,22 @@ class RoleChanges(SettingsCoordinator):
                 message = "you cannot revoke your own admin role: have another administrator do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
+    async def _require_owner_support(self) -> None:
+        """Raise `CallFailed` unless every group can log grants for owners.
+
+        A group that refused them could receive no later change of roles either, including a revocation.
+        """
+        for group in (self._first_group, *self._other_groups):
+            response = await self._send_change(group, None)
+            if isinstance(response, Fault):
+                raise CallFailed(response)
+            if not response.supports_pinned_accounts:  # Both features need format level 10.
+                message = (
+                    f"nothing was changed, because group {group} does not support grants for owners yet: upgrade its "
+                    "replicas and backup processes, run `posting-engine upgrade --finalize`, and retry"
+                )
+                raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
+
     async def _change_first_group(self, roles: Roles | None) -> Roles:
         """Send `roles`, if given, to the coordinating group, and return its current roles. Raises `CallFailed`."""
         result = await self._change_group(self._first_group, roles)
@@ -115,6 +146,7 @@ class RoleChanges(SettingsCoordinator):
         return ChangeRolesResponse(
             policy=roles.policy,
             grants=[RoleGrant(name=grant.name, role=grant.role, ledger=grant.ledger) for grant in roles.grants],
+            owner_grants=[admin.OwnerGrant(**msgspec.structs.asdict(grant)) for grant in roles.owner_grants],
             unreachable=[
                 UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
             ],
@@ -127,8 +159,17 @@ class RoleChanges(SettingsCoordinator):
     def _parse_grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
         return {Grant(grant.name or self._caller.name, _parse_role(grant), grant.ledger) for grant in items}
 
+    def _parse_owner_grants(self, items: Iterable[admin.OwnerGrant]) -> set[OwnerGrant]:
+        grants = [
+            OwnerGrant(item.name or self._caller.name, _parse_role(item), item.ledger, item.owner, item.credit_only)
+            for item in items
+        ]
+        for problem in filter(None, map(check_owner_grant, grants)):
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, problem, field="owner"))
+        return set(grants)
 
-def _parse_role(grant: RoleGrant) -> Role:
+
+def _parse_role(grant: RoleGrant | admin.OwnerGrant) -> Role:
     """Validate a grant and return its role. Raises `CallFailed`."""
     if len(grant.name.encode()) > IDENTITY_BYTES_MAX:
         message = (

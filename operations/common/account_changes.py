@@ -39,6 +39,7 @@ def list_changes(revision: AccountRevision, scale: int) -> dict[str, SettingValu
     request = revision.request
     settings: dict[str, SettingValue] = {
         "name": request.name or None,
+        "owner": request.owner or None,
         "description": request.description or None,
         "metadata": dict(request.metadata or {}),
         "overdraft_limit": _format_limit(request.overdraft_limit, scale),

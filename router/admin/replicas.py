@@ -138,7 +138,7 @@ class ReplicaStatusCache:
 def read_roles(description: DescribeClusterResponse) -> Roles | None:
     """Return the access-control roles in a cluster description, or None if a later release wrote them unreadably."""
     try:
-        return decode_roles(description.roles)
+        return decode_roles(description.roles_with_owners or description.roles)
     except msgspec.DecodeError:
         return None
 

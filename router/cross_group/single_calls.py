@@ -26,6 +26,7 @@ from engine.core.cross_group.states import REFUSED_STATES
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.records import RECORD_BYTES, Kind, as_words
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
+from engine.core.roles import Role
 from engine.core.routing.batch_routing import AccountPairLocator
 from engine.failpoints import Failpoint, reach
 from engine.rpc.cross_group.lanes import Lanes
@@ -34,7 +35,7 @@ from engine.rpc.cross_group.transaction import Ending, TransactionDriver
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import CALLER_CANCELLED, CallFailed, Fault, after_unknown
 from engine.rpc.grpc.server import Context
-from engine.rpc.security.callers import denied_transfers, may_post_anything
+from engine.rpc.security.callers import denied_transfers, get_owner_scope, may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
 from engine.rpc.wire.post_requests import FIRST_ATTEMPTS, SINGLE_RECORD_PREFIX
 from engine.rpc.wire.post_responses import serialize_log_index, serialize_single_result
@@ -182,6 +183,8 @@ class SingleCall:
         return True
 
     def _is_allowed(self) -> bool:
+        if get_owner_scope(self._context, Role.POST, self._caller_deadline_s) is not None:
+            return False  # Only a batch can wait for the lookup of an owner.
         try:
             return not denied_transfers(self._context, self._transfers)
         except CallFailed:

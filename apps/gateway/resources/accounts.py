@@ -134,6 +134,7 @@ async def _parse_account(call: Call, body: inputs.NewAccount) -> Account:
         credit_limits=_parse_limits(body.credit_limits, ledger, "credit_limits", None),
         limits_time_zone=body.limits_time_zone or "",
         **_parse_controls(body, ledger, None),
+        owner=body.owner or "",
     )
 
 
@@ -168,6 +169,7 @@ async def update_account(call: Call, body: inputs.NewAccountUpdate) -> outputs.A
         **_parse_controls(body, ledger, NO_LIMIT),
         add_balance_limit=_FLAG_BY_LIMIT[body.limit],
         redact=body.redact,
+        owner=body.owner or "",
     )
     if update.overdraft_limit and body.limit is None:
         await _require_enforced_overdraft(session, update)
@@ -226,7 +228,7 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
     if query.reference:
         search["reference"] = parse_reference(query.reference)
     search["statuses"] = [AccountStatus[name.upper()] for name in query.status]
-    search["overdrawn"] = query.overdrawn is True
+    search["overdrawn"], search["owners"] = query.overdrawn is True, query.owner
     if query.ledger is not None:
         ledger = await call.session.ledger_by_code(query.ledger)
         search["ledger"] = ledger.ledger
@@ -376,6 +378,7 @@ async def _render_account(session: Session, state: AccountState, consistency: Co
         closed=AccountFlag.CLOSED in state.flags,
         **list_all_controls(state, lambda amount: format_amount(amount, scale)),
         redacted=state.redacted,
+        owner=state.owner or None,
         code=state.code,
         reference=format_reference(state.reference),
         description=state.description or None,

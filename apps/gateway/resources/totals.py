@@ -29,7 +29,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     from_ns = parse_time(query.from_time, "from", is_lower_bound=True)
     at_ns = None if query.at is None else parse_time(query.at, "at")
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
-    is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name
+    is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner
     if _turns.locked():
         raise request_error(
             429,
@@ -42,6 +42,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
                 name=query.name,
                 codes=query.code,
                 ledger=ledger,
+                owners=query.owner,
                 at=at_ns,
                 from_time=from_ns,
                 basis=Basis[query.basis.upper()],

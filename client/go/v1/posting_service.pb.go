@@ -651,7 +651,7 @@ type GetAccountsRequest struct {
 	Consistency *Consistency `protobuf:"bytes,2,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// Whether to also return the individual buckets of split accounts.
 	WithBuckets bool `protobuf:"varint,3,opt,name=with_buckets,json=withBuckets,proto3" json:"with_buckets,omitempty"`
-	// Whether the server may omit each account's reference, name, description, metadata, blocks, `kept_by` and
+	// Whether the server may omit each account's reference, name, description, metadata, blocks, `kept_by`, `owner` and
 	// `redacted`. Set this if you need only balances, because those fields must be read from storage.
 	OnlyBalances bool `protobuf:"varint,4,opt,name=only_balances,json=onlyBalances,proto3" json:"only_balances,omitempty"`
 	// Whether a stale read leaves out the buckets of a split account whose groups do not respond within half a second.

@@ -58,7 +58,7 @@ class Allowance(_message.Message):
     def __init__(self, left_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., left_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_today: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., spent_this_month: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., next_day_at: _Optional[int] = ..., next_month_at: _Optional[int] = ..., counts_from: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits", "limits_time_zone", "metadata", "debit_block", "credit_block", "balance_max")
+    __slots__ = ("id", "ledger", "code", "flags", "overdraft_limit", "reference", "reference_text", "description", "name", "kept_by", "debit_limits", "credit_limits", "limits_time_zone", "metadata", "debit_block", "credit_block", "balance_max", "owner")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -83,6 +83,7 @@ class Account(_message.Message):
     DEBIT_BLOCK_FIELD_NUMBER: _ClassVar[int]
     CREDIT_BLOCK_FIELD_NUMBER: _ClassVar[int]
     BALANCE_MAX_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     ledger: int
     code: int
@@ -100,10 +101,11 @@ class Account(_message.Message):
     debit_block: str
     credit_block: str
     balance_max: _types_pb2.Uint128
-    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ...) -> None: ...
+    owner: str
+    def __init__(self, id: _Optional[bytes] = ..., ledger: _Optional[int] = ..., code: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[AccountFlag, str]]] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., reference: _Optional[bytes] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., name: _Optional[str] = ..., kept_by: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class AccountUpdate(_message.Message):
-    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone", "description", "metadata", "clear_metadata", "debit_block", "credit_block", "balance_max", "add_balance_limit", "redact")
+    __slots__ = ("id", "account", "ledger", "expected_version", "overdraft_limit", "frozen", "closed", "reference", "code", "name", "debit_limits", "credit_limits", "limits_time_zone", "description", "metadata", "clear_metadata", "debit_block", "credit_block", "balance_max", "add_balance_limit", "redact", "owner")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -132,6 +134,7 @@ class AccountUpdate(_message.Message):
     BALANCE_MAX_FIELD_NUMBER: _ClassVar[int]
     ADD_BALANCE_LIMIT_FIELD_NUMBER: _ClassVar[int]
     REDACT_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     account: bytes
     ledger: int
@@ -153,7 +156,8 @@ class AccountUpdate(_message.Message):
     balance_max: _types_pb2.Uint128
     add_balance_limit: AccountFlag
     redact: bool
-    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., clear_metadata: _Optional[bool] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., add_balance_limit: _Optional[_Union[AccountFlag, str]] = ..., redact: _Optional[bool] = ...) -> None: ...
+    owner: str
+    def __init__(self, id: _Optional[bytes] = ..., account: _Optional[bytes] = ..., ledger: _Optional[int] = ..., expected_version: _Optional[int] = ..., overdraft_limit: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., frozen: _Optional[bool] = ..., closed: _Optional[bool] = ..., reference: _Optional[bytes] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., debit_limits: _Optional[_Union[Limits, _Mapping]] = ..., credit_limits: _Optional[_Union[Limits, _Mapping]] = ..., limits_time_zone: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., clear_metadata: _Optional[bool] = ..., debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., add_balance_limit: _Optional[_Union[AccountFlag, str]] = ..., redact: _Optional[bool] = ..., owner: _Optional[str] = ...) -> None: ...
 
 class ControlChanges(_message.Message):
     __slots__ = ("debit_block", "credit_block", "balance_max", "added_balance_limit", "redacted")
@@ -170,7 +174,7 @@ class ControlChanges(_message.Message):
     def __init__(self, debit_block: _Optional[str] = ..., credit_block: _Optional[str] = ..., balance_max: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., added_balance_limit: _Optional[_Union[AccountFlag, str]] = ..., redacted: _Optional[bool] = ...) -> None: ...
 
 class AccountResult(_message.Message):
-    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits", "knows_limits_time_zone", "knows_metadata", "knows_controls")
+    __slots__ = ("outcome", "fault", "replayed", "timestamp", "group", "position", "knows_limits", "knows_limits_time_zone", "knows_metadata", "knows_controls", "knows_owners")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     FAULT_FIELD_NUMBER: _ClassVar[int]
     REPLAYED_FIELD_NUMBER: _ClassVar[int]
@@ -181,6 +185,7 @@ class AccountResult(_message.Message):
     KNOWS_LIMITS_TIME_ZONE_FIELD_NUMBER: _ClassVar[int]
     KNOWS_METADATA_FIELD_NUMBER: _ClassVar[int]
     KNOWS_CONTROLS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
     outcome: _outcome_pb2.Outcome
     fault: _status_pb2.Status
     replayed: bool
@@ -191,7 +196,8 @@ class AccountResult(_message.Message):
     knows_limits_time_zone: bool
     knows_metadata: bool
     knows_controls: bool
-    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ..., knows_limits_time_zone: _Optional[bool] = ..., knows_metadata: _Optional[bool] = ..., knows_controls: _Optional[bool] = ...) -> None: ...
+    knows_owners: bool
+    def __init__(self, outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., replayed: _Optional[bool] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., knows_limits: _Optional[bool] = ..., knows_limits_time_zone: _Optional[bool] = ..., knows_metadata: _Optional[bool] = ..., knows_controls: _Optional[bool] = ..., knows_owners: _Optional[bool] = ...) -> None: ...
 
 class Balances(_message.Message):
     __slots__ = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "balance", "available", "debits_under_way", "credits_under_way", "debit_allowance", "credit_allowance")

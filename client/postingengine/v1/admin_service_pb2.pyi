@@ -190,7 +190,7 @@ class DescribeClusterRequest(_message.Message):
     def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
+    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "roles_with_owners", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HASH_SEED_FIELD_NUMBER: _ClassVar[int]
@@ -200,6 +200,7 @@ class DescribeClusterResponse(_message.Message):
     PLACEMENT_HASH_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
+    ROLES_WITH_OWNERS_FIELD_NUMBER: _ClassVar[int]
     ROUTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     HAS_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_IDS_FIELD_NUMBER: _ClassVar[int]
@@ -215,13 +216,14 @@ class DescribeClusterResponse(_message.Message):
     placement_hash: int
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
     roles: bytes
+    roles_with_owners: bytes
     router_version: str
     has_certificates: bool
     unique_ids: bool
     chain_routing: int
     router_capacities: _containers.RepeatedCompositeFieldContainer[Capacity]
     ids_always_unique: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., ids_always_unique: _Optional[bool] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., roles_with_owners: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., ids_always_unique: _Optional[bool] = ...) -> None: ...
 
 class ListOpenRequest(_message.Message):
     __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers")
@@ -699,25 +701,45 @@ class RoleGrant(_message.Message):
     ledger: int
     def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., ledger: _Optional[int] = ...) -> None: ...
 
+class OwnerGrant(_message.Message):
+    __slots__ = ("name", "role", "ledger", "owner", "credit_only")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_ONLY_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    role: str
+    ledger: int
+    owner: str
+    credit_only: bool
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., ledger: _Optional[int] = ..., owner: _Optional[str] = ..., credit_only: _Optional[bool] = ...) -> None: ...
+
 class ChangeRolesRequest(_message.Message):
-    __slots__ = ("grant", "revoke", "policy")
+    __slots__ = ("grant", "revoke", "policy", "grant_for_owners", "revoke_for_owners")
     GRANT_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
+    GRANT_FOR_OWNERS_FIELD_NUMBER: _ClassVar[int]
+    REVOKE_FOR_OWNERS_FIELD_NUMBER: _ClassVar[int]
     grant: _containers.RepeatedCompositeFieldContainer[RoleGrant]
     revoke: _containers.RepeatedCompositeFieldContainer[RoleGrant]
     policy: str
-    def __init__(self, grant: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., policy: _Optional[str] = ...) -> None: ...
+    grant_for_owners: _containers.RepeatedCompositeFieldContainer[OwnerGrant]
+    revoke_for_owners: _containers.RepeatedCompositeFieldContainer[OwnerGrant]
+    def __init__(self, grant: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., policy: _Optional[str] = ..., grant_for_owners: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., revoke_for_owners: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ...) -> None: ...
 
 class ChangeRolesResponse(_message.Message):
-    __slots__ = ("policy", "grants", "unreachable")
+    __slots__ = ("policy", "grants", "unreachable", "owner_grants")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    OWNER_GRANTS_FIELD_NUMBER: _ClassVar[int]
     policy: str
     grants: _containers.RepeatedCompositeFieldContainer[RoleGrant]
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
-    def __init__(self, policy: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ...) -> None: ...
+    owner_grants: _containers.RepeatedCompositeFieldContainer[OwnerGrant]
+    def __init__(self, policy: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., owner_grants: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ...) -> None: ...
 
 class MarkTimeRequest(_message.Message):
     __slots__ = ("cluster_id", "group")

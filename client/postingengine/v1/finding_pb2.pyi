@@ -100,7 +100,7 @@ class ListTransfersResponse(_message.Message):
     def __init__(self, transfers: _Optional[_Iterable[_Union[_transfer_pb2.StoredTransfer, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., undecided: _Optional[_Iterable[int]] = ..., is_split: _Optional[bool] = ..., has_only_refusals: _Optional[bool] = ...) -> None: ...
 
 class ListAccountsRequest(_message.Message):
-    __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata", "visible_ledgers", "statuses", "overdrawn", "balance_min", "balance_max")
+    __slots__ = ("ledger", "codes", "reference", "page_size", "page_token", "consistency", "reference_text", "return_partial_success", "name", "with_kept", "metadata", "visible_ledgers", "statuses", "overdrawn", "balance_min", "balance_max", "owners")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +124,7 @@ class ListAccountsRequest(_message.Message):
     OVERDRAWN_FIELD_NUMBER: _ClassVar[int]
     BALANCE_MIN_FIELD_NUMBER: _ClassVar[int]
     BALANCE_MAX_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
     ledger: int
     codes: _containers.RepeatedScalarFieldContainer[int]
     reference: bytes
@@ -140,7 +141,8 @@ class ListAccountsRequest(_message.Message):
     overdrawn: bool
     balance_min: _types_pb2.Int128
     balance_max: _types_pb2.Int128
-    def __init__(self, ledger: _Optional[int] = ..., codes: _Optional[_Iterable[int]] = ..., reference: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., name: _Optional[str] = ..., with_kept: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[_Union[AccountStatus, str]]] = ..., overdrawn: _Optional[bool] = ..., balance_min: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., balance_max: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ...) -> None: ...
+    owners: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ledger: _Optional[int] = ..., codes: _Optional[_Iterable[int]] = ..., reference: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., reference_text: _Optional[str] = ..., return_partial_success: _Optional[bool] = ..., name: _Optional[str] = ..., with_kept: _Optional[bool] = ..., metadata: _Optional[_Mapping[str, str]] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., statuses: _Optional[_Iterable[_Union[AccountStatus, str]]] = ..., overdrawn: _Optional[bool] = ..., balance_min: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., balance_max: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListAccountsResponse(_message.Message):
     __slots__ = ("accounts", "next_page_token", "missing", "is_filtered_by_state")

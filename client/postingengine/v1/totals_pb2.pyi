@@ -8,7 +8,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class GetTotalsRequest(_message.Message):
-    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max", "visible_ledgers", "by_code", "by_level", "levels_max")
+    __slots__ = ("name", "codes", "ledger", "time", "from_time", "basis", "with_accounts", "accounts_max", "visible_ledgers", "by_code", "by_level", "levels_max", "owners")
     NAME_FIELD_NUMBER: _ClassVar[int]
     CODES_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -21,6 +21,7 @@ class GetTotalsRequest(_message.Message):
     BY_CODE_FIELD_NUMBER: _ClassVar[int]
     BY_LEVEL_FIELD_NUMBER: _ClassVar[int]
     LEVELS_MAX_FIELD_NUMBER: _ClassVar[int]
+    OWNERS_FIELD_NUMBER: _ClassVar[int]
     name: str
     codes: _containers.RepeatedScalarFieldContainer[int]
     ledger: int
@@ -33,7 +34,8 @@ class GetTotalsRequest(_message.Message):
     by_code: bool
     by_level: bool
     levels_max: int
-    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., by_code: _Optional[bool] = ..., by_level: _Optional[bool] = ..., levels_max: _Optional[int] = ...) -> None: ...
+    owners: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., codes: _Optional[_Iterable[int]] = ..., ledger: _Optional[int] = ..., time: _Optional[int] = ..., from_time: _Optional[int] = ..., basis: _Optional[_Union[_types_pb2.Basis, str]] = ..., with_accounts: _Optional[bool] = ..., accounts_max: _Optional[int] = ..., visible_ledgers: _Optional[_Iterable[int]] = ..., by_code: _Optional[bool] = ..., by_level: _Optional[bool] = ..., levels_max: _Optional[int] = ..., owners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LedgerTotal(_message.Message):
     __slots__ = ("ledger", "accounts", "opening", "debits", "credits", "debit_balance", "credit_balance", "balance")
@@ -88,7 +90,7 @@ class TotalLine(_message.Message):
     def __init__(self, total: _Optional[_Union[LedgerTotal, _Mapping]] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., account: _Optional[bytes] = ...) -> None: ...
 
 class GetTotalsResponse(_message.Message):
-    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines")
+    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners")
     TIME_FIELD_NUMBER: _ClassVar[int]
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +98,7 @@ class GetTotalsResponse(_message.Message):
     LEVELS_FIELD_NUMBER: _ClassVar[int]
     HAS_MORE_LEVELS_FIELD_NUMBER: _ClassVar[int]
     KNOWS_LINES_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
     time: int
     ledgers: _containers.RepeatedCompositeFieldContainer[LedgerTotal]
     accounts: _containers.RepeatedCompositeFieldContainer[AccountTotal]
@@ -103,4 +106,5 @@ class GetTotalsResponse(_message.Message):
     levels: _containers.RepeatedCompositeFieldContainer[TotalLine]
     has_more_levels: bool
     knows_lines: bool
-    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ...) -> None: ...
+    knows_owners: bool
+    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ...) -> None: ...

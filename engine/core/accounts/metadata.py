@@ -1,4 +1,4 @@
-"""Account metadata, which holds the *labels* of an account: its display name, and the command that owns it.
+"""Account metadata, which holds the *labels* of an account: its name, its owner and the command that keeps it.
 
 Metadata is kept in the store by account id, not in the ledger state, because an account row has no free word and no
 ledger rule reads it. Accounts without metadata cost nothing. Add a new field at the end of `AccountMetadata`, with a
@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 
 from engine.core.formats.records import DEBIT, ID, LAST_WORD, LEDGER, Kind, Words, extract_kinds
-from engine.core.formats.tagged_settings import AccountSettings
+from engine.core.formats.tagged_settings import OWNER, AccountSettings
 from engine.core.formats.words import SHIFT_32
 
 FIRST_VERSION: Final = 1
@@ -36,6 +36,8 @@ class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, o
     """The account's display name, which need not be unique."""
     kept_by: str = ""
     """The name of the command that created the account for its own use. Empty for accounts that users created."""
+    owner: str = ""
+    """The name to which roles can be limited. It never changes after it is set, so routers may cache it."""
 
 
 class SetAccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set beside accounts"):
@@ -88,5 +90,7 @@ def apply_metadata_change(values: dict[bytes, AccountMetadata], change: Metadata
     before, labels = values.get(change.account, NO_METADATA), select_labels(change.settings)
     if not labels or change.version <= before.version:
         return None
+    if before.owner:
+        labels = {**labels, OWNER: before.owner}
     values[change.account] = after = msgspec.structs.replace(before, version=change.version, **labels)
     return after

@@ -26,6 +26,8 @@ AccountSettings: TypeAlias = Mapping[str, str | int]
 NO_SETTINGS: Final[AccountSettings] = {}
 REDACT: Final = "redact"
 """The tag that marks a redaction. Its value is an empty string."""
+OWNER: Final = "owner"
+"""The tag of an account's owner, which needs log record version 21."""
 _AMOUNT_BYTES: Final = 16
 
 

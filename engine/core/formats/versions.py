@@ -19,6 +19,7 @@ BUCKET_PAUSE: Final = 1 << 4
 SETS_CONTROLS: Final = 1 << 16
 TAGGED_SETTINGS: Final = 1 << 18
 BUCKET_BLOCK: Final = 1 << 19
+SETS_OWNER: Final = 1 << 28
 
 # Features of calls.
 CALL_ORDER: Final = 1 << 5
@@ -50,6 +51,7 @@ BUCKETS: Final = 1 << 15
 
 VERSION_TABLE: Final = (
     (log_record.ROUTE_RULES, ROUTE_CHECK),
+    (log_record.ROUTE_RULES, SETS_OWNER),
     (log_record.ROUTE_RULES, STEPS | CONTROLS_WAIT),
     (log_record.ISOLATION_RULES, TAGGED_SETTINGS),
     (log_record.ISOLATION_RULES, BUCKET_BLOCK),

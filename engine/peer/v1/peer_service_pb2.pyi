@@ -534,12 +534,14 @@ class AccountSums(_message.Message):
     def __init__(self, ledger: _Optional[int] = ..., code: _Optional[int] = ..., accounts: _Optional[int] = ..., opening: _Optional[str] = ..., debits: _Optional[str] = ..., credits: _Optional[str] = ..., debit_balance: _Optional[str] = ..., level: _Optional[str] = ..., level_account: _Optional[bytes] = ..., split_account: _Optional[bytes] = ...) -> None: ...
 
 class SumAccountsResponse(_message.Message):
-    __slots__ = ("lines", "buckets")
+    __slots__ = ("lines", "buckets", "knows_owners")
     LINES_FIELD_NUMBER: _ClassVar[int]
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
     lines: _containers.RepeatedCompositeFieldContainer[AccountSums]
     buckets: _containers.RepeatedCompositeFieldContainer[AccountSums]
-    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ...) -> None: ...
+    knows_owners: bool
+    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., knows_owners: _Optional[bool] = ...) -> None: ...
 
 class ClockCourse(_message.Message):
     __slots__ = ("start", "offset", "target_offset")

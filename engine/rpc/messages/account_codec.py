@@ -16,8 +16,9 @@ from engine.core.accounts.metadata import normalize_account_name
 from engine.core.accounts.velocity_limits import DIGITS_MAX, NO_LIMIT, SHORT_DIGITS_MAX, is_encodable_limit, with_limits
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, Event, pack, unpack
 from engine.core.formats.records import COUNTER_MODULUS, AccountFlag, Kind, Words
-from engine.core.formats.tagged_settings import REDACT, AccountSettings
+from engine.core.formats.tagged_settings import OWNER, REDACT, AccountSettings
 from engine.core.formats.texts import BlockReasons
+from engine.core.roles import check_owner
 from engine.rpc.faults import Fault, Reason
 from engine.rpc.messages.message_codec import (
     CODE_MAX,
@@ -47,9 +48,9 @@ _LABEL_NAMES: Final = frozenset(setting.name for setting in LABELS)
 REDACTED_SETTINGS: Final = tuple(
     setting.name
     for setting in SETTINGS
-    if not setting.is_amount and setting.name in AccountUpdate.DESCRIPTOR.fields_by_name
+    if not setting.is_amount and setting.name in AccountUpdate.DESCRIPTOR.fields_by_name and setting.name != OWNER
 )
-"""The settings that a redaction removes, which are all texts that an update can set."""
+"""The settings that a redaction removes, which are all texts that an update can set, except for the owner."""
 
 ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
 """Maps each time zone name in a batch of account commands to the number under which the group stores that zone.
@@ -147,6 +148,8 @@ def _parse_value(setting: AccountSetting, field_value: Any) -> str | int:
         return amount
     text: str = field_value
     fault = fault_in(text, setting.name, setting.bytes_max) if text else None
+    if setting.name == OWNER:
+        fault = check_owner(text)
     if fault is None and setting.name == "name" and (text := normalize_account_name(text)) != field_value:
         # Normalization can triple the size of some characters.
         fault = fault_in(text, "name, after Unicode NFC normalization,", setting.bytes_max)

@@ -138,6 +138,7 @@ def _encode_shared_fields(outcome: int, flags: int, group: int) -> bytes:
         knows_limits_time_zone=True,
         knows_metadata=True,
         knows_controls=True,
+        knows_owners=True,
     ).SerializeToString()
 
 

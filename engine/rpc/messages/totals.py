@@ -24,6 +24,7 @@ from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.messages.page_tokens import PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX
 from engine.rpc.messages.total_lines import build_totals, list_account_sums, list_group_sums
 from engine.rpc.reads.internal_reads import ReadRpc, Response, read_when_admitted
+from engine.rpc.reads.read_checks import find_owners_fault
 from postingengine import wire
 from postingengine.faults import Fault as ClientFault
 from postingengine.ids import as_id, new_id
@@ -124,6 +125,8 @@ class TotalsHandler:
         request.query.time = min(query.time, now_ns)
         request.cutoff = now_ns if query.basis == types_pb2.BASIS_VALUE else request.query.time
         responses = await self._sum_groups(request, deadline_s)
+        if query.owners and not all(part.knows_owners for part in responses):
+            raise CallFailed(faults.refused(Reason.CALL_UNKNOWN, "a group cannot add up accounts by owner: upgrade it"))
         ledgers = await self._read_ledgers(deadline_s)
 
         def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:
@@ -143,6 +146,7 @@ class TotalsHandler:
         limit = BATCH_TRANSFERS_MAX if query.with_accounts else ACCOUNTS_MAX
         search = ListAccountsRequest(name=query.name, codes=query.codes, ledger=query.ledger, with_kept=True)
         search.visible_ledgers.extend(query.visible_ledgers)
+        search.owners.extend(query.owners)
         reader = TotalsReader(self._reader, search, min(query.accounts_max or limit, limit), lambda: deadline_s)
         totals = await reader.read(query.from_time, query.time, _BASES[query.basis])
         ledgers = await self._read_ledgers(deadline_s)
@@ -165,6 +169,8 @@ def _resolve_defaults(request: totals_pb2.GetTotalsRequest) -> totals_pb2.GetTot
     if request.basis not in _BASES:
         message = f"basis {request.basis} is unknown: use booking time or value date"
         raise CallFailed(faults.invalid(Reason.VALUE_OUT_OF_RANGE, message, field="basis"))
+    if fault := find_owners_fault(request.owners):
+        raise CallFailed(fault)
     query = deepcopy(request)
     query.name, query.time = normalize_account_name(query.name), min(query.time or _TIME_MAX, _TIME_MAX)
     query.levels_max = min(query.levels_max or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)

@@ -4,6 +4,8 @@ A denied call gets a fault that names the missing role. Denials are counted, and
 
 A caller whose role covers only some ledgers gets a `LedgerScope`. Its searches are narrowed to those ledgers before
 they run. They are never denied for their results, because the denial would reveal that something matched.
+
+These checks ignore grants for owners, which only an `OwnerScope` honors (`engine.rpc.security.owner_scope`).
 """
 
 import logging
@@ -11,6 +13,7 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -20,7 +23,7 @@ from google.protobuf.message import DecodeError, Message
 from engine.core.format_pin import is_pin
 from engine.core.formats.records import LAST_WORD, LEDGER, Flag, Words
 from engine.core.formats.words import LOW_32_MASK
-from engine.core.roles import ALL_LEDGERS, Policy, Role, Roles
+from engine.core.roles import ALL_LEDGERS, PER_OWNER_ROLES, OwnerGrant, Policy, Role, Roles
 from engine.rpc.faults import (
     PERMISSION_DENIED,
     CallFailed,
@@ -32,6 +35,7 @@ from engine.rpc.faults import (
     with_item_index,
 )
 from engine.rpc.security import ledger_filters
+from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
@@ -64,13 +68,44 @@ UNSPECIFIED_LEDGER: Final = -1
 
 A denial names only a ledger that the request names, because the caller may not learn the ledger of an id.
 """
-_FORCE_FLAGS_MASK: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
+FORCE_FLAGS_MASK: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
 """Mask of the transfer flags that bypass limits and therefore require the `force` role."""
 _NO_LEDGERS: Final[frozenset[int]] = frozenset()
 _NO_GRANTS: Final[Mapping[Role, frozenset[int]]] = {}
 _ROLES_NOT_LOADED: Final = unavailable(
     Reason.NOT_READY, "this server does not know its callers' roles yet, because it has no settings; retry shortly"
 )
+
+
+class OwnerRights:
+    """All grants of one role to a caller that has grants for owners."""
+
+    def __init__(self, ledgers: frozenset[int], grants: Collection[OwnerGrant], numbers: Mapping[str, int]) -> None:
+        self.ledgers = ledgers
+        """The ledgers in which the role covers every account."""
+        self.owners: dict[str, frozenset[int]] = {}
+        """The ledgers of each owner's grants, without those that allow only credits."""
+        for grant in grants:
+            if not grant.credit_only:
+                self.owners[grant.owner] = self.owners.get(grant.owner, _NO_LEDGERS) | {grant.ledger}
+        keys = [(numbers[grant.owner] << OWNER_SHIFT | grant.ledger, grant.credit_only) for grant in grants]
+        self.keys: Keys = np.array(sorted(key for key, credit_only in keys if not credit_only), np.uint64)
+        """The ascending keys (`owner_directory`) of the accounts that the role covers. Ledger 0 stands for all."""
+        self.credit_keys: Keys = np.array(sorted(key for key, _ in keys), np.uint64)
+        """The same for the accounts that may be credited."""
+
+    def covers_ledger(self, ledger: int) -> bool:
+        """Return whether the role covers every account of a ledger."""
+        return not self.ledgers.isdisjoint((ALL_LEDGERS, ledger))
+
+    def covers_owner(self, owner: str, ledger: int) -> bool:
+        """Return whether the role covers an owner's accounts in a ledger."""
+        return not self.list_ledgers(owner).isdisjoint((ALL_LEDGERS, ledger))
+
+    def list_ledgers(self, owner: str | None = None) -> frozenset[int]:
+        """Return the ledgers in which the role covers `owner`, or any owner. `ALL_LEDGERS` replaces all others."""
+        ledgers = self.ledgers.union(*(self.owners.values() if owner is None else [self.owners.get(owner, ())]))
+        return frozenset({ALL_LEDGERS}) if ALL_LEDGERS in ledgers else ledgers
 
 
 class AccessControl:
@@ -83,17 +118,23 @@ class AccessControl:
         wait_for_roles: Callable[[], Awaitable[None]] | None = None,
         *,
         startup_paths: Collection[str] = (),
+        build_router_fault: Callable[[], Fault] | None = None,
     ) -> None:
         """Create the role checker for one server.
 
         `roles` returns the current role grants, or None while they are unknown. `wait_for_roles` waits for them to
-        load. Until then, authenticated callers may call only the RPCs in `startup_paths`.
+        load. Until then, authenticated callers may call only the RPCs in `startup_paths`. A node passes
+        `build_router_fault`, which returns the fault that sends a caller with grants for owners to a router.
         """
         self.startup_paths = startup_paths
         self._cluster_uri_prefix = f"spiffe://{cluster_id}/"
         self._roles, self._wait_for_roles = roles, wait_for_roles
         self._indexed_roles: Roles | None = None
         self._grants_by_caller: dict[str, dict[Role, frozenset[int]]] = {}
+        self._rights_by_caller: dict[str, dict[Role, OwnerRights]] = {}
+        self._next_owner_number, self.build_router_fault = count(1), build_router_fault
+        self.owner_numbers: dict[str, int] = {}
+        """A permanent number for each owner that a grant has named since this process started."""
         self._warned_at_s: dict[tuple[str, Role], float] = {}
         self.ledger_by_account: dict[bytes, int] = {}
         """The ledgers of the accounts that `LedgerScope` has looked up. An account's ledger never changes."""
@@ -157,6 +198,36 @@ class AccessControl:
         """Return the ledgers in which the caller has one of the roles."""
         return _NO_LEDGERS.union(*(self._get_grants(name).get(role, _NO_LEDGERS) for role in accepted_roles))
 
+    def has_owner_grants(self, name: str) -> bool:
+        """Return whether any of the caller's grants is limited to an owner, and roles are checked."""
+        self._get_grants(name)
+        return name in self._rights_by_caller and self.policy is not Policy.OFF
+
+    def find_owner_role(self, name: str, accepted_roles: tuple[Role, ...]) -> Role | None:
+        """Return the first of the roles that the caller has for an owner, unless the caller is unrestricted."""
+        if not self.has_owner_grants(name) or self.is_unrestricted(name, accepted_roles):
+            return None
+        return next((role for role in accepted_roles if role in self._rights_by_caller.get(name, ())), None)
+
+    def get_owner_rights(self, name: str, role: Role) -> OwnerRights:
+        """Return all grants of a role to the caller."""
+        ledgers = self._get_grants(name).get(role, _NO_LEDGERS)
+        return self._rights_by_caller.get(name, {}).get(role) or OwnerRights(ledgers, (), {})
+
+    def shorten_name(self, name: str) -> str:
+        """Return a caller's name as the command line accepts it, which is without the cluster's id."""
+        return name.removeprefix(self._cluster_uri_prefix)
+
+    def record_owner_denial(self, name: str, role: Role, subject: str = "") -> Fault:
+        """Count and log that a role does not cover `subject`, and return the fault that enforcement would use."""
+        subject = subject or "an account or transfer of this request, or that id is not in use"
+        problem = f"{self.shorten_name(name)} lacks the role {role} for {subject}"
+        self._count_denial(name, role, problem)
+        command = f"posting-engine roles grant {shlex.quote(self.shorten_name(name))} {role} --owner OWNER"
+        return Fault(
+            PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}; an administrator can grant it with `{command}`"
+        )
+
     def may_post_anything(self, name: str) -> bool:
         """Return whether the caller may post any transfer, so that its batches need no inspection."""
         if self.policy is Policy.OFF:
@@ -178,7 +249,7 @@ class AccessControl:
             return []
         ledgers = transfers[:, LEDGER] & LOW_32_MASK
         denied_by_role = {Role.POST: _mask_denied_ledgers(grants, Role.POST, ledgers)}
-        is_forced = (transfers[:, LAST_WORD] & np.uint64(_FORCE_FLAGS_MASK)) != 0
+        is_forced = (transfers[:, LAST_WORD] & np.uint64(FORCE_FLAGS_MASK)) != 0
         if is_forced.any():
             denied_by_role[Role.FORCE] = is_forced & _mask_denied_ledgers(grants, Role.FORCE, ledgers)
         faults: dict[int, Fault] = {}
@@ -212,14 +283,34 @@ class AccessControl:
             for grant in () if roles is None else roles.grants:
                 caller_grants = grants.setdefault(grant.name, {})
                 caller_grants[grant.role] = caller_grants.get(grant.role, frozenset()) | {grant.ledger}
+            self._rights_by_caller = {} if roles is None else self._index_owner_grants(roles.owner_grants, grants)
             self._grants_by_caller, self._indexed_roles = grants, roles
         return self._grants_by_caller.get(name, _NO_GRANTS)
+
+    def _index_owner_grants(
+        self, owner_grants: Iterable[OwnerGrant], grants: Mapping[str, Mapping[Role, frozenset[int]]]
+    ) -> dict[str, dict[Role, OwnerRights]]:
+        by_role: dict[tuple[str, Role], list[OwnerGrant]] = {}
+        for grant in owner_grants:
+            by_role.setdefault((grant.name, grant.role), []).append(grant)
+            self.owner_numbers.setdefault(grant.owner, next(self._next_owner_number))
+        rights: dict[str, dict[Role, OwnerRights]] = {}
+        for (name, role), role_grants in by_role.items():
+            ledgers = grants.get(name, _NO_GRANTS).get(role, _NO_LEDGERS)
+            rights.setdefault(name, {})[role] = OwnerRights(ledgers, role_grants, self.owner_numbers)
+        return rights
 
     def _record_denial(self, name: str, role: Role, ledger: int) -> Fault | None:
         """Count and log a missing role. Return the fault for the call, or None if the policy is not enforced."""
         policy = self.policy
-        self.denied[role, policy] += 1
-        short_name = name.removeprefix(self._cluster_uri_prefix)
+        if (
+            self.build_router_fault
+            and policy is Policy.ENFORCED
+            and role in PER_OWNER_ROLES
+            and self.has_owner_grants(name)
+        ):
+            return self.build_router_fault()  # Only a router can tell whether a grant for an owner allows the call.
+        short_name = self.shorten_name(name)
         scope = " for all ledgers" if role in self._get_grants(name) else ""
         ledger_option = ""
         if ledger == UNSPECIFIED_LEDGER:
@@ -228,17 +319,22 @@ class AccessControl:
             scope, ledger_option = f" in ledger {ledger}", f" --ledger {ledger}"
         problem = f"{short_name} lacks the role {role}{scope}"
         grant_command = f"posting-engine roles grant {shlex.quote(short_name)} {role}{ledger_option}"
+        self._count_denial(name, role, problem)
+        if policy is not Policy.ENFORCED:
+            return None
+        return Fault(
+            PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}: an administrator can grant it with `{grant_command}`"
+        )
+
+    def _count_denial(self, name: str, role: Role, problem: str) -> None:
+        policy = self.policy
+        self.denied[role, policy] += 1
         now_s = time.monotonic()
         if now_s - self._warned_at_s.get((name, role), -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
             if len(self._warned_at_s) >= WARNING_ENTRIES_MAX:
                 self._warned_at_s.clear()
             self._warned_at_s[name, role] = now_s
             LOG.warning("%s %s", problem, "and was denied" if policy is Policy.ENFORCED else "and would be denied")
-        if policy is not Policy.ENFORCED:
-            return None
-        return Fault(
-            PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}: an administrator can grant it with `{grant_command}`"
-        )
 
 
 class LedgerScope:
@@ -323,7 +419,7 @@ def _may_post(grants: Mapping[Role, frozenset[int]], transfers: Words) -> bool:
         ledger = ledger_word & 0xFFFFFFFF
         if ledger not in post_ledgers and ALL_LEDGERS not in post_ledgers:
             return False
-        if flags_word & _FORCE_FLAGS_MASK and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
+        if flags_word & FORCE_FLAGS_MASK and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
             return False
     return True
 
@@ -460,89 +556,91 @@ def _make_search_requirement(request_type: type[_LedgerSearch], filter_response:
 
 _ANY_ROLE: Final = (Role.READ, *(role for role in Role if role is not Role.READ))
 _OPERATE: Final = RoleRequirement((Role.OPERATE,), require_all_ledgers)
-_POSTING: Final = "/postingengine.v1.PostingService/"
-_ADMIN: Final = "/postingengine.v1.AdminService/"
-DESCRIBE_CLUSTER: Final = _ADMIN + "DescribeCluster"
+POSTING_PREFIX: Final = "/postingengine.v1.PostingService/"
+ADMIN_PREFIX: Final = "/postingengine.v1.AdminService/"
+DESCRIBE_CLUSTER: Final = ADMIN_PREFIX + "DescribeCluster"
 
 ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
-    _POSTING + "CreateAccounts": RoleRequirement(
+    POSTING_PREFIX + "CreateAccounts": RoleRequirement(
         (Role.ACCOUNTS,), _make_ledger_extractor(posting.CreateAccountsRequest, "accounts")
     ),
-    _POSTING + "UpdateAccounts": RoleRequirement(
+    POSTING_PREFIX + "UpdateAccounts": RoleRequirement(
         (Role.ACCOUNTS,), _make_ledger_extractor(posting.UpdateAccountsRequest, "updates")
     ),
-    _POSTING + "PostTransfers": RoleRequirement((Role.POST,)),
-    _POSTING + "StreamTransfers": RoleRequirement((Role.POST,)),
-    _POSTING + "GetAccounts": RoleRequirement((Role.READ,), response_ledgers=_get_accounts_ledgers),
-    _POSTING + "GetTransfers": RoleRequirement(
+    POSTING_PREFIX + "PostTransfers": RoleRequirement((Role.POST,)),
+    POSTING_PREFIX + "StreamTransfers": RoleRequirement((Role.POST,)),
+    POSTING_PREFIX + "GetAccounts": RoleRequirement((Role.READ,), response_ledgers=_get_accounts_ledgers),
+    POSTING_PREFIX + "GetTransfers": RoleRequirement(
         (Role.READ,),
         response_ledgers=_get_transfers_ledgers,
         filter_response=_make_filter(posting.GetTransfersResponse, ledger_filters.filter_duplicates),
     ),
-    _POSTING + "GetTransferHistory": RoleRequirement(
+    POSTING_PREFIX + "GetTransferHistory": RoleRequirement(
         (Role.READ,),
         response_ledgers=_history_ledgers,
         filter_response=_make_filter(GetTransferHistoryResponse, ledger_filters.filter_history),
     ),
-    _POSTING + "GetChain": RoleRequirement((Role.READ,), response_ledgers=_chain_ledgers),
-    _POSTING + "ListEntries": RoleRequirement(
+    POSTING_PREFIX + "GetChain": RoleRequirement((Role.READ,), response_ledgers=_chain_ledgers),
+    POSTING_PREFIX + "ListEntries": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(posting.ListEntriesRequest)
     ),
-    _POSTING + "GetBalanceAt": RoleRequirement(
+    POSTING_PREFIX + "GetBalanceAt": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(posting.GetBalanceAtRequest)
     ),
     # The handler checks the ledger of each transfer (`AccessControl.denied_read`).
-    _POSTING + "GetTransferBalances": RoleRequirement((Role.READ,)),
-    _POSTING + "GetTotals": _make_search_requirement(
+    POSTING_PREFIX + "GetTransferBalances": RoleRequirement((Role.READ,)),
+    POSTING_PREFIX + "GetTotals": _make_search_requirement(
         GetTotalsRequest, _make_filter(GetTotalsResponse, ledger_filters.filter_totals)
     ),
-    _POSTING + "ListTransfers": _make_search_requirement(
+    POSTING_PREFIX + "ListTransfers": _make_search_requirement(
         ListTransfersRequest, _make_filter(ListTransfersResponse, ledger_filters.filter_transfer_page)
     ),
-    _POSTING + "ListAccounts": _make_search_requirement(
+    POSTING_PREFIX + "ListAccounts": _make_search_requirement(
         ListAccountsRequest, _make_filter(ListAccountsResponse, ledger_filters.filter_account_page)
     ),
-    _POSTING + "ListAccountChanges": RoleRequirement(
+    POSTING_PREFIX + "ListAccountChanges": RoleRequirement(
         (Role.READ,), build_account_lookup=_make_account_lookup(ListAccountChangesRequest)
     ),
-    _POSTING + "ListLedgers": RoleRequirement(_ANY_ROLE),
-    _POSTING + "MakeIds": RoleRequirement(_ANY_ROLE),
-    _POSTING + "Subscribe": RoleRequirement((Role.READ,), _subscribe_ledgers),
-    _POSTING + "KeepPlace": RoleRequirement((Role.READ,), _keep_place_ledgers, is_for_operators=_changes_format_pin),
+    POSTING_PREFIX + "ListLedgers": RoleRequirement(_ANY_ROLE),
+    POSTING_PREFIX + "MakeIds": RoleRequirement(_ANY_ROLE),
+    POSTING_PREFIX + "Subscribe": RoleRequirement((Role.READ,), _subscribe_ledgers),
+    POSTING_PREFIX + "KeepPlace": RoleRequirement(
+        (Role.READ,), _keep_place_ledgers, is_for_operators=_changes_format_pin
+    ),
     DESCRIBE_CLUSTER: RoleRequirement(_ANY_ROLE),
-    _ADMIN + "ListOpen": RoleRequirement(
+    ADMIN_PREFIX + "ListOpen": RoleRequirement(
         (Role.AUDIT, Role.OPERATE),
         filter_response=_make_filter(admin.ListOpenResponse, ledger_filters.filter_open_page),
         search_type=admin.ListOpenRequest,
     ),
-    _ADMIN + "Audit": RoleRequirement(
+    ADMIN_PREFIX + "Audit": RoleRequirement(
         (Role.AUDIT,), filter_response=_make_filter(admin.AuditResponse, ledger_filters.filter_audit)
     ),
-    _ADMIN + "ReadDays": RoleRequirement(_ANY_ROLE),
-    _ADMIN + "CloseDay": _OPERATE,
-    _ADMIN + "ReportDay": RoleRequirement((Role.AUDIT,), require_all_ledgers),
-    _ADMIN + "SumEntries": RoleRequirement(
+    ADMIN_PREFIX + "ReadDays": RoleRequirement(_ANY_ROLE),
+    ADMIN_PREFIX + "CloseDay": _OPERATE,
+    ADMIN_PREFIX + "ReportDay": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    ADMIN_PREFIX + "SumEntries": RoleRequirement(
         (Role.AUDIT,), lambda data: (_parse_or_empty(SumEntriesRequest, data).ledger,)
     ),
-    _ADMIN + "ChangeCalendar": _OPERATE,
-    _ADMIN + "ReadSettings": RoleRequirement((Role.AUDIT, Role.OPERATE, Role.ADMIN), require_all_ledgers),
-    _ADMIN + "ReportHeat": RoleRequirement((Role.OPERATE, Role.AUDIT), require_all_ledgers),
-    _ADMIN + "SplitAccount": RoleRequirement(
+    ADMIN_PREFIX + "ChangeCalendar": _OPERATE,
+    ADMIN_PREFIX + "ReadSettings": RoleRequirement((Role.AUDIT, Role.OPERATE, Role.ADMIN), require_all_ledgers),
+    ADMIN_PREFIX + "ReportHeat": RoleRequirement((Role.OPERATE, Role.AUDIT), require_all_ledgers),
+    ADMIN_PREFIX + "SplitAccount": RoleRequirement(
         (Role.OPERATE,), build_account_lookup=_make_account_lookup(admin.SplitAccountRequest)
     ),
-    _ADMIN + "MergeAccount": RoleRequirement(
+    ADMIN_PREFIX + "MergeAccount": RoleRequirement(
         (Role.OPERATE,), build_account_lookup=_make_account_lookup(admin.MergeAccountRequest)
     ),
-    _ADMIN + "TransferLeadership": _OPERATE,
-    _ADMIN + "ChangeReplicas": _OPERATE,
-    _ADMIN + "AddLedger": _OPERATE,
-    _ADMIN + "RouteChains": _OPERATE,
-    _ADMIN + "RenameLedger": RoleRequirement(
+    ADMIN_PREFIX + "TransferLeadership": _OPERATE,
+    ADMIN_PREFIX + "ChangeReplicas": _OPERATE,
+    ADMIN_PREFIX + "AddLedger": _OPERATE,
+    ADMIN_PREFIX + "RouteChains": _OPERATE,
+    ADMIN_PREFIX + "RenameLedger": RoleRequirement(
         (Role.OPERATE,), lambda data: (_parse_or_empty(admin.RenameLedgerRequest, data).ledger,)
     ),
-    _ADMIN + "MarkTime": RoleRequirement((Role.AUDIT,), require_all_ledgers),
-    _ADMIN + "ReadJournal": RoleRequirement((Role.AUDIT,), require_all_ledgers),
-    _ADMIN + "NoteBackup": RoleRequirement((Role.AUDIT,), require_all_ledgers),
-    _ADMIN + "ChangeRoles": RoleRequirement((Role.ADMIN,), require_all_ledgers),
+    ADMIN_PREFIX + "MarkTime": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    ADMIN_PREFIX + "ReadJournal": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    ADMIN_PREFIX + "NoteBackup": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    ADMIN_PREFIX + "ChangeRoles": RoleRequirement((Role.ADMIN,), require_all_ledgers),
 }
 """The role requirement of each RPC, by method path. Only nodes and routers may call an RPC that is not listed."""

@@ -16,6 +16,7 @@ from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import PUSHBACK_OVERLOADED_MS, RESOURCE_EXHAUSTED, CallFailed, Fault, Reason
 from engine.rpc.process.metrics import PREFIX, counter
 from engine.rpc.security.access import AccessControl
+from engine.rpc.security.owner_directory import OwnerDirectory
 
 TRACKED_CALLERS_MAX: Final = 4096
 """Size at which the table of usage per caller is pruned. Pruning drops the callers that have no calls in flight."""
@@ -102,6 +103,8 @@ class CallerRules(NamedTuple):
 
     access: AccessControl
     limits: CallerLimits
+    owners: OwnerDirectory | None = None
+    """The owners of accounts, which only a router can look up. Without them, a grant for an owner allows nothing."""
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the counters of calls that were denied for a missing role or rejected by a limit."""

@@ -18,12 +18,14 @@ from engine.core.formats.records import Words
 from engine.core.roles import Policy, Role
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
 from engine.rpc.groups.group_client import CALLER_KEY
-from engine.rpc.grpc.server import Context, Handlers, Server
+from engine.rpc.grpc.server import Context, Handlers, Server, deadline_s
 from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.certificates import Security
 from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
+from engine.rpc.security.owner_rules import OWNER_RULES, OwnerCheck
+from engine.rpc.security.owner_scope import OwnerScope
 from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.read_frames import STREAM_READS
@@ -157,6 +159,7 @@ def encode_caller_name(name: str, *, is_uri: bool) -> str:
 
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
+_GET_TRANSFER_BALANCES: Final = f"/{POSTING_SERVICE}/GetTransferBalances"
 CALLER_METADATA_KEYS: Final = frozenset({AUTHORIZATION, TRACEPARENT})
 """The only metadata keys that handlers receive from a caller that is not a node or router.
 
@@ -165,6 +168,8 @@ a stream and each of its reads are authenticated again.
 """
 STREAM_RECHECK_INTERVAL_S: Final = 5.0
 """Interval at which the credentials and roles of a stream's caller are checked again."""
+OWNER_LOOKUP_S: Final = 5.0
+"""Timeout for looking up owners, if a call has no deadline."""
 _TOKEN_EXPIRED: Final = unavailable(Reason.TOKEN_INVALID, "the token has expired: call again with a new one")
 _NOT_A_MEMBER: Final = Fault(
     PERMISSION_DENIED,
@@ -231,6 +236,14 @@ def denied_transfers(context: object, transfers: Words) -> list[Fault]:
     `transfers` has shape (n, 16). Raises `CallFailed` if every transfer is denied.
     """
     return context.denied_transfers(transfers) if isinstance(context, _AuthenticatedContext) else []
+
+
+def get_owner_scope(context: object, role: Role, until_s: float) -> OwnerScope | None:
+    """Return the scope that replaces `denied_transfers` or `denied_read`, if the caller has `role` for an owner.
+
+    Only a router has such scopes. Their lookups end at `until_s`, in event loop time.
+    """
+    return context.get_owner_scope(role, until_s) if isinstance(context, _AuthenticatedContext) else None
 
 
 def denied_read(context: object, ledger: int) -> Fault | None:
@@ -327,9 +340,12 @@ class _ProxiedContext:
 class _AuthenticatedContext:
     """Wraps the gRPC context of an authenticated call, so that handlers can trust its metadata."""
 
+    is_read_checked = False
+    """Whether an `OwnerCheck` covers everything that this call reads, so that its handler need not check ledgers."""
+
     def __init__(self, context: Context, authenticator: CallerAuthenticator, rules: CallerRules) -> None:
         self._authenticator, identity = authenticator, authenticator.authenticate(context)
-        self._context, self.identity, (self._access, self.limits) = context, identity, rules
+        self._context, self.identity, (self._access, self.limits, self._owners) = context, identity, rules
         trusted_metadata = tuple(context.invocation_metadata() or ())
         if not identity.is_member:
             trusted_metadata = tuple(pair for pair in trusted_metadata if pair[0] in CALLER_METADATA_KEYS)
@@ -354,7 +370,17 @@ class _AuthenticatedContext:
         return [] if self.identity.is_member else self._access.denied_transfers(self.identity.name, transfers)
 
     def denied_read(self, ledger: int) -> Fault | None:
-        return None if self.identity.is_member else self._access.denied_read(self.identity.name, ledger)
+        is_allowed = self.identity.is_member or self.is_read_checked
+        return None if is_allowed else self._access.denied_read(self.identity.name, ledger)
+
+    def get_owner_scope(self, role: Role, until_s: float) -> OwnerScope | None:
+        name, access = self.identity.name, self._access
+        if self._owners is None or self.identity.is_member or not access.has_owner_grants(name):
+            return None
+        is_limited = access.find_owner_role(name, (role,)) or (
+            role is Role.POST and access.find_owner_role(name, (Role.FORCE,))
+        )
+        return OwnerScope(access, self._owners, name, role, until_s) if is_limited else None
 
     if not TYPE_CHECKING:
 
@@ -399,7 +425,7 @@ class _SecuredMethod:
                 return await self._behaviour(request, trusted_context)
             if self._requirement is None:
                 raise CallFailed(_NOT_A_MEMBER)
-            access, limits = self._rules
+            access, limits, _ = self._rules
             if not access.has_roles and self._path not in access.startup_paths:
                 await access.wait_until_loaded()
             if self._handler.unary_unary is None:
@@ -418,6 +444,7 @@ class _SecuredMethod:
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
     ) -> None:
         """Serve a stream while the caller's credentials and role stay valid. Raises `CallFailed` when they do not."""
+        self._require_router(trusted_context)
         stream_task = asyncio.ensure_future(self._authorize_and_serve(requirement, request, trusted_context))
         try:
             while not (await asyncio.wait({stream_task}, timeout=STREAM_RECHECK_INTERVAL_S))[0]:
@@ -426,8 +453,12 @@ class _SecuredMethod:
                 ):
                     raise CallFailed(_TOKEN_EXPIRED)
                 name, access = self._authenticator.authenticate(cast(Context, trusted_context)).name, self._rules.access
+                self._require_router(trusted_context)
                 if access.policy is Policy.ENFORCED and (scope := access.get_scope(name, requirement)) is not None:
-                    scope.check_request(request)
+                    if (check := self._start_owner_check(requirement, request, trusted_context)) is None:
+                        scope.check_request(request)
+                    else:
+                        await check.check_request()
             stream_task.result()
         finally:
             stream_task.cancel()
@@ -436,10 +467,37 @@ class _SecuredMethod:
         self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
     ) -> Any:
         """Run the method if the caller has the required role. Raises `CallFailed` otherwise."""
-        scope = self._rules.access.get_scope(trusted_context.identity.name, requirement.for_request(request))
+        requirement = requirement.for_request(request)
+        scope = self._rules.access.get_scope(trusted_context.identity.name, requirement)
         if scope is None:
             return await self._behaviour(request, trusted_context)
+        if (check := self._start_owner_check(requirement, request, trusted_context)) is not None:
+            request = await check.check_request()
+            trusted_context.is_read_checked = self._path == _GET_TRANSFER_BALANCES
+            return await check.check_response(await self._behaviour(request, trusted_context))
         request = scope.check_request(request)
         if (lookup := scope.check_account(request)) is not None:
             scope.check_looked_up_account(await self._get_accounts(lookup, trusted_context))
         return scope.check_response(await self._behaviour(request, trusted_context))
+
+    def _start_owner_check(
+        self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
+    ) -> OwnerCheck | None:
+        """Return the check of a call that needs a grant for an owner, or None if only other grants can allow it."""
+        (access, _, owners), name = self._rules, trusted_context.identity.name
+        role, rule = access.find_owner_role(name, requirement.accepted_roles), OWNER_RULES.get(self._path)
+        if owners is None or role is None or rule is None:
+            return None
+        until_s = deadline_s(cast(Context, trusted_context), OWNER_LOOKUP_S)
+        check = OwnerCheck(OwnerScope(access, owners, name, role, until_s), rule, request)
+        return None if check.is_for_ledgers else check
+
+    def _require_router(self, trusted_context: _AuthenticatedContext) -> None:
+        """Raise `CallFailed` if a caller with grants for owners has a direct connection to this node.
+
+        Its client then uses a router. This also holds under the policy `trial`, which would otherwise count requests
+        that a router allows.
+        """
+        access, is_direct = self._rules.access, hasattr(trusted_context, "set_receiver")
+        if access.build_router_fault and is_direct and access.has_owner_grants(trusted_context.identity.name):
+            raise CallFailed(access.build_router_fault())

@@ -23,26 +23,26 @@ M = TypeVar("M", bound=Message)
 
 def filter_account_page(page: ListAccountsResponse, ledgers: Collection[int]) -> None:
     """Keep the accounts of `ledgers`, and the faults of accounts that could not be read."""
-    _retain(page.accounts, lambda result: result.HasField("fault") or result.state.account.ledger in ledgers)
+    retain(page.accounts, lambda result: result.HasField("fault") or result.state.account.ledger in ledgers)
 
 
 def filter_transfer_page(page: ListTransfersResponse, ledgers: Collection[int]) -> None:
     """Keep the transfers of `ledgers`."""
-    _retain(page.transfers, lambda stored: stored.transfer.ledger in ledgers)
+    retain(page.transfers, lambda stored: stored.transfer.ledger in ledgers)
 
 
 def filter_totals(totals: GetTotalsResponse, ledgers: Collection[int]) -> None:
     """Keep the totals and accounts of `ledgers`."""
-    _retain(totals.ledgers, lambda total: total.ledger.ledger in ledgers)
-    _retain(totals.accounts, lambda account: account.ledger in ledgers)
+    retain(totals.ledgers, lambda total: total.ledger.ledger in ledgers)
+    retain(totals.accounts, lambda account: account.ledger in ledgers)
     for lines in (totals.codes, totals.levels):
-        _retain(lines, lambda line: line.total.ledger.ledger in ledgers)
+        retain(lines, lambda line: line.total.ledger.ledger in ledgers)
 
 
 def filter_duplicates(response: GetTransfersResponse, ledgers: Collection[int]) -> None:
     """Keep only a reused id's transfers in `ledgers`. If no transfer matches, keep the first transfer."""
     for result in response.transfers:
-        _retain(result.duplicates, lambda stored: stored.transfer.ledger in ledgers)
+        retain(result.duplicates, lambda stored: stored.transfer.ledger in ledgers)
         if result.duplicates and result.stored.transfer.ledger not in ledgers:
             result.stored.CopyFrom(result.duplicates.pop(0))
 
@@ -52,7 +52,7 @@ def filter_history(history: GetTransferHistoryResponse, ledgers: Collection[int]
 
     Steps from a replica of an earlier release have no ledger, and are kept.
     """
-    _retain(history.events, lambda event: not event.ledger or event.ledger in ledgers)
+    retain(history.events, lambda event: not event.ledger or event.ledger in ledgers)
     for event in history.events:
         event.ClearField("block_hash")
 
@@ -60,19 +60,20 @@ def filter_history(history: GetTransferHistoryResponse, ledgers: Collection[int]
 def filter_audit(audit: AuditResponse, ledgers: Collection[int]) -> None:
     """Keep the balances of `ledgers`, and the reused ids whose transfers are both in `ledgers`."""
     for group in audit.groups:
-        _retain(group.trial_balances, lambda balance: balance.ledger in ledgers)
-        _retain(group.transit_balances, lambda balance: balance.ledger in ledgers)
-        _retain(group.reused_ids, lambda pair: all(side.transfer.ledger in ledgers for side in (pair.own, pair.other)))
+        retain(group.trial_balances, lambda balance: balance.ledger in ledgers)
+        retain(group.transit_balances, lambda balance: balance.ledger in ledgers)
+        retain(group.reused_ids, lambda pair: all(side.transfer.ledger in ledgers for side in (pair.own, pair.other)))
         group.ClearField("state_hash")
 
 
 def filter_open_page(page: ListOpenResponse, ledgers: Collection[int]) -> None:
     """Keep the reservations of `ledgers`, and the transactions whose legs are all in `ledgers`."""
-    _retain(page.reservations, lambda reservation: reservation.ledger in ledgers)
-    _retain(page.chains, lambda transaction: all(leg.ledger in ledgers for leg in transaction.legs))
+    retain(page.reservations, lambda reservation: reservation.ledger in ledgers)
+    retain(page.chains, lambda transaction: all(leg.ledger in ledgers for leg in transaction.legs))
 
 
-def _retain(items: "RepeatedCompositeFieldContainer[M]", is_visible: Callable[[M], bool]) -> None:
+def retain(items: "RepeatedCompositeFieldContainer[M]", is_visible: Callable[[M], bool]) -> None:
+    """Delete the items of a repeated field that are not visible."""
     for index in reversed(range(len(items))):
         if not is_visible(items[index]):
             del items[index]

@@ -5,10 +5,12 @@ from collections.abc import Iterator
 import msgspec
 
 from engine.core.formats.records import RECORD_BYTES
+from engine.core.formats.tagged_settings import OWNER
 from engine.rpc.faults import Fault, with_item_index
 from engine.rpc.messages.account_codec import AccountCommands
 from engine.rpc.messages.checks import find_item_faults
 from engine.rpc.messages.responses import BatchResponse, empty_results
+from engine.service.api.account_owners import find_owner_faults, report_other_owners
 from engine.service.api.post_requests import fault_item_index, index_faults_by_item, post
 from engine.service.replica import Replica
 from engine.service.writing.call_settings import SETTINGS_BYTES_TARGET, CallSettings
@@ -21,7 +23,10 @@ async def post_commands(
     """Validate and post account commands, inside a `WriteScope`. Raises `CallFailed`."""
     if not any(commands.tagged):
         return await post(replica, commands.rows, commands.faults, caller, deadline_s, commands.texts)
-    return await _post_in_parts(replica, commands, caller, deadline_s)
+    if not any(OWNER in settings for settings in commands.tagged):
+        return await _post_in_parts(replica, commands, caller, deadline_s)
+    commands = commands.with_faults(await find_owner_faults(replica, commands, deadline_s))
+    return report_other_owners(replica, commands, await _post_in_parts(replica, commands, caller, deadline_s))
 
 
 async def _post_in_parts(

@@ -213,9 +213,11 @@ class AdminServicer:
                 *([] if config.standby is None else [STANDBY_FAULT.message]),
                 *([] if cold_storage is None else cold_storage.list_problems()),
             ],
-            roles=encode_roles(settings.roles) if settings and principal and principal.is_member else b"",
             has_certificates=isinstance(config.security, SecurityConfig),
         )
+        if settings is not None and principal is not None and principal.is_member:
+            description.roles = encode_roles(settings.roles.with_owner_grants(()))
+            description.roles_with_owners = encode_roles(settings.roles) if settings.roles.owner_grants else b""
         if settings is not None:
             add_pinned_accounts(description, request, settings, is_trusted=principal is None or principal.is_member)
         return description

@@ -134,8 +134,19 @@ def bind_to_placement(caller: Caller, replica: Replica) -> Caller:
 
 def build_router_fault(replica: Replica, reason: Reason = Reason.ROUTER_REQUIRED) -> Fault:
     """Return the retryable fault for a caller's request that needs other groups. It names the cluster's routers."""
-    routers = ", ".join(router.grpc for router in replica.identity.config.routers[:ROUTERS_NAMED_MAX])
     message = f"this node belongs to group {replica.identity.group}, which cannot serve the request alone: send it"
+    return _name_routers(replica, reason, message)
+
+
+def build_owner_fault(replica: Replica) -> Fault:
+    """Return the retryable fault for a caller whose request needs a grant for an owner. It names the routers."""
+    return _name_routers(
+        replica, Reason.ROUTER_REQUIRED, "a node cannot check roles that are limited to owners: send the request"
+    )
+
+
+def _name_routers(replica: Replica, reason: Reason, message: str) -> Fault:
+    routers = ", ".join(router.grpc for router in replica.identity.config.routers[:ROUTERS_NAMED_MAX])
     return unavailable(reason, f"{message} to a router" + f" ({routers})" * bool(routers))
 
 

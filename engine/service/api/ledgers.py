@@ -8,6 +8,7 @@ import numpy as np
 
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.business_days import encode_days
+from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.roles import encode_roles
@@ -16,6 +17,7 @@ from engine.core.settings_change import (
     AwaitCutover,
     BecomeCluster,
     MoveSlots,
+    SetRoles,
     SettingsChange,
     apply_settings_change,
     decode_change,
@@ -54,10 +56,16 @@ async def change_ledgers(
         return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
+        version = FORMAT_VERSION
+        if isinstance(change, SetRoles) and change.roles.owner_grants:
+            version = ROUTE_RULES
+            if not settings.roles.owner_grants:  # Otherwise the log needs this level already.
+                replica.gate.require("grants for owners", LEVEL_10)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
             async with asyncio.timeout_at(deadline_s):
-                await replica.batcher.log_change(request.change, _format_identity(request.changed_by, address))
+                identity = _format_identity(request.changed_by, address)
+                await replica.batcher.log_change(request.change, identity, version=version)
         except TimeoutError:
             raise CallFailed(
                 outcome_unknown(

@@ -1,13 +1,14 @@
 """ListAccounts: finds the ids of the matching accounts, and then reads the accounts as GetAccounts does.
 
 A search by reference uses the read models, and a search by name or by metadata uses its own index. Any other search
-scans the account table, which only grows. Accounts outside `visible_ledgers` are dropped before a page is cut, because
-the page's length and its token would otherwise reveal them.
+scans the account table, which only grows. Accounts outside `visible_ledgers` or `owners` are dropped before a page is
+cut, because the page's length and its token would otherwise reveal them.
 
 A filter by status or balance is applied to the accounts that were read. A scan also applies it in advance
 (`engine.service.reading.state_scan`), so that a few matches among a million accounts fit on one page.
 """
 
+import asyncio
 import contextlib
 import time
 from functools import partial
@@ -46,7 +47,7 @@ from engine.rpc.messages.page_tokens import (
 )
 from engine.rpc.messages.texts import parse_metadata_filter, resolve_search_reference
 from engine.rpc.reads.queue import Read
-from engine.rpc.reads.read_checks import select_accounts_with_pairs
+from engine.rpc.reads.read_checks import find_owners_fault, select_accounts_with_pairs
 from engine.rpc.reads.state_filter import StateFilter, is_split, parse_state_filter
 from engine.service.reading import state_scan
 from engine.service.reading.accounts import BATCH_IDS_MAX, get_accounts
@@ -79,6 +80,8 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 _SEARCH_LATE: Final = deadline_passed("the search did not finish before the deadline; narrow it, or allow more time")
 SCAN_ROWS_MAX: Final = 1 << 20
 """Maximum rows of the account table that are scanned for one page."""
+OWNER_SCAN_ROWS_MAX: Final = 1 << 16
+"""Replaces `SCAN_ROWS_MAX` in a search by owner, which reads the owner of each row from the store."""
 SCAN_CHUNK_ROWS: Final = 1 << 14
 INDEX_KEY_BYTES_MAX: Final = 480
 """The longest key in a page token. With the index's own prefix or suffix, it stays within LMDB's limit of 511 bytes."""
@@ -169,8 +172,11 @@ class AccountSearchReader:
             return np.column_stack(columns), part.stop >= ledger_state.account_count
 
         matches, first, is_last = np.empty((0, 2), np.uint64), after + 1, False
-        while len(matches) <= limit and not is_last and first <= after + SCAN_ROWS_MAX:
+        while len(matches) <= limit and not is_last and first <= after + _choose_scan_rows_max(request):
             part_matches, is_last = await replica.read(consistency, deadline_s, partial(scan, first))
+            if request.owners:
+                rows = replica.machine.ledger_state.tables.accounts[part_matches[:, 0]]
+                part_matches = part_matches[await asyncio.to_thread(_match_owners, replica, rows, request)]
             matches, first = np.concatenate((matches, part_matches)), first + state_scan.ROWS_PER_JOB
             consistency = consistency if consistency.HasField("stale") else CURRENT_STATE
         if len(matches) > limit:
@@ -239,6 +245,7 @@ def _parse_search(request: ListAccountsRequest, snapshot_ns: int) -> _AccountSea
     """Validate a request, and normalize it in place. Raises `CallFailed`."""
     reference_forms = resolve_search_reference(request)
     fault = optional_id_fault(request.reference, "reference") or codes_fault(list(request.codes))
+    fault = fault or find_owners_fault(request.owners)
     if fault is not None:
         raise CallFailed(fault)
     arguments = token_arguments(request)
@@ -271,7 +278,7 @@ def _find_accounts(
     else:
         # Read the journal's end before the scan, so that accounts created from now on lie after it.
         end = replica.machine.store.journal.recent.end
-        matches = _scan_account_table(replica.machine.ledger_state, request, after, request.page_size, end)
+        matches = _scan_account_table(replica, request, after, request.page_size, end)
     rows = replica.machine.store.rows_at(matches.positions)
     rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
     packed_ids = rows[_are_at_home(replica.machine.ledger_state, rows)].tobytes()
@@ -290,6 +297,8 @@ def _find_by_reference(
         if request.visible_ledgers:
             ledgers = replica.machine.store.rows_at(candidates)[:, LEDGER] & LOW_32_MASK
             candidates = candidates[np.isin(ledgers, list(request.visible_ledgers))]
+        if request.owners:
+            candidates = candidates[_match_owners(replica, replica.machine.store.rows_at(candidates), request)]
         positions = np.concatenate((positions, candidates))
         if len(positions) > limit:
             return _AccountMatches(positions[:limit], int(positions[limit - 1]))
@@ -309,11 +318,13 @@ def _find_in_index(
     reader thread.
     """
     ledger_state, metadata_store = replica.machine.ledger_state, replica.machine.store.account_metadata
-    limit, visible_ledgers = request.page_size, frozenset(request.visible_ledgers)
+    limit, visible_ledgers, owners = request.page_size, frozenset(request.visible_ledgers), frozenset(request.owners)
 
     def is_visible(account: bytes) -> bool:
         if time.monotonic() >= until_s:  # Only the deadline limits the number of skipped accounts.
             raise CallFailed(_SEARCH_LATE)
+        if owners and metadata_store.read([account]).get(account, NO_METADATA).owner not in owners:
+            return False
         return not visible_ledgers or is_in_ledgers(ledger_state, account, visible_ledgers)
 
     # Every acknowledged update has been saved, unless the read is stale.
@@ -372,7 +383,7 @@ def _name_cursor(state: list[object]) -> _NameCursor:
 
 
 def _scan_account_table(
-    ledger_state: LedgerState, request: ListAccountsRequest, after: int, limit: int, end_position: int
+    replica: Replica, request: ListAccountsRequest, after: int, limit: int, end_position: int
 ) -> _AccountMatches:
     """Scan the account table from the row that follows `after`. This is safe off the apply thread, because a row's
     ledger and code never change.
@@ -381,17 +392,30 @@ def _scan_account_table(
     journal yet.
     """
     # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
+    ledger_state = replica.machine.ledger_state
     count, tables = ledger_state.account_count, ledger_state.tables
-    matches, end = np.empty(0, np.int64), min(count, after + 1 + SCAN_ROWS_MAX)
+    matches, end = np.empty(0, np.int64), min(count, after + 1 + _choose_scan_rows_max(request))
     for start in range(after + 1, end, SCAN_CHUNK_ROWS):
         rows = tables.accounts[start : min(start + SCAN_CHUNK_ROWS, end)]
         is_match = (rows[:, ID] != ALL_ONES) & (
             rows[:, CREATION_POSITION] < np.uint64(end_position)
         )  # Skip system accounts.
-        matches = np.concatenate((matches, start + np.flatnonzero(is_match & _match_table_rows(rows, request))))
+        items = np.flatnonzero(is_match & _match_table_rows(rows, request))
+        if request.owners:
+            items = items[_match_owners(replica, rows[items], request)]
+        matches = np.concatenate((matches, start + items))
         if len(matches) > limit:
             return _AccountMatches(tables.accounts[matches[:limit], CREATION_POSITION], int(matches[limit - 1]))
     return _AccountMatches(tables.accounts[matches, CREATION_POSITION], end - 1 if end < count else None)
+
+
+def _choose_scan_rows_max(request: ListAccountsRequest) -> int:
+    return OWNER_SCAN_ROWS_MAX if request.owners else SCAN_ROWS_MAX
+
+
+def _match_owners(replica: Replica, rows: Words, request: ListAccountsRequest) -> npt.NDArray[np.bool_]:
+    """Return a mask of the rows of accounts or of their creations, shape (n, 16), that pass the filter by owner."""
+    return replica.machine.store.account_metadata.match_owners(rows[:, ID : ID + 2], frozenset(request.owners))
 
 
 def _match_table_rows(rows: Words, request: ListAccountsRequest) -> npt.NDArray[np.bool_]:

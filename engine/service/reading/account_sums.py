@@ -132,7 +132,7 @@ class AccountSumReader:
 
         def add_up(views: Views) -> SumAccountsResponse:
             lines, buckets = summer.add_up(views, by_code=request.query.by_code or request.query.by_level)
-            response = SumAccountsResponse()
+            response = SumAccountsResponse(knows_owners=True)
             for key, (count, opening, closing, debit_balance) in lines.items():
                 response.lines.append(_encode_sums(selection, key, count, opening, closing))
                 response.lines[-1].debit_balance = str(debit_balance)
@@ -167,7 +167,8 @@ def _build_filter(request: SumAccountsRequest) -> AccountFilter:
     if query.ledger:
         ledgers = (query.ledger,) if ledgers is None or query.ledger in ledgers else ()
     levels_max = query.levels_max if query.by_level else 0
-    return AccountFilter(ledgers, tuple(query.codes), normalize_account_name(query.name), request.cutoff, levels_max)
+    name, owners = normalize_account_name(query.name), frozenset(query.owners)
+    return AccountFilter(ledgers, tuple(query.codes), name, request.cutoff, levels_max, owners)
 
 
 def _encode_sums(

@@ -286,7 +286,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         while rows < target and (submission := self._peek(submissions)):
             callers += submission.caller_entries
             rows_max = _rows_max(callers)
-            if rows >= rows_max or callers > LOG_RECORD_CALLERS_MAX:
+            settings = submission.caller.settings
+            if rows >= rows_max or callers > LOG_RECORD_CALLERS_MAX or (settings and settings.sets_owner and rows):
                 return target
             room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
             if rows and target > self._bulk_rows_target and room < submission.waiting_rows <= target:
@@ -306,7 +307,7 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
             rows += taken_count
             if submission.next_row == submission.count:
                 submissions.popleft()
-            if (settings := submission.caller.settings) is not None:
+            if settings is not None:
                 self._settings_bytes += settings.record_bytes
                 if self._settings_bytes >= SETTINGS_BYTES_TARGET:
                     return target
@@ -343,6 +344,8 @@ class TransferQueue(RequestQueue[Submission, SubmissionSlice]):
         if self._settings_bytes:
             extra = encode_record_settings([part.submission.caller.settings for part in parts], pieces)
             features |= versions.TAGGED_SETTINGS
+            if (settings := parts[0].submission.caller.settings) and settings.sets_owner:
+                features |= versions.SETS_OWNER
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         return encode_log_record(
             RecordKind.EVENTS,

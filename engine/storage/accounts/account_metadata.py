@@ -24,7 +24,7 @@ this database. Changes that are applied but not yet saved are in memory. Any thr
 
 import heapq
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, islice
 from operator import itemgetter
 from pathlib import Path
@@ -32,6 +32,8 @@ from typing import Final, cast
 
 import lmdb
 import msgspec
+import numpy as np
+import numpy.typing as npt
 
 from engine.core.accounts.metadata import (
     ADOPTED_VERSION,
@@ -134,6 +136,12 @@ class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
             return MetadataByAccount()
         unsaved_metadata, saved_items = self._look_up(list(accounts), _BY_ID)
         return unsaved_metadata | {key[1:]: self._decode(value) for key, value in saved_items}
+
+    def match_owners(self, ids: Words, owners: Collection[str]) -> npt.NDArray[np.bool_]:
+        """Return a mask of the account ids, shape (n, 2), whose owner is one of `owners`."""
+        accounts = np.ascontiguousarray(ids).view("V16").reshape(-1).tolist()
+        matches = {account for account, value in self.read(accounts).items() if value.owner in owners}
+        return np.fromiter(map(matches.__contains__, accounts), np.bool_, len(accounts))
 
     def find(
         self,

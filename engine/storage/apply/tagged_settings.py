@@ -10,6 +10,7 @@ from engine.core.apply.batch_io import NO_POSITION, BatchResult
 from engine.core.formats.log_record import LogRecord, RecordKind, read_record_kind
 from engine.core.formats.records import FLAGS_WORD, ID, TIMESTAMP, Words
 from engine.core.formats.tagged_settings import (
+    OWNER,
     AccountSettings,
     SettingsPayload,
     decode_settings_payload,
@@ -48,13 +49,17 @@ def apply_tagged_settings(
 def _adopt_labels(
     ledger_state: LedgerState, store: AccountMetadataStore, commands: Words, settings_by_row: dict[int, bytes]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the id and the labels of each repeated creation whose account is open and has never had labels."""
+    """Yield the id and the labels of each repeated creation whose account is open and has never had labels.
+
+    A creation that names an owner adopts nothing, because it would let a caller take over another caller's account.
+    """
     ids = np.ascontiguousarray(commands[list(settings_by_row), ID : ID + 2])
     are_open = ledger_state.tables.accounts[ledger_state.find_accounts(ids), FLAGS_WORD] & CLOSED == 0
     accounts = ids.view("V16").reshape(-1).tolist()
     labeled_accounts = store.read(accounts)
     for account, is_open, settings in zip(accounts, are_open.tolist(), settings_by_row.values(), strict=True):
-        if is_open and account not in labeled_accounts and (labels := select_labels(decode_tagged_settings(settings))):
+        labels = select_labels(decode_tagged_settings(settings))
+        if is_open and account not in labeled_accounts and labels and OWNER not in labels:
             yield account, encode_tagged_settings(labels)
 
 

@@ -14,7 +14,7 @@ from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, AccountFl
 from engine.core.kernel.accounts import CLOSED
 from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
-from engine.storage.accounts.account_metadata import AccountMetadataStore, NameBatch
+from engine.storage.accounts.account_metadata import NAMES_PER_STEP, AccountMetadataStore, NameBatch
 from engine.storage.sums.account_copy import get_account_rows
 
 NOT_SELECTED: Final = 0
@@ -40,6 +40,8 @@ class AccountFilter(NamedTuple):
     created_until_ns: int
     levels_max: int
     """The number of levels of the names to distinguish, which may be 0."""
+    owners: frozenset[str] = frozenset()
+    """An empty set selects the accounts of all owners, and those without an owner."""
 
 
 class Level(NamedTuple):
@@ -69,6 +71,11 @@ def select_accounts(
     for first in range(0, len(table), ROWS_PER_STEP):
         step = slice(first, first + ROWS_PER_STEP)
         is_candidate[step], is_bucket = _match_rows(ledger_state, table[step], wanted)
+        if wanted.owners:
+            items = first + np.flatnonzero(is_candidate[step])
+            for part in np.array_split(items, ROWS_PER_STEP // NAMES_PER_STEP):
+                is_candidate[part] = names.match_owners(table[part, ID : ID + 2], wanted.owners)
+                pause()
         buckets.append(first + np.flatnonzero(is_bucket))
         if not wanted.name:
             level_numbers[step] = is_candidate[step] * (UNNAMED_LEVEL if wanted.levels_max else NO_LEVEL)
