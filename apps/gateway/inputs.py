@@ -427,7 +427,8 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Filters for transfers."""
 
     account: Id | None = None
-    """Only transfers of this account. It is required without `reference`, `metadata`, `code`, `from` or `to`."""
+    """Only transfers of this account. A search needs this, `reference`, `metadata`, `code`, `flag`, `caller`, `from`
+    or `to`."""
     reference: Reference | None = None
     """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
     metadata: list[str] = []
@@ -440,6 +441,10 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Only transfers of one of these kinds."""
     code: list[Code] = []
     """Only transfers with one of these codes."""
+    flag: list[FlagName] = []
+    """Only transfers with at least one of these flags, such as `force` and `limit_exempt`."""
+    caller: str | None = None
+    """Only transfers that this caller sent, such as `client/shop`, or may have sent if their `caller` is null."""
     amount_min: Amount | None = None
     """Smallest amount, inclusive. It needs `ledger` or `account`."""
     amount_max: Amount | None = None

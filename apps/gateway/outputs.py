@@ -498,6 +498,8 @@ class Transfer(Struct):
     """The hold or transfer that this transfer commits, releases, adjusts or reverses."""
     hold: HoldState | None
     """The state of the hold, if this transfer created one."""
+    caller: str | None
+    """Only in a search by `flag` or `caller`: the caller that sent the transfer, or null if it is unknown."""
     booked_at: Time
     """The booking time."""
     effective_at: Time
@@ -523,6 +525,8 @@ class HistoryStep(Struct):
     """The group that performed the step."""
     booked_at: Time
     """The time of the step."""
+    flags: list[str]
+    """The options of `transfer`, such as `force` and `limit_exempt`."""
 
 
 class History(Struct):
@@ -587,6 +591,10 @@ class Event(Struct):
     """The free text of the request."""
     metadata: dict[str, str] | None
     """The metadata of the request. Null for an `update_account` that keeps the account's metadata."""
+    flags: list[str]
+    """The options of a transfer, such as `force` and `limit_exempt`."""
+    redacted: bool
+    """Whether a redaction hides texts of this event."""
     new_description: str | None
     """The description that an `update_account` sets, or null if it keeps the description."""
     limit: BalanceLimit | None
@@ -617,8 +625,8 @@ class Event(Struct):
     entry: EventEntry | None
     """The side that this message describes, if the request set `entries`."""
     event_id: str
-    """Identifies this event within one cluster, so use it to detect a redelivery. Forget the stored values after a
-    restore or promotion, because the new cluster reuses the values of lost events."""
+    """An opaque id by which to detect a redelivery. The event keeps this id after a restore or promotion, and no other
+    event gets it."""
     cursor: str
     """Store this value with the result of your work, and send it as `after` to resume."""
 

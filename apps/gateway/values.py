@@ -19,7 +19,7 @@ from apps.gateway.schema_types import (
     UUID_PATTERN,
     KindName,
 )
-from postingengine import IdBytes, Kind, Ledger, parse_named_id
+from postingengine import Flag, IdBytes, Kind, Ledger, parse_named_id
 
 NAME_PREFIX: Final = "name:"
 NAMED_PREFIXES: Final = (NAME_PREFIX, "key:")
@@ -195,3 +195,8 @@ def format_time(time_ns: int) -> str:
 @lru_cache(1)
 def _format_seconds(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).isoformat()[:19]
+
+
+def format_flags(flags: Flag) -> list[str]:
+    """Return the names of a transfer's flags, as requests spell them."""
+    return [str(flag.name).lower() for flag in flags]

@@ -66,7 +66,7 @@ class BrokerSink(Sink, Generic[Log]):
         Raises `SinkUnavailable`.
         """
         if batch and self._published_digests is None:
-            self._published_digests = self._scan_published(batch.before) if self.may_be_ahead_of_cursor else set()
+            self._published_digests = self._scan_published(batch) if self.may_be_ahead_of_cursor else set()
         messages, published_digests = (
             [(event, encode_envelope(event, self.cluster)) for event in batch],
             self._published_digests,
@@ -77,19 +77,20 @@ class BrokerSink(Sink, Generic[Log]):
             else messages
         )
 
-    def _scan_published(self, places: Mapping[int, Place]) -> set[bytes]:
+    def _scan_published(self, batch: EventBatch) -> set[bytes]:
         """Read the broker's latest messages, and return the hashes of those whose events the engine will redeliver.
 
-        Those are the events at or after the journal position that `places` gives for their group.
+        Those are the events from `batch` on. After a restore, they may come from the cluster that was backed up.
         """
         published_digests = set[bytes]()
+        sources = {SOURCE_PREFIX + cluster for cluster in (self.cluster, *(event.cluster_id for event in batch))}
         try:
             unread_ranges = self._fetch_message_ranges()
             while len(published_digests) < SCANNED_DIGESTS_MAX and (
                 pages := {log: numbers[-SCAN_PAGE_MESSAGES:] for log, numbers in unread_ranges.items() if numbers}
             ):
                 digests_by_log = {
-                    log: [*self._digest_redelivered(bodies, places)]
+                    log: [*_digest_redelivered(bodies, batch.before, sources)]
                     for log, bodies in self._read_messages(pages).items()
                 }
                 published_digests.update(*digests_by_log.values())
@@ -107,19 +108,17 @@ class BrokerSink(Sink, Generic[Log]):
         self._failed_scans = 0
         return published_digests
 
-    def _digest_redelivered(self, bodies: list[bytes], places: Mapping[int, Place]) -> Iterator[bytes]:
-        """Yield the hash of each message body that holds an event of this cluster which the engine will redeliver."""
-        for body in bodies:
-            try:
-                message = json.loads(body)
-                place = places.get(message["data"]["group"], Place(0, 0))
-                if (
-                    message["source"] == SOURCE_PREFIX + self.cluster
-                    and int(message["data"]["position"]) >= place.position
-                ):
-                    yield _hash_message(body)
-            except (ValueError, LookupError, TypeError, RecursionError):
-                continue  # The message came from another producer.
+
+def _digest_redelivered(bodies: list[bytes], places: Mapping[int, Place], sources: set[str]) -> Iterator[bytes]:
+    """Yield the hash of each message body that holds an event from one of `sources` which the engine will redeliver."""
+    for body in bodies:
+        try:
+            message = json.loads(body)
+            place = places.get(message["data"]["group"], Place(0, 0))
+            if message["source"] in sources and int(message["data"]["position"]) >= place.position:
+                yield _hash_message(body)
+        except (ValueError, LookupError, TypeError, RecursionError):
+            continue  # The message came from another producer.
 
 
 def _hash_message(body: bytes) -> bytes:

@@ -58,6 +58,8 @@ AMOUNT_MAX: Final = 10**38 - 1
 TEXT_COLUMN_SUFFIX: Final = "_text"
 ID_FORMATS: Final = ("uuid", "text")
 """The formats for id columns: Parquet's UUID type, which Spark cannot read, or text."""
+EVENT_ID_COLUMN: Final = "event_id"
+"""The last column of every table, in folders with `ParquetState.has_event_ids`."""
 COLUMN_TYPES: Final = {
     **dict.fromkeys(("id", "account", "debit_account", "credit_account", "reference", "followed"), pa.uuid()),
     **dict.fromkeys(("amount", "requested", "overdraft_limit"), AMOUNT_TYPE),
@@ -65,7 +67,7 @@ COLUMN_TYPES: Final = {
     **dict.fromkeys(("code", "leg", "group"), pa.int32()),
     **dict.fromkeys(("timeout_s", "position"), pa.int64()),
     **dict.fromkeys(("kind", "outcome", "asked_by", "reference_text", "description"), pa.string()),
-    "new_description": pa.string(),
+    **dict.fromkeys(("new_description", EVENT_ID_COLUMN), pa.string()),
     "metadata": pa.map_(pa.string(), pa.string()),
     "flags": pa.list_(pa.string()),
 }
@@ -150,6 +152,8 @@ class ParquetState(msgspec.Struct):
     """Whether account files have the velocity limit columns."""
     has_metadata: bool = False
     """Whether the files have the `metadata` column, and account files have `new_description`."""
+    has_event_ids: bool = False
+    """Whether the files have the `event_id` column."""
 
 
 class ParquetSink(Sink):
@@ -194,6 +198,7 @@ class ParquetSink(Sink):
                     has_names=has_client,
                     has_limits=has_client,
                     has_metadata=True,
+                    has_event_ids=True,
                 )
             )
             if self._id_format not in (None, self._state.ids):
@@ -300,16 +305,18 @@ def _partition_rows(batch: EventBatch) -> RowsByPartition:
             continue
         table = "refusals" if is_refusal(event) else "transfers" if is_transfer else "accounts"
         day = event.booked_at.date().isoformat()
-        rows.setdefault((table, event.ledger, day), []).append(TABLES[table].build_row(event))
+        rows.setdefault((table, event.ledger, day), []).append((*TABLES[table].build_row(event), event.event_id))
     return rows
 
 
 def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: ParquetState) -> pa.Table:
-    columns: Mapping[str, Any] = dict(zip(table.columns, zip(*rows, strict=True), strict=True))
+    columns: Mapping[str, Any] = dict(zip((*table.columns, EVENT_ID_COLUMN), zip(*rows, strict=True), strict=True))
     arrays: dict[str, pa.Array] = {}
     for name, values in columns.items():
         arrow_type = COLUMN_TYPES[name]
-        if name in METADATA_COLUMNS and not state.has_metadata:
+        if (name in METADATA_COLUMNS and not state.has_metadata) or (
+            name == EVENT_ID_COLUMN and not state.has_event_ids
+        ):
             continue
         if arrow_type == pa.uuid() and state.ids != ID_FORMATS[0]:
             arrays[name] = pa.array([None if id is None else str(id) for id in values], pa.string())

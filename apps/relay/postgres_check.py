@@ -46,7 +46,7 @@ from postingengine.events import Place, places_of
 REPORTED_MISMATCHES_MAX: Final = 20
 MISSING: Final = "missing"
 PRESENT: Final = "there"
-COMPARED_COLUMNS: Final = tuple(name for name in TRANSFER_COLUMN_TYPES if name != "remaining")
+COMPARED_COLUMNS: Final = tuple(name for name in TRANSFER_COLUMN_TYPES if name not in ("event_id", "remaining"))
 """The columns of the PostgreSQL `transfers` table that are compared with the engine's events, row by row.
 
 The remaining amounts of reservations are compared as totals per account.

@@ -244,6 +244,12 @@ MIGRATIONS: Final = (
     COMMENT ON COLUMN accounts.credit_block IS 'the reason why credits are blocked, or null if they are not';
     COMMENT ON COLUMN accounts.balance_max IS 'the maximum balance including incoming reservations, or null for none';
     """,
+    """
+    ALTER TABLE transfers ADD IF NOT EXISTS event_id text;
+    ALTER TABLE refusals ADD IF NOT EXISTS event_id text;
+    COMMENT ON COLUMN transfers.event_id IS 'never repeats, even after a restore; null in rows of earlier releases';
+    COMMENT ON COLUMN refusals.event_id IS 'as in transfers';
+    """,
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
@@ -292,6 +298,7 @@ TRANSFER_COLUMN_TYPES: Final = {
     "reference_text": "text",
     "description": "text",
     "metadata": "jsonb",
+    "event_id": "text",
     "remaining": "numeric",
 }
 REFUSAL_COLUMN_TYPES: Final = {

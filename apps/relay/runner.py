@@ -7,7 +7,7 @@ nothing, and the events stay in the journal.
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from time import monotonic, sleep
 from typing import Final, Protocol, Unpack
@@ -17,7 +17,7 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.redaction import redact_urls
-from operations.common.event_stream import read_batches_until
+from operations.common.event_stream import is_from_lost_history, read_batches_until
 from postingengine import Client, Event, EventBatch, Fault
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted
@@ -150,8 +150,9 @@ class Relay:
     def _relay_events(self, *, once: bool) -> None:
         cursor = self._open_sink()
         self._sink.cluster = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
-        end = fetch_end_positions(self._client, self._timeout_s, "no events were relayed") if once else {}
-        _require_cursor_within_journal(cursor, end)
+        end_places = _fetch_end_places(self._client, self._timeout_s, "no events were relayed") if once else {}
+        _require_cursor_within_journal(cursor, end_places)
+        end = {group: place.position for group, place in end_places.items()}
         last_write_s = -math.inf if cursor is None else monotonic()
         options = (
             Wanted(**self._event_options, wait_s=max(self._timeout_s, SUBSCRIPTION_RELEASE_S))
@@ -244,15 +245,16 @@ def print_relay_status(line: str) -> None:
     click.echo(f"posting-engine relay: {escape_for_terminal(line)}", err=True)
 
 
-def _require_cursor_within_journal(cursor: str | None, end: dict[int, int]) -> None:
-    """Raise `EngineStopped` if the relay's saved cursor is past the end of a group's journal, as after a restore from
-    backup.
+def _require_cursor_within_journal(cursor: str | None, end: Mapping[int, Place]) -> None:
+    """Raise `EngineStopped` if the relay's saved cursor is past the end of a group's journal, or at the end of another
+    history, as after a restore from backup.
 
     The relay would otherwise seem to be caught up.
     """
     for group, place in ({} if cursor is None else places_of(cursor)).items():
-        if place.position > end.get(group, place.position):
-            message = f"the relay reached position {place.position}, but group {group} ends at {end[group]}"
+        if group in end and is_from_lost_history(place, end[group]):
+            message = f"the relay reached position {place.position}, but group {group} ends at {end[group].position}"
+            message += " with other events" * (place.position == end[group].position)
             raise EngineStopped(ExitCode.REFUSED, f"{message}: it was restored from a backup{START_AGAIN_ADVICE}")
 
 
@@ -267,7 +269,7 @@ def require_same_history(client: Client, cursor: str, timeout_s: float, error_pr
 
     Also raises it if a group does not respond. Only groups that are in both the engine and the cursor are checked.
     """
-    deadline_s, end = monotonic() + timeout_s, fetch_end_positions(client, timeout_s, error_prefix)
+    deadline_s, end = monotonic() + timeout_s, _fetch_end_places(client, timeout_s, error_prefix)
     _require_cursor_within_journal(cursor, end)
     places = {group: place for group, place in places_of(cursor).items() if group in end}
     if not places:
@@ -289,12 +291,16 @@ def fetch_end_positions(client: Client, timeout_s: float, error_prefix: str) -> 
 
     After `timeout_s`, raises `EngineStopped` with a message that starts with `error_prefix`.
     """
+    return {group: place.position for group, place in _fetch_end_places(client, timeout_s, error_prefix).items()}
+
+
+def _fetch_end_places(client: Client, timeout_s: float, error_prefix: str) -> Mapping[int, Place]:
     deadline_s = monotonic() + timeout_s
     while True:
         with closing(client.event_batches(None)) as batches:
             places = next(batches).places
         if not any(place.was_away for place in places.values()):
-            return {group: place.position for group, place in places.items()}
+            return places
         if monotonic() >= deadline_s:
             unavailable_groups = " and ".join(f"group {group}" for group, place in places.items() if place.was_away)
             message = (

@@ -23,7 +23,13 @@ from operations.common.connection import (
     unreachable_group_json,
     warn_truncated,
 )
-from operations.common.envelope import get_changed_controls, get_changed_limits, get_entry_fields, get_event_balances
+from operations.common.envelope import (
+    get_changed_controls,
+    get_changed_limits,
+    get_entry_fields,
+    get_event_balances,
+    list_event_flags,
+)
 from operations.common.event_stream import (
     ACCOUNT_EVENT_KINDS,
     describe_missing_subscription,
@@ -32,6 +38,7 @@ from operations.common.event_stream import (
     translate_stream_faults,
 )
 from operations.common.output import add_large_number_strings, json_option, print_json, print_line, print_table
+from operations.common.transfer_display import list_overrides
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text
 from operations.options.common import with_cluster, with_server
 from operations.options.events import EventFilterOptions, build_event_filter, with_event_filter
@@ -223,6 +230,8 @@ def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | Non
     if names and not names.keys().isdisjoint(_get_account_ids(event)):  # Names come after the ids, which scripts parse.
         fields.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _get_account_ids(event))})")
     fields += [text for text in (event.reference.text, event.description, format_metadata(event.metadata)) if text]
+    if event.kind not in ACCOUNT_EVENT_KINDS and (overrides := list_overrides(event.flags)):
+        fields.append(f"[{' and '.join(overrides)}{f' by {event.asked_by}' if event.asked_by else ''}]")
     if not event.posted:
         fields.append(event.outcome.name)
     return " ".join(fields)
@@ -278,10 +287,13 @@ def _event_to_json(event: Event) -> dict[str, object]:
         "effective_at": format_timestamp(event.effective_at),
         "asked_by": event.asked_by,
         "flags": event.flags,
+        "flag_names": list_event_flags(event),
         "leg": event.leg,
         "group": event.group,
         "position": event.position,
+        "event_id": event.event_id,
         "cursor": event.cursor,
+        **({"redacted": True} if event.redacted else {}),
         **get_entry_fields(event),
         **get_event_balances(event),
         **get_changed_limits(event),

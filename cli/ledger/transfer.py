@@ -24,6 +24,7 @@ from operations.common.transfer_display import (
     explain_unknown_reversed_amount,
     is_refused_for_unknown_reason,
     kind_name,
+    list_overrides,
     outcome_name,
     requests_remaining_amount,
     reservation_state_name,
@@ -49,7 +50,7 @@ from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetTransfersRequest,
 )
-from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag
 from postingengine.v1.types_pb2 import Consistency, Int128, Uint128
 
 UNSUPPORTED_RPC_STATUS: Final = grpc.StatusCode.UNIMPLEMENTED
@@ -118,8 +119,11 @@ def print_history(server: Server, history: GetTransferHistoryResponse) -> None:
     scale = server.scale(history.transfer.transfer.ledger)
     columns: tuple[str, ...] = COLUMNS
     rows = [_format_step_row(event, scale) for event in history.events]
+    if any(overrides := [", ".join(list_overrides(sum(event.flags))) for event in history.events]):
+        columns = (*columns, "overrides")
+        rows = [[*row, cell] for row, cell in zip(rows, overrides, strict=True)]
     if any(event.description != history.transfer.transfer.description for event in history.events):
-        columns = (*COLUMNS, "description")
+        columns = (*columns, "description")
         rows = [[*row, event.description] for row, event in zip(rows, history.events, strict=True)]
     print_table(columns, rows, numbers=["amount", "debit balance", "credit balance", "log index"])
     for account in _find_split_accounts(server, history.transfer.transfer):
@@ -196,6 +200,7 @@ def _step_to_json(event: TransferEvent) -> dict[str, object]:
         "log_index": event.log_index,
         "block_hash": event.block_hash.hex(),
         "description": event.description,
+        "flags": [enum_value_name(TransferFlag, flag) for flag in event.flags],
     }
 
 

@@ -29,11 +29,12 @@ from operations.common.transfer_display import (
     display_amount,
     is_refused_for_unknown_reason,
     kind_name,
+    list_overrides,
     outcome_name,
     reservation_state_name,
 )
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import ID, TIME, stale_option, with_server_to_read
+from operations.options.common import ID, TIME, ParsedParamType, stale_option, with_server_to_read
 from operations.options.texts import (
     add_description_column,
     build_metadata_option,
@@ -42,6 +43,7 @@ from operations.options.texts import (
     text_fields_to_json,
 )
 from postingengine.amounts import uint128, unsigned
+from postingengine.finding import is_audit_search, keep_filtered
 from postingengine.metadata import contains_pairs
 from postingengine.v1.admin_service_pb2 import OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
@@ -102,6 +104,7 @@ def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
         "leg": stored.leg,
         "group": stored.group,
         "position": stored.position,
+        **({"asked_by": stored.asked_by} if stored.asked_by else {}),
     }
 
 
@@ -154,11 +157,13 @@ def search_by_references(
 def search_transfers(server: Server, request: ListTransfersRequest, limit: int) -> TransferSearchResult:
     """Find up to `limit` transfers, including undecided cross-group transfers. Raises `EngineStopped`."""
     request.return_partial_success = True
+    keep_filtered(request)
     responses = list[ListTransfersResponse]()
 
     def iter_transfers() -> Iterator[StoredTransfer]:
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
             require_applied("--only-refusals", is_applied=page.has_only_refusals or not request.only_refusals)
+            require_applied("--flag and --caller", is_applied=page.is_audit_search or not is_audit_search(request))
             responses.append(page)
             # An older engine ignores the metadata filter.
             yield from (item for item in page.transfers if contains_pairs(item.transfer.metadata, request.metadata))
@@ -179,6 +184,9 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
     except EngineStopped as error:  # The caller may not have the role to list open transactions.
         return TransferSearchResult(transfers, more_follow, sorted(missing_groups), str(error), read_at)
     in_transit_error = "; ".join(map(format_unreachable_group, cluster.missing))
+    if is_audit_search(request):  # The list of open transactions has neither flags nor callers.
+        missing_groups |= {group for transaction in transactions for group in transaction.waits_for} - set(groups)
+        transactions = []
     if request.only_refusals:  # An open transaction may still be refused, but it is not a refusal yet.
         transactions = []
     listed_ids = {stored_transfer.transfer.id for stored_transfer in transfers}
@@ -264,7 +272,17 @@ KINDS = ("post", "reserve", "commit", "release", "reverse", "adjust")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
 COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "transfer", "reference", "code")
 
-MISSING_FILTER_MESSAGE = "a filter is required: pass --reference, --account, --metadata, --code, --from or --to"
+FLAGS = [name.removeprefix("TRANSFER_FLAG_").lower().replace("_", "-") for name, bit in TransferFlag.items() if bit]
+
+MISSING_FILTER_MESSAGE = (
+    "a filter is required: pass --reference, --account, --metadata, --code, --flag, --caller, --from or --to"
+)
+
+
+def _parse_caller(text: str) -> str:
+    if not text or not text.isprintable():  # An empty name would list the transfers of all callers.
+        raise ValueError(f"give a caller's name, such as client/shop; got {text!r}")
+    return text
 
 
 @click.command()
@@ -285,6 +303,18 @@ MISSING_FILTER_MESSAGE = "a filter is required: pass --reference, --account, --m
     type=click.IntRange(0, 0xFFFF),
     multiple=True,
     help="Show only transfers with this code. May be repeated.",
+)
+@click.option(
+    "--flag",
+    "flags",
+    type=click.Choice(FLAGS),
+    multiple=True,
+    help="Show only transfers with this flag, and their callers. If it is repeated, any may match.",
+)
+@click.option(
+    "--caller",
+    type=ParsedParamType("name", _parse_caller),
+    help="Show only transfers that this caller sent, such as client/shop.",
 )
 @click.option("--ledger", help="Show only transfers in this ledger (code or number).")
 @click.option("--from", "from_ns", type=TIME, default=0, help="Earliest booking date or time (inclusive), in UTC.")
@@ -308,6 +338,8 @@ def transfers(
     side: str | None,
     kinds: tuple[str, ...],
     codes: tuple[int, ...],
+    flags: tuple[str, ...],
+    caller: str | None,
     ledger: str | None,
     from_ns: int,
     to_ns: int,
@@ -320,17 +352,20 @@ def transfers(
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find transfers by reference, metadata, account or time.
+    """Find transfers by account, text, flag, caller or time.
 
     Transfers are listed oldest first. A reversal shows the accounts of the original transfer, but --side matches the
     direction in which its money moved. --reference also finds the commits, releases, adjustments and reversals that
     have no reference of their own.
 
+    --caller also lists a transfer whose sender is unknown, with an empty caller, if NAME may have sent it. Without
+    --account, --reference or --metadata, the search reads the whole period, so narrow it with --from and --to.
+
     Example: `posting-engine transfers --account name:alice --newest`
     """
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
-    if account is None and not (any(references[0]) or metadata or codes or from_ns or to_ns):
+    if account is None and not (any(references[0]) or metadata or codes or flags or caller or from_ns or to_ns):
         raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:
@@ -344,6 +379,8 @@ def transfers(
         side=SIDES[side] if side else None,
         kinds=[f"TRANSFER_KIND_{kind.upper()}" for kind in kinds],
         codes=codes,
+        flags=[f"TRANSFER_FLAG_{flag.upper().replace('-', '_')}" for flag in flags],
+        caller=caller,
         from_time=from_ns,
         to_time=to_ns,
         amount_min=_parse_amount_bound(server, ledger_number, least, "--min"),
@@ -388,12 +425,16 @@ def transfers(
 
 
 def print_transfers(server: Server, stored_transfers: Sequence[StoredTransfer]) -> None:
-    """Print a table with one row per transfer."""
-    table = add_description_column(
-        COLUMNS,
-        [_format_transfer_row(server, stored_transfer) for stored_transfer in stored_transfers],
-        [stored_transfer.transfer for stored_transfer in stored_transfers],
-    )
+    """Print a table with one row per transfer. Overrides and callers get a column if any transfer has them."""
+    columns, rows = list(COLUMNS), [_format_transfer_row(server, stored) for stored in stored_transfers]
+    optional_columns = {
+        "overrides": [", ".join(list_overrides(sum(stored.transfer.flags))) for stored in stored_transfers],
+        "caller": [stored.asked_by for stored in stored_transfers],
+    }
+    for column, cells in optional_columns.items():
+        if any(cells):
+            columns, rows = [*columns, column], [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
+    table = add_description_column(columns, rows, [stored.transfer for stored in stored_transfers])
     print_table(*table, numbers=["amount"])
 
 

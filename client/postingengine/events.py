@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime
 from enum import IntEnum
-from itertools import chain, repeat
+from itertools import repeat
 from sys import byteorder
 from typing import Any, Final, NamedTuple
 
@@ -25,6 +25,8 @@ from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
 from postingengine.wire.events import read_answer as read_answer  # noqa: PLC0414 - released under this module
 
+CLUSTER_ID_PREFIX_LENGTH: Final = 12
+"""The number of characters of a cluster id that an event's id contains."""
 _POSITION_PATTERN: Final = r"[0-9]{1,4}:[0-9]{1,19}:[0-9]{1,19}"
 _CURSOR: Final = re.compile(f"{_POSITION_PATTERN}(,{_POSITION_PATTERN})*")
 
@@ -84,6 +86,16 @@ class Place(NamedTuple):
         of at a journal position.
         """
         return not self.position and bool(self.time)
+
+
+class _Origin(NamedTuple):
+    """The cluster that logged a group's events from a journal position on."""
+
+    position: int
+    cluster_id: str
+
+
+_UNKNOWN_ORIGIN: Final = _Origin(0, "")
 
 
 class EventEntry(NamedTuple):
@@ -152,8 +164,7 @@ class _Event(NamedTuple):
 class Event(Extended, _Event):
     """One ledger event, such as a posted transfer or a created account.
 
-    The pair of `group` and `position` identifies the event within one cluster id, so use it to detect redelivery. A
-    restored or promoted cluster reuses the positions of lost events.
+    Use `event_id` to detect a redelivery, because a restored or promoted cluster reuses the positions of lost events.
     """
 
     before: Mapping[int, Place]
@@ -186,12 +197,31 @@ class Event(Extended, _Event):
     controls: ControlChanges | None = None
     """For an account event, the blocks and other controls that it sets, or None if it sets none."""
     entry: EventEntry | None = None
-    """In a stream of entries, the side that this delivery describes. Its `sequence` detects a redelivery."""
+    """In a stream of entries, the side that this delivery describes. Its `sequence` orders the deliveries."""
+    redacted: bool = False
+    """Whether a redaction hides texts of this event, which an earlier delivery may have had."""
 
     _journal_time: int = 0
-    _has_next_entry: bool = False
+    _origin: _Origin = _UNKNOWN_ORIGIN
+    _resumes_at: Place | None = None
+    """For the first of an event's two entries, a place that precedes the event."""
 
     __repr__ = _Event.__repr__
+
+    @property
+    def event_id(self) -> str:
+        """The id of this event or entry. A redelivery has the same id, and no other event has it, even after a restore.
+
+        Treat it as an opaque string.
+        """
+        number = self.position if self.entry is None else f"entry:{self.entry.sequence}"
+        suffix = f"@{self._origin.cluster_id[:CLUSTER_ID_PREFIX_LENGTH]}" if self._origin.position else ""
+        return f"{self.group}:{number}{suffix}"
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster that logged the event, which a restore keeps. It is "" from an earlier release."""
+        return self._origin.cluster_id
 
     @property
     def journal_time(self) -> int:
@@ -205,7 +235,7 @@ class Event(Extended, _Event):
     def cursor(self) -> str:
         """The cursor that resumes after this event. Store it with the result of your work and pass it to `events`."""
         # A cursor cannot point between the two entries of one event, so the first entry's cursor repeats that entry.
-        place = Place(self.position, 0) if self._has_next_entry else Place(self.position + 1, self.journal_time)
+        place = self._resumes_at or Place(self.position + 1, self.journal_time)
         return cursor_of({**self.before, self.group: place})
 
     @property
@@ -292,6 +322,7 @@ class EventBatch:
                 positions=self._answer.positions[8 * start_index : 8 * end],
                 asked_by=self._answer.asked_by[2 * start_index : 2 * end],
                 sides=self._answer.sides[start_index:end],
+                origins=self._answer.origins,
                 as_of=self.as_of if end == len(self) else 0,
             )
             for name, extra_item in extras_by_part[start_index // size]:
@@ -309,7 +340,14 @@ class EventBatch:
     def __iter__(self) -> Iterator[Event]:
         """Decode and yield the events. In a stream of entries, each event is yielded once per entry."""
         events, sides = self._decode_events(), self._answer.sides
-        return chain.from_iterable(map(_list_entries, events, sides)) if sides else events
+        return self._split_into_entries(events, sides) if sides else events
+
+    def _split_into_entries(self, events: Iterator[Event], sides: bytes) -> Iterator[Event]:
+        # Each place has a time, by which the engine detects a cursor from a history that a restore has lost.
+        place = self.before.get(self.group)
+        for event, event_sides in zip(events, sides, strict=False):
+            yield from _list_entries(event, event_sides, place or Place(event.position, 0))
+            place = Place(event.position + 1, event.journal_time)
 
     def _decode_events(self) -> Iterator[Event]:
         names = ("", *self._answer.callers)
@@ -321,7 +359,8 @@ class EventBatch:
         controls = {item.event: decode_control_changes(item.changes) for item in self._answer.controls}
         changes = {item.event: signed(item.change) for item in self._answer.adjusted}
         booking_times = {item.event: item.time for item in self._answer.booked}
-        group, places_before = self.group, self.before
+        group, places_before, origin = self.group, self.before, _UNKNOWN_ORIGIN
+        later_origins = [_Origin(item.position, item.cluster_id) for item in reversed(self._answer.origins)]
         for index, (fields, position, caller_number) in enumerate(records):
             id, debit, credit, low, high, original_id, reference, effective_at, journal_time = fields[:9]
             ledger, timeout_s, code, kind, flags, outcome, leg = fields[9:]
@@ -359,7 +398,11 @@ class EventBatch:
                     event.replaces_metadata = True
                 if event_texts.HasField("new_description"):
                     event.new_description = event_texts.new_description
-            event.before = places_before
+                if event_texts.redacted:
+                    event.redacted = True
+            while later_origins and later_origins[-1].position <= position:
+                origin = later_origins.pop()
+            event.before, event._origin = places_before, origin
             if timestamp != journal_time:
                 event._journal_time = journal_time
             if limits and index in limits:
@@ -380,7 +423,7 @@ class EventBatch:
             yield event
 
 
-def _list_entries(event: Event, sides: int) -> Iterator[Event]:
+def _list_entries(event: Event, sides: int, place_before: Place) -> Iterator[Event]:
     """Yield a copy of an event for each bit that is set in its byte of `SubscribeResponse.sides`."""
     accounts, moved = (event.debit, event.credit), event.amount if event.kind in _MOVING_KINDS else 0
     for bit in (0, 1):
@@ -389,7 +432,7 @@ def _list_entries(event: Event, sides: int) -> Iterator[Event]:
             copy = tuple.__new__(Event, event)
             vars(copy).update(vars(event))
             copy.entry = EventEntry(accounts[bit], accounts[1 - bit], side, change, 2 * event.position + bit)
-            copy._has_next_entry = bool(sides >> bit + 1)
+            copy._resumes_at = place_before if sides >> bit + 1 else None
             yield copy
 
 

@@ -12,21 +12,23 @@ from postingengine.metadata import NO_METADATA, check_metadata
 from postingengine.reading import Freshness
 from postingengine.statements import Listed, Page, Side, StoredTransfer
 from postingengine.texts import OWNER_BYTES_MAX, REFERENCE_BYTES_MAX, Reference, checked, reference_of
-from postingengine.transfers import Kind, Time, time_ns
+from postingengine.transfers import Flag, Kind, Time, time_ns
 from postingengine.v1 import finding_pb2, types_pb2
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
-from postingengine.v1.transfer_pb2 import TransferKind
+from postingengine.v1.transfer_pb2 import TransferFlag, TransferKind
 
 PAGE_ITEMS: Final = 1000
 BALANCE_MAX: Final = (1 << 127) - 1
 STATE_FILTERS: Final = "the filters by status and balance"
+"""Names those filters in the error for a server that ignores them."""
+AUDIT_FILTERS: Final = "the filters by flag and caller"
 """Names those filters in the error for a server that ignores them."""
 
 
 class Search(TypedDict, total=False):
     """Keyword arguments of `find_transfers`. All given filters apply.
 
-    One of `account`, `reference`, `metadata`, `codes`, `from_time` and `to_time` is required.
+    One of `account`, `reference`, `metadata`, `codes`, `flags`, `caller`, `from_time` and `to_time` is required.
     """
 
     account: Id
@@ -63,6 +65,10 @@ class Search(TypedDict, total=False):
     """How up to date the results must be."""
     only_refusals: bool
     """Whether to return only refused transfers, such as the declined payments of `account`."""
+    flags: Flag | Iterable[Flag]
+    """Only transfers that have at least one of these flags, such as `Flag.FORCE | Flag.LIMIT_EXEMPT`."""
+    caller: str
+    """Only transfers that this caller sent, such as "client/shop", or may have sent if `asked_by` is empty."""
 
 
 class AccountSearch(TypedDict, total=False):
@@ -162,7 +168,45 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         raise invalid("reference is empty: pass a reference, or add an account to the search", "reference")
     if "side" in search:
         request.side = Side(search["side"])  # type: ignore[assignment]
+    if "flags" in search or "caller" in search:
+        _add_audit_filters(request, search)
     return request
+
+
+def _add_audit_filters(request: ListTransfersRequest, search: Search) -> None:
+    request.flags.extend(_check_flags(search.get("flags", ())))
+    if "caller" in search:
+        request.caller = _check_caller(search["caller"])
+    keep_filtered(request)
+
+
+def is_audit_search(request: ListTransfersRequest) -> bool:
+    """Return whether a search has a filter by flag or caller, which an older server would ignore."""
+    return bool(request.flags or request.caller)
+
+
+def keep_filtered(request: ListTransfersRequest) -> None:
+    """Give a search by flag or caller a start time that excludes nothing, unless it has one.
+
+    An older server then returns a page without `is_audit_search`, instead of claiming that the search has no filter.
+    """
+    if is_audit_search(request):
+        request.from_time = request.from_time or 1
+
+
+def _check_flags(flags: Flag | Iterable[Flag]) -> list[TransferFlag]:
+    members = list(flags) if isinstance(flags, Iterable) else [None]
+    if not all(isinstance(member, Flag) for member in members):
+        raise wrong_type(f"flags must be transfer flags, such as Flag.FORCE; got {flags!r}", "flags")
+    return cast(list[TransferFlag], sorted({int(flag) for member in members for flag in member}))
+
+
+def _check_caller(caller: str) -> str:
+    if not isinstance(caller, str):
+        raise wrong_type(f'caller must be a name, such as "client/shop"; got {caller!r}', "caller")
+    if not caller or not caller.isprintable():  # An empty name would list the transfers of all callers.
+        raise invalid(f'caller must be a name, such as "client/shop"; got {caller!r}', "caller")
+    return caller
 
 
 def _check_codes(codes: Iterable[int]) -> list[int]:

@@ -9,7 +9,9 @@ from postingengine.amounts import signed, unsigned
 from postingengine.events import EventKind
 from postingengine.ids import IdBytes
 from postingengine.messages import stored_transfer
+from postingengine.shared import Extended
 from postingengine.statements import StoredTransfer
+from postingengine.transfers import Flag
 from postingengine.v1 import history_pb2
 from postingengine.v1.outcomes import Outcome
 
@@ -37,10 +39,8 @@ class Step(IntEnum):
     """The group received a retry and returned the stored outcome."""
 
 
-class TransferEvent(NamedTuple):
-    """One entry in a transfer's audit trail: a processing step that one group performed for the transfer, or for one of
-    its commits, releases or reversals.
-    """
+class _TransferEvent(NamedTuple):
+    """The tuple fields of `TransferEvent`."""
 
     transfer_id: IdBytes
     """Id of the transfer, commit, release or reversal that this audit trail entry describes."""
@@ -76,6 +76,15 @@ class TransferEvent(NamedTuple):
     """The description of the transfer `transfer_id`."""
 
 
+class TransferEvent(Extended, _TransferEvent):
+    """One entry in a transfer's audit trail: a processing step that one group performed for the transfer, or for one of
+    its commits, releases or reversals.
+    """
+
+    flags: Flag = Flag(0)
+    """The flags of the transfer `transfer_id`, such as FORCE."""
+
+
 class TransferHistory(NamedTuple):
     """The audit trail of a transfer, as returned by `history`."""
 
@@ -100,7 +109,7 @@ def history_of(found: history_pb2.GetTransferHistoryResponse) -> TransferHistory
 
 
 def _decode_event(event: history_pb2.TransferEvent) -> TransferEvent:
-    return TransferEvent(
+    decoded = TransferEvent(
         IdBytes(event.transfer_id),
         EventKind(event.kind),
         Step(event.step),
@@ -118,3 +127,6 @@ def _decode_event(event: history_pb2.TransferEvent) -> TransferEvent:
         event.block_hash,
         event.description,
     )
+    if event.flags:
+        decoded.flags = Flag(sum(event.flags))
+    return decoded

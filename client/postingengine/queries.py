@@ -20,6 +20,7 @@ from postingengine.amounts import Amount, LedgerName
 from postingengine.balances import TransferBalances, read_balances
 from postingengine.faults import ErrorStatus, Fault, NotFound, option_ignored
 from postingengine.finding import (
+    AUDIT_FILTERS,
     PAGE_ITEMS,
     STATE_FILTERS,
     AccountSearch,
@@ -27,6 +28,7 @@ from postingengine.finding import (
     TransferPage,
     accounts_request,
     filters_by_state,
+    is_audit_search,
     transfers_request,
 )
 from postingengine.history import TransferHistory, history_of
@@ -303,10 +305,15 @@ class Queries(ABC):
         async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of, cursor):
             if request.only_refusals and not page.has_only_refusals:
                 raise option_ignored("only_refusals")
+            if is_audit_search(request) and not page.is_audit_search:
+                raise option_ignored(AUDIT_FILTERS)
             matches = page.transfers[:]
             if wanted_pairs:  # An engine without metadata ignores that filter.
                 matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
             transfers = TransferPage(map(stored_transfer, matches), decode_read_points(page.read_at))
+            if page.is_audit_search:
+                for transfer, match in zip(transfers, matches, strict=True):
+                    transfer.asked_by = match.asked_by
             transfers.next_cursor = page.next_page_token
             yield transfers
 
@@ -314,12 +321,14 @@ class Queries(ABC):
         transfer_pages,
         "find_transfers",
         """Iterate over transfers in booking order, with their current state. A search needs `account`, `reference`,
-        `metadata`, `codes` or a time range.
+        `metadata`, `codes`, `flags`, `caller` or a time range.
 
         - `account`: only transfers with this account on either side.
         - `reference`: only transfers that have this reference, or inherit it from their original transfer.
         - `metadata`: only transfers whose own metadata contains all of these pairs.
         - `ledger`, `kinds`, `codes`: only transfers with these values.
+        - `flags`: only transfers with at least one of these flags, such as `Flag.FORCE | Flag.LIMIT_EXEMPT`.
+        - `caller`: only transfers that this caller sent. With `flags` or `caller`, each result has `asked_by`.
         - `side`: only debits or only credits of `account`.
         - `from_time`, `to_time`: the booking time, inclusive and exclusive.
         - `amount_min`, `amount_max`: the amount moved in minor units, both inclusive.

@@ -223,6 +223,8 @@ class StoredTransfer(Extended, _StoredTransfer):
     """For a reservation that was adjusted, its total in minor units after the latest adjustment. Otherwise None."""
     adjusted_deadline: int = 0
     """For a reservation, the expiry time that an adjustment has set, or 0. See `expires_at`."""
+    asked_by: str = ""
+    """Only in a search by flags or caller: the name of the caller that sent the transfer, or "" if it is unknown."""
 
     @property
     def expires_at(self) -> int | None:

@@ -377,11 +377,11 @@ async def _serve(
     mover, exporter = build_history_mover(replica, statements), SnapshotExporter(replica, snapshots)
     calls = CallLimiter(replica_identity.config.limits.calls_max)
     metrics, feed = _make_metrics(replica, statements, disk, rules, store_size, calls, mover), JournalFeed(replica)
-    subscriptions = Subscriptions(EventPublisher(replica, feed).publish)
+    group_clients = PeerGroupClients(replica)
+    subscriptions = Subscriptions(EventPublisher(replica, feed, group_clients.client).publish)
     _add_capacity_sources(replica, subscriptions, store_size)
     snapshots.attach(replica.applier, statements, feed)
     replica.applier.on_save.append(statements.wake)
-    group_clients = PeerGroupClients(replica)
     worker = _make_recovery_worker(replica, group_clients)
     streams = Streams(
         calls,

@@ -6,33 +6,34 @@ from typing import Any, Final
 
 from operations.common.event_stream import ACCOUNT_EVENT_KINDS
 from operations.common.values import format_timestamp, id_text
-from postingengine import AMOUNT_ALL, NO_LIMIT, Event, EventKind
+from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag
 from postingengine.account_settings import list_changed_controls
+from postingengine.events import CLUSTER_ID_PREFIX_LENGTH
 from postingengine.ids import NO_ID
 
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
 SOURCE_PREFIX: Final = "/posting-engine/"
-CLUSTER_ID_PREFIX_LENGTH: Final = 12
 
 
 def format_event_id(event: Event, cluster: str) -> str:
-    """Return the event's permanent id, which stays the same if the event is redelivered.
+    """Return the permanent id of the event's envelope, which stays the same through redeliveries and restores.
 
-    The id includes the cluster id, because a restored cluster has a new id and different events at the same positions.
+    The id names the cluster that logged the event, because a restored cluster has other events at the same positions.
+    `cluster` is the current cluster's id, which stands in if a replica of an earlier release sent the event.
     """
     number = event.position if event.entry is None else f"entry-{event.entry.sequence}"
-    return f"{cluster[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{number}"
+    return f"{(event.cluster_id or cluster)[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{number}"
 
 
 def encode_envelope(event: Event, cluster: str) -> bytes:
-    """Return the event's JSON envelope, which is the same bytes on every call.
+    """Return the event's JSON envelope, which is the same bytes for every delivery until a redaction.
 
     Its `subject` is the transfer or account id.
     """
     fields: dict[str, Any] = {
         "specversion": "1.0",
         "id": format_event_id(event, cluster),
-        "source": SOURCE_PREFIX + cluster,
+        "source": SOURCE_PREFIX + (event.cluster_id or cluster),
         "type": f"postingengine.v1.{event.kind.name.lower()}",
         "subject": id_text(event.account if event.kind in ACCOUNT_EVENT_KINDS else event.id),
         "time": f"{event.booked_at:%Y-%m-%dT%H:%M:%S.%fZ}",
@@ -61,9 +62,10 @@ def build_event_data(event: Event) -> dict[str, object]:
     fields: dict[str, object] = {"kind": event.kind.name}
     if event.kind is not EventKind.SETTINGS:
         fields |= {"ledger": event.ledger, "code": event.code, "outcome": event.outcome.name, "flags": event.flags}
+        fields |= {"flag_names": list_event_flags(event)}
         fields |= {"reference": _format_optional_id(event.reference), "asked_by": event.asked_by}
         fields |= {"reference_text": event.reference.text or None, "description": event.description or None}
-        fields |= get_metadata_fields(event)
+        fields |= get_metadata_fields(event) | ({"redacted": True} if event.redacted else {})
         if event.kind in ACCOUNT_EVENT_KINDS:
             fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
             for side, limits in get_changed_limits(event).items():
@@ -82,7 +84,14 @@ def build_event_data(event: Event) -> dict[str, object]:
             }
             fields |= {name: str(balance) for name, balance in get_event_balances(event).items()}
             fields |= get_entry_fields(event, str)
-    return fields | {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
+    fields |= {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
+    return fields | {"event_id": event.event_id}
+
+
+def list_event_flags(event: Event) -> list[str]:
+    """Return the names of the flags of an event's transfer or account, such as FORCE."""
+    flags = AccountFlag(event.flags) if event.kind in ACCOUNT_EVENT_KINDS else Flag(event.flags)
+    return [str(flag.name) for flag in flags]
 
 
 def get_metadata_fields(event: Event) -> dict[str, object]:

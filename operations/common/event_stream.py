@@ -134,6 +134,16 @@ def forget_subscription(server: Server, name: str) -> str:
     return ""
 
 
+def is_from_lost_history(place: Place, end: Place) -> bool:
+    """Return whether a cursor is past the end of its group's journal, or at that end but after another event.
+
+    A reader that stops at the end must check this itself, because it stops before the group has seen the cursor.
+    """
+    if place.position == end.position:
+        return bool(place.position and place.time) and place.time != end.time
+    return place.position > end.position
+
+
 def read_batches_until(
     batches: Iterable[EventBatch], end: Mapping[int, int], timeout_s: float, error_prefix: str
 ) -> Iterator[EventBatch]:
@@ -195,9 +205,11 @@ def events_until_now(
                 cursors |= ends(group)
     unavailable += [UnreachableGroup(group=group) for group, cursor in cursors.items() if cursor.was_away]
     end = {group: cursor.position for group, cursor in cursors.items()}
-    for group, (position, _) in places_of(begin).items() if isinstance(begin, str) else ():
-        if position > end.get(group, position):
-            message = f"position {position} is past the end of group {group}, which is at {end[group]}"
-            raise EngineStopped(ExitCode.REFUSED, f"{message}; the cursor belongs to another cluster")
+    for group, place in places_of(begin).items() if isinstance(begin, str) else ():
+        if group in cursors and is_from_lost_history(place, cursors[group]):
+            problem = "is past the end" if place.position > end[group] else "does not match the end"
+            message = f"position {place.position} {problem} of group {group}, which is at {end[group]}"
+            advice = "the cursor belongs to another cluster, or a restore has lost its events: start from a time"
+            raise EngineStopped(ExitCode.REFUSED, f"{message}; {advice}")
     with closing(client.event_batches(begin, **Wanted(**filters, wait_s=timeout_s))) as batches:
         yield from merge_by_time(read_batches_until(batches, end, timeout_s, "the output is incomplete"), end)

@@ -1,6 +1,6 @@
 """Formats the fields of a stored transfer for display."""
 
-from engine.core.formats.records import AMOUNT_ALL
+from engine.core.formats.records import AMOUNT_ALL, Flag
 from engine.formatting import NS_PER_S
 from operations.common.connection import enum_value_name
 from postingengine.amounts import unsigned
@@ -34,6 +34,11 @@ def expiry_time_ns(stored: StoredTransfer) -> int:
 def kind_name(stored: StoredTransfer) -> str:
     """Return the name of a transfer's kind, such as POST or RESERVE."""
     return enum_value_name(TransferKind, stored.transfer.kind)
+
+
+def list_overrides(flags: int) -> list[str]:
+    """Return the names of the flags that bypass limits, FORCE and LIMIT_EXEMPT, among a transfer's flag bits."""
+    return [str(flag.name) for flag in (Flag.FORCE, Flag.LIMIT_EXEMPT) if flags & flag]
 
 
 def requests_remaining_amount(transfer: Transfer) -> bool:

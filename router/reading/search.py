@@ -25,6 +25,7 @@ from engine.rpc.reads.queue import PAGES
 from engine.rpc.reads.read_checks import require_search_filter
 from engine.rpc.reads.state_filter import parse_state_filter
 from postingengine.amounts import uint128, unsigned
+from postingengine.finding import is_audit_search, keep_filtered
 from postingengine.v1 import finding_pb2, history_pb2, posting_service_pb2, transfer_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
@@ -37,6 +38,7 @@ from router.admin.merge_responses import (
 )
 from router.directory import ClusterDirectory
 from router.reading.account_lists import AccountListRouter, rewind_reservation
+from router.reading.audit_search import replace_recovery_callers, require_audit_filters
 from router.reading.chains import get_chain, order_refused_legs
 from router.reading.fan_out import (
     MOVED_REASONS,
@@ -112,6 +114,7 @@ class _TransferCursor(NamedTuple):
             group_request.to_time = self.from_ns + 1
         elif self.from_ns:
             group_request.from_time = self.from_ns
+        keep_filtered(group_request)
         return group_request
 
     def ending_at(self, until_ns: int, query: finding_pb2.ListTransfersRequest) -> "_TransferCursor":
@@ -207,6 +210,7 @@ class SearchHandlers:
         if (
             len(cursors) == len(open_cursors) == 1
             and time_range is None
+            and not is_audit_search(query)
             and _can_forward_page(open_cursors[0][1], pages[0])
         ):
             return _forward_page(pages[0], *open_cursors[0], arguments)
@@ -215,6 +219,7 @@ class SearchHandlers:
             missing=[*missed_groups, *(group for page in pages for group in page.missing)],
             undecided=[group for page in pages for group in page.undecided],
             has_only_refusals=query.only_refusals,
+            is_audit_search=is_audit_search(query),
         )
         pending_by_group = {
             group: _PendingTransfers(cursor, page) for (group, cursor), page in zip(open_cursors, pages, strict=True)
@@ -232,7 +237,11 @@ class SearchHandlers:
         snapshot_ns = max((point.as_of for point in response.read_at), default=0) * (is_now and _is_exact(query))
         resolved_transfers, unresponsive = await self.apply_coordinator_records(transfers, query, caller, snapshot_ns)
         response.transfers.extend(
-            transfer for transfer in resolved_transfers if time_range is None or transfer.timestamp in time_range
+            transfer
+            for transfer in await replace_recovery_callers(
+                resolved_transfers, query, partial(self.get_history, caller=caller)
+            )
+            if time_range is None or transfer.timestamp in time_range
         )
         response.missing.extend(sorted(unresponsive - set(response.missing)) if query.return_partial_success else ())
         next_cursors = cursors | {
@@ -309,6 +318,7 @@ class SearchHandlers:
             records = (response.stored, *response.duplicates)
             same_records = (record for record in records if serialize_transfer_fields(record) == listed_fields)
             transfers[index] = record = next(same_records, listed_transfer)
+            record.asked_by = listed_transfer.asked_by
             if not took_effect(record.outcome):
                 record.timestamp = listed_transfer.timestamp
             # An id conflict stores no transfer.
@@ -556,11 +566,13 @@ class _PageFetcher(NamedTuple):
         request, response_type = cursor.build_request(query), finding_pb2.ListTransfersResponse
         request.page_size = self.size + bool(cursor.last_id)
         try:
-            return await self.call_group("ListTransfers", group, request, response_type, self.snapshot_ns)
+            page = await self.call_group("ListTransfers", group, request, response_type, self.snapshot_ns)
         except CallFailed as error:
             if error.fault.reason == Reason.PLACED_ELSEWHERE:
                 return response_type(has_only_refusals=query.only_refusals)
             raise
+        require_audit_filters(query, page, group)
+        return page
 
     async def _fetch_or_partial(
         self, group: int, cursor: _TransferCursor, query: finding_pb2.ListTransfersRequest

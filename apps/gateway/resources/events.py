@@ -29,6 +29,7 @@ from apps.gateway.problems import ProblemError, invalid_field, problem_of_fault
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     format_amount,
+    format_flags,
     format_id,
     format_optional_id,
     format_reference,
@@ -46,6 +47,7 @@ from postingengine import (
     EventBatch,
     EventKind,
     Fault,
+    Flag,
     Limits,
     Outcome,
     Side,
@@ -245,6 +247,8 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         reference=format_reference(event.reference),
         description=event.description or None,
         metadata=None if keeps_metadata else dict(event.metadata),
+        flags=format_flags(Flag(event.flags)) if is_transfer else [],
+        redacted=event.redacted,
         new_description=event.new_description,
         limit=name_balance_limit(
             event.flags if event.kind is EventKind.CREATE_ACCOUNT else controls.added_balance_limit
@@ -261,7 +265,7 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         booked_at=format_time(event.timestamp),
         effective_at=format_time(event.effective_at if is_transfer else event.timestamp),
         entry=_render_entry(event, ledger.scale),
-        event_id=f"{event.group}:entry:{event.entry.sequence}" if event.entry else f"{event.group}:{event.position}",
+        event_id=event.event_id,
         cursor=event.cursor,
     )
 

@@ -11,6 +11,7 @@ from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
     format_amount,
+    format_flags,
     format_id,
     format_optional_amount,
     format_optional_id,
@@ -26,6 +27,7 @@ from postingengine import (
     AMOUNT_ALL,
     ChainState,
     Consistency,
+    Flag,
     IdBytes,
     Kind,
     Ledger,
@@ -81,6 +83,7 @@ async def get_transfer_history(call: Call, query: inputs.ReadQuery) -> outputs.H
             caller=event.asked_by or None,
             group=event.group,
             booked_at=format_time(event.timestamp),
+            flags=format_flags(event.flags),
         )
         for event in history.events
     ]
@@ -97,11 +100,17 @@ async def get_chain(call: Call, query: inputs.ReadQuery) -> outputs.Chain:
 
 
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
-    """Search for transfers."""
+    """Search for transfers.
+
+    A search without `account`, `reference` and `metadata` scans a part of the journal per page. A page may then be
+    empty although `has_more` is true.
+    """
     if query.side is not None and query.account is None:
         raise invalid_field("account", "is required in a search by side", "FIELD_MISSING")
-    if not (query.account or query.reference or query.metadata or query.code or query.from_time or query.to_time):
-        raise invalid_field("account", "or reference, metadata, code, from or to is required", "FIELD_MISSING")
+    is_scan = query.code or query.flag or query.caller or query.from_time or query.to_time
+    if not (query.account or query.reference or query.metadata or is_scan):
+        message = "or reference, metadata, code, flag, caller, from or to is required"
+        raise invalid_field("account", message, "FIELD_MISSING")
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
         "codes": query.code,
@@ -117,6 +126,10 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
         search["reference"] = parse_reference(query.reference)
     if query.metadata:
         search["metadata"] = parse_metadata_filter(query.metadata)
+    if query.flag:
+        search["flags"] = [Flag[flag.upper()] for flag in query.flag]
+    if query.caller is not None:
+        search["caller"] = query.caller
     if query.side is not None:
         search["side"] = Side[query.side.upper()]
     ledger = None if query.ledger is None else await call.session.ledger_by_code(query.ledger)
@@ -189,9 +202,10 @@ async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.
         reference=format_reference(cast(IdBytes, transfer.reference)),
         description=transfer.description or None,
         metadata=dict(transfer.metadata),
-        flags=[str(flag.name).lower() for flag in transfer.flags],
+        flags=format_flags(transfer.flags),
         original=format_optional_id(as_id(transfer.followed)),
         hold=_render_hold(stored, scale),
+        caller=stored.asked_by or None,
         booked_at=format_time(stored.timestamp),
         effective_at=format_time(cast(int, transfer.effective_at) or stored.timestamp),
     )

@@ -51,7 +51,7 @@ type PostingServiceClient interface {
 	// on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
 	// allow a long deadline for a large ledger.
 	GetTotals(ctx context.Context, in *GetTotalsRequest, opts ...grpc.CallOption) (*GetTotalsResponse, error)
-	// Finds transfers by account, by reference, by metadata, or by code and time.
+	// Finds transfers by account, by reference, by metadata, or by code, flag, caller and time.
 	ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference, name, metadata, status or balance.
 	ListAccounts(ctx context.Context, in *ListAccountsRequest, opts ...grpc.CallOption) (*ListAccountsResponse, error)
@@ -63,7 +63,7 @@ type PostingServiceClient interface {
 	// Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
 	MakeIds(ctx context.Context, in *MakeIdsRequest, opts ...grpc.CallOption) (*MakeIdsResponse, error)
 	// Streams past events and then new events as they happen. Each event is delivered at least once, and is identical if
-	// it is delivered again.
+	// it is delivered again, except that a redaction hides its texts.
 	//
 	// A transfer produces one event, even if it crosses groups. Its coordinator group publishes that event and those of
 	// its commits, releases and reversals. A group's events arrive in journal order. Events of different groups can be
@@ -336,7 +336,7 @@ type PostingServiceServer interface {
 	// on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
 	// allow a long deadline for a large ledger.
 	GetTotals(context.Context, *GetTotalsRequest) (*GetTotalsResponse, error)
-	// Finds transfers by account, by reference, by metadata, or by code and time.
+	// Finds transfers by account, by reference, by metadata, or by code, flag, caller and time.
 	ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference, name, metadata, status or balance.
 	ListAccounts(context.Context, *ListAccountsRequest) (*ListAccountsResponse, error)
@@ -348,7 +348,7 @@ type PostingServiceServer interface {
 	// Generates ids for new accounts that will always be in the same group as a given account. Nothing is stored.
 	MakeIds(context.Context, *MakeIdsRequest) (*MakeIdsResponse, error)
 	// Streams past events and then new events as they happen. Each event is delivered at least once, and is identical if
-	// it is delivered again.
+	// it is delivered again, except that a redaction hides its texts.
 	//
 	// A transfer produces one event, even if it crosses groups. Its coordinator group publishes that event and those of
 	// its commits, releases and reversals. A group's events arrive in journal order. Events of different groups can be

@@ -124,7 +124,7 @@ class BookingTime(_message.Message):
     def __init__(self, event: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
 
 class EventTexts(_message.Message):
-    __slots__ = ("event", "reference_text", "description", "metadata", "replaces_metadata", "new_description")
+    __slots__ = ("event", "reference_text", "description", "metadata", "replaces_metadata", "new_description", "redacted")
     class MetadataEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -138,13 +138,15 @@ class EventTexts(_message.Message):
     METADATA_FIELD_NUMBER: _ClassVar[int]
     REPLACES_METADATA_FIELD_NUMBER: _ClassVar[int]
     NEW_DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
+    REDACTED_FIELD_NUMBER: _ClassVar[int]
     event: int
     reference_text: str
     description: str
     metadata: _containers.ScalarMap[str, str]
     replaces_metadata: bool
     new_description: str
-    def __init__(self, event: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., replaces_metadata: _Optional[bool] = ..., new_description: _Optional[str] = ...) -> None: ...
+    redacted: bool
+    def __init__(self, event: _Optional[int] = ..., reference_text: _Optional[str] = ..., description: _Optional[str] = ..., metadata: _Optional[_Mapping[str, str]] = ..., replaces_metadata: _Optional[bool] = ..., new_description: _Optional[str] = ..., redacted: _Optional[bool] = ...) -> None: ...
 
 class EventLimits(_message.Message):
     __slots__ = ("event", "debit_limits", "credit_limits")
@@ -164,8 +166,16 @@ class EventControls(_message.Message):
     changes: _account_pb2.ControlChanges
     def __init__(self, event: _Optional[int] = ..., changes: _Optional[_Union[_account_pb2.ControlChanges, _Mapping]] = ...) -> None: ...
 
+class EventOrigin(_message.Message):
+    __slots__ = ("position", "cluster_id")
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    position: int
+    cluster_id: str
+    def __init__(self, position: _Optional[int] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "origins")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -182,6 +192,7 @@ class SubscribeResponse(_message.Message):
     CONTROLS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     SIDES_FIELD_NUMBER: _ClassVar[int]
+    ORIGINS_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
     positions: bytes
@@ -198,4 +209,5 @@ class SubscribeResponse(_message.Message):
     controls: _containers.RepeatedCompositeFieldContainer[EventControls]
     entries: bool
     sides: bytes
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ...) -> None: ...
+    origins: _containers.RepeatedCompositeFieldContainer[EventOrigin]
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ...) -> None: ...

@@ -36,7 +36,7 @@ TRANSFER_STEP_EXPIRED: TransferStep
 TRANSFER_STEP_REPEATED: TransferStep
 
 class TransferEvent(_message.Message):
-    __slots__ = ("transfer_id", "kind", "step", "outcome", "amount", "timestamp", "group", "position", "asked_by", "asked_at", "attempt", "debit_balance", "credit_balance", "log_index", "block_hash", "description", "ledger")
+    __slots__ = ("transfer_id", "kind", "step", "outcome", "amount", "timestamp", "group", "position", "asked_by", "asked_at", "attempt", "debit_balance", "credit_balance", "log_index", "block_hash", "description", "ledger", "flags")
     TRANSFER_ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +54,7 @@ class TransferEvent(_message.Message):
     BLOCK_HASH_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
+    FLAGS_FIELD_NUMBER: _ClassVar[int]
     transfer_id: bytes
     kind: _event_pb2.EventKind
     step: TransferStep
@@ -71,7 +72,8 @@ class TransferEvent(_message.Message):
     block_hash: bytes
     description: str
     ledger: int
-    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_event_pb2.EventKind, str]] = ..., step: _Optional[_Union[TransferStep, str]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., asked_by: _Optional[str] = ..., asked_at: _Optional[int] = ..., attempt: _Optional[int] = ..., debit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., credit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., log_index: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., description: _Optional[str] = ..., ledger: _Optional[int] = ...) -> None: ...
+    flags: _containers.RepeatedScalarFieldContainer[_transfer_pb2.TransferFlag]
+    def __init__(self, transfer_id: _Optional[bytes] = ..., kind: _Optional[_Union[_event_pb2.EventKind, str]] = ..., step: _Optional[_Union[TransferStep, str]] = ..., outcome: _Optional[_Union[_outcome_pb2.Outcome, str]] = ..., amount: _Optional[_Union[_types_pb2.Uint128, _Mapping]] = ..., timestamp: _Optional[int] = ..., group: _Optional[int] = ..., position: _Optional[int] = ..., asked_by: _Optional[str] = ..., asked_at: _Optional[int] = ..., attempt: _Optional[int] = ..., debit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., credit_balance: _Optional[_Union[_types_pb2.Int128, _Mapping]] = ..., log_index: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., description: _Optional[str] = ..., ledger: _Optional[int] = ..., flags: _Optional[_Iterable[_Union[_transfer_pb2.TransferFlag, str]]] = ...) -> None: ...
 
 class GetTransferHistoryRequest(_message.Message):
     __slots__ = ("id", "consistency", "with_repeats")

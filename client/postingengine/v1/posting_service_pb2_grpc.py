@@ -255,7 +255,7 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListTransfers(self, request, context):
-        """Finds transfers by account, by reference, by metadata, or by code and time.
+        """Finds transfers by account, by reference, by metadata, or by code, flag, caller and time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -292,7 +292,7 @@ class PostingServiceServicer:
 
     def Subscribe(self, request, context):
         """Streams past events and then new events as they happen. Each event is delivered at least once, and is identical if
-        it is delivered again.
+        it is delivered again, except that a redaction hides its texts.
 
         A transfer produces one event, even if it crosses groups. Its coordinator group publishes that event and those of
         its commits, releases and reversals. A group's events arrive in journal order. Events of different groups can be

@@ -25,12 +25,14 @@ def require_search_filter(request: ListTransfersRequest) -> None:
         or request.reference
         or request.metadata
         or request.codes
+        or request.flags
+        or request.caller
         or request.from_time
         or request.to_time
     ):
         message = (
-            "a search needs a filter: name an account or a reference to search for, or give metadata, codes or a "
-            "time range"
+            "a search needs a filter: name an account or a reference to search for, or give metadata, codes, flags, "
+            "a caller or a time range"
         )
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="account"))
 

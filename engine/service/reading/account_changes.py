@@ -19,7 +19,7 @@ from engine.core.formats.tagged_settings import NO_SETTINGS, AccountSettings
 from engine.core.formats.texts import ResolvedReference
 from engine.host.threads import TimeSlicer
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.messages.account_codec import REDACTED_SETTINGS, decode_command_settings, write_settings
+from engine.rpc.messages.account_codec import decode_command_settings, write_settings
 from engine.rpc.messages.message_codec import id_or_empty, ids_to_words
 from engine.rpc.messages.page_tokens import (
     invalid_token_error,
@@ -28,6 +28,7 @@ from engine.rpc.messages.page_tokens import (
     resolve_page_size,
     token_arguments,
 )
+from engine.rpc.messages.redacted_texts import REDACTED_FIELDS, hide_account_texts
 from engine.rpc.wire.accounts import placed_elsewhere_fault
 from engine.service.cross_group.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -47,7 +48,6 @@ from postingengine.v1.history_pb2 import AccountChange, ListAccountChangesReques
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 CHANGES_PER_PAGE_MAX: Final = 1000
-REDACTED_TEXT: Final = "(redacted)"
 _STILL_INDEXING: Final = unavailable(
     Reason.NOT_READY, "the account updates that an earlier release stored are still being indexed: retry shortly"
 )
@@ -55,7 +55,6 @@ _UNLISTED_FIELDS: Final = frozenset(
     ("id", "account", "ledger", "expected_version", "reference", "code", "overdraft_limit", "frozen", "closed")
 )
 """The fields of AccountUpdate that change nothing, or that every update has."""
-_REDACTED_FIELDS: Final = ("description", "metadata", *REDACTED_SETTINGS)
 
 
 class _CurrentAccount(NamedTuple):
@@ -173,19 +172,9 @@ def _read_changes(
             _describe_update(change.update, command, command_texts)
             change.changed_fields.extend(_list_changed_fields(change.update, command, commands[index - 1]))
         if is_redacted:
-            _hide_texts(request)
+            hide_account_texts(request)
         changes.append(change)
     return changes
-
-
-def _hide_texts(request: Account | AccountUpdate) -> None:
-    """Replace a request's texts with a placeholder. An empty text would read as a removal or as a lifted block."""
-    for field in _REDACTED_FIELDS:
-        if field != "metadata" and getattr(request, field):
-            setattr(request, field, REDACTED_TEXT)
-    if request.metadata:
-        request.ClearField("metadata")
-        request.metadata["redacted"] = REDACTED_TEXT
 
 
 def _read_blocks(journal: Journal, positions: list[int]) -> tuple[list[str], dict[int, AccountSettings]]:
@@ -221,7 +210,7 @@ def _describe_update(update: AccountUpdate, command: Event, texts: ResolvedRefer
     controls = decode_control_changes(command)
     update.add_balance_limit, update.redact = cast("AccountFlagMessage", controls.added_limit), controls.redacts
     if update.redact:  # The command also lifts the blocks and empties the texts, although the request omits them.
-        for field in (*_REDACTED_FIELDS, "clear_metadata"):
+        for field in (*REDACTED_FIELDS, "clear_metadata"):
             update.ClearField(field)
 
 

@@ -23,6 +23,7 @@ from engine.core.formats.records import (
     LEG_MASK,
     LEG_SHIFT,
     TIMESTAMP,
+    Flag,
     Kind,
     extract_outcomes,
 )
@@ -52,6 +53,7 @@ from postingengine.v1.history_pb2 import (
 )
 from postingengine.v1.outcome_pb2 import Outcome as OutcomeMessage
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
+from postingengine.v1.transfer_pb2 import TransferFlag
 from postingengine.v1.types_pb2 import Int128
 
 EVENTS_MAX: Final = 1000
@@ -268,6 +270,7 @@ def _read_retries(_views: Views, _log_index: int, replica: Replica, events: list
             position=original.position,
             description=original.description,
             ledger=original.ledger,
+            flags=original.flags,
         )
         block = replica.machine.store.journal.block_for_log_index(log_index) if log_index else None
         if block is not None:
@@ -305,6 +308,7 @@ def _build_event(views: Views, block: Block, row: int, group: int, final_ns: int
         log_index=block.header.log_index,
         block_hash=block.header.hash,
         ledger=event.ledger,
+        flags=[cast("TransferFlag", int(flag)) for flag in Flag(event.flags)],
     )
     if caller is not None and step not in LATER_STEPS:
         message.asked_by, message.asked_at, message.attempt = caller.identity, caller.first_seen_ns, caller.attempt

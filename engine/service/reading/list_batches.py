@@ -19,6 +19,7 @@ from engine.rpc.messages.texts import resolve_search_reference
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.finality import Attempt, FinalAccounts, ReadScope, read_final_accounts
 from engine.service.reading.inherited_references import find_chains_with_own_originals
+from engine.service.reading.listed_callers import add_callers
 from engine.service.reading.listed_transfers import TransferPages, confirm_inherited_references, encode_listed
 from engine.service.reading.search import find_transfer_page, parse_page_request, parse_transfer_criteria, to_monotonic
 from engine.service.reading.statements import StatementReader
@@ -69,7 +70,7 @@ class _PageKind(NamedTuple):
 
 
 class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
-    """Reads pages of transfers by account, by reference or metadata, or by code and time."""
+    """Reads pages of transfers by account, by reference or metadata, or by code, flag, caller and time."""
 
     def __init__(self, replica: Replica, statements: StatementReader) -> None:
         super().__init__(replica, statements, ListTransfersRequest)
@@ -94,7 +95,7 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
             account,
             (request.to_time or TIME_MAX) - 1,
             find_awaited=find_chains_with_own_originals if terms.references and account == NO_ID else None,
-            is_slow=is_slow or bool(criteria.substituted_groups),
+            is_slow=is_slow or bool(criteria.substituted_groups) or criteria.is_audit,
             visible_ledgers=criteria.visible_ledgers,
             from_ns=request.from_time,
             terms=terms,
@@ -151,9 +152,13 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
             found = await confirm_inherited_references(self._replica, found, references, attempt.deadline_s)
         if (messages := await encode_listed(self._replica, found, kind.criteria, kind.moment_ns, attempt)) is None:
             return {}
+        if kind.criteria.is_audit:
+            listed, caller = (messages, found.positions), kind.criteria.caller
+            messages = await add_callers(self._replica, self._statements, listed, caller, accounts, attempt)
         point, responses = self._statements.build_read_point(found.covered, attempt.consistency), {}
         point.as_of = point.as_of if kind.moment_ns == TIME_MAX else kind.moment_ns
         ending = ListTransfersResponse(read_at=[point], has_only_refusals=kind.criteria.only_refusals)
+        ending.is_audit_search = kind.criteria.is_audit
         is_split = accounts.mask_split().tolist()
         for item, (page, cursor) in found.pages.items():
             if not is_search:

@@ -8,6 +8,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.formats.record_objects import NO_ID
 from engine.core.formats.records import (
     LEDGER_WORD,
@@ -36,10 +37,12 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersRequest,
 )
 from postingengine.v1.statement_pb2 import EntrySide
+from postingengine.v1.transfer_pb2 import TransferFlag
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
 _SIDES: Final = frozenset(EntrySide.values())
+_FLAGS: Final = frozenset(TransferFlag.values()) - {TransferFlag.TRANSFER_FLAG_UNSPECIFIED}
 NO_ACCOUNT_MESSAGE: Final = "the search filters side and open_holds require an account: name one"
 
 
@@ -75,6 +78,8 @@ def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuer
         metadata=parse_metadata_filter(request.metadata),
         visible_ledgers=frozenset(request.visible_ledgers),
         only_refusals=request.only_refusals,
+        flags=sum(set(request.flags)),
+        caller=request.caller,
     )
 
 
@@ -119,6 +124,12 @@ def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
             f"kinds contains a value that is not a transfer kind: remove {min(set(request.kinds) - TRANSFER_KINDS)}"
         )
         return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="kinds")
+    if unknown_flags := set(request.flags) - _FLAGS:
+        message = f"flags contains a value that is not a transfer flag: remove {min(unknown_flags)}"
+        return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="flags")
+    if (size := len(request.caller.encode())) > IDENTITY_BYTES_MAX:
+        message = f"caller must have at most {IDENTITY_BYTES_MAX} bytes; got {size}: give the name that events show"
+        return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="caller")
     return (
         optional_id_fault(request.account, "account")
         or optional_id_fault(request.reference, "reference")

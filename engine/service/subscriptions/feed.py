@@ -18,6 +18,7 @@ from engine.service.store_access import StoreAccess
 from engine.storage.cold.cold_storage import ColdStorageFailed
 from engine.storage.journal.journal import Journal
 from engine.storage.reading.ending_events import complete_ending_events, find_ending_events, read_ended_reservations
+from engine.storage.reading.event_origins import ClusterOrigin, find_origins
 from engine.storage.reading.events import EventReader, JournalEventCursor, JournalEvents, attach_texts
 
 # Waking tasks on the event loop when another thread has new data.
@@ -83,6 +84,7 @@ class JournalFeed:
         self._access.open()
         self._threads = threads.create_thread_pool("events", READER_THREADS)
         self._subscriber_count, self._settings = 0, SettingsEventDescriber()
+        self._origins = list[ClusterOrigin]()
         self.applied, self.saved = ChangeNotifier(), ChangeNotifier()
         replica.applier.on_apply.append(self.applied.notify)
         replica.applier.on_save.append(self.saved.notify)
@@ -126,6 +128,13 @@ class JournalFeed:
         )
         completed_events = complete_ending_events(events, ending_indexes, reservations, reader.codes)
         return await self._on_thread(self._with_texts, completed_events)
+
+    async def read_origins(self) -> list[ClusterOrigin]:
+        """Return the clusters that have logged the journal, oldest first. Raises `CallFailed`."""
+        settings = self._replica.settings()
+        if not self._origins or self._origins[-1].cluster_id != settings.cluster_id:
+            self._origins = await self.run_on_journal(lambda journal: find_origins(journal, settings))
+        return self._origins
 
     async def run_on_journal(self, job: Callable[[Journal], T]) -> T:
         """Run a short job on the journal in the thread pool. Raises `CallFailed` while the store is being replaced."""

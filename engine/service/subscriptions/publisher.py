@@ -15,19 +15,23 @@ from typing import Final, NamedTuple
 
 from engine.core.accounts.amounts import VELOCITY_LIMIT_NAMES
 from engine.core.accounts.velocity_limits import sets_controls
-from engine.core.formats.records import Kind
+from engine.core.formats.records import LAST_WORD, Kind, as_words, extract_kinds
 from engine.core.formats.tagged_settings import NO_SETTINGS
 from engine.core.formats.texts import NO_BLOCK_REASONS, ResolvedReference
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
+from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.grpc.server import Context
 from engine.rpc.messages.account_codec import build_control_changes, decode_command_settings, write_settings
 from engine.rpc.messages.message_codec import ID_BYTES
+from engine.rpc.messages.redacted_texts import hide_account_texts
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.wire.journal import encode_events
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import RESERVATION_LOOKUP_TIMEOUT_S, JournalFeed
+from engine.service.subscriptions.redactions import EventRedactions
 from engine.storage.reading.entries import ENTRY_KINDS, EntryReader, find_expiry_sides
+from engine.storage.reading.event_origins import ClusterOrigin
 from engine.storage.reading.events import (
     EVENT_KINDS,
     EventReader,
@@ -41,6 +45,7 @@ from postingengine.v1.event_pb2 import (
     BookingTime,
     EventControls,
     EventLimits,
+    EventOrigin,
     EventTexts,
     GroupPosition,
     RequestedAmount,
@@ -191,9 +196,10 @@ class _ParsedSubscription(NamedTuple):
 class EventPublisher:
     """Streams the events of one replica's group to subscribers. Use it only on the event loop."""
 
-    def __init__(self, replica: Replica, feed: JournalFeed) -> None:
-        """Publish the events that `feed` reads."""
+    def __init__(self, replica: Replica, feed: JournalFeed, get_client: Callable[[int], GroupClient]) -> None:
+        """Publish the events that `feed` reads. `get_client` returns the client for another group."""
         self._replica, self._feed = replica, feed
+        self._redactions = EventRedactions(replica, feed, get_client)
         self._throttle = CpuThrottle(lambda: replica.machine.ledger_state.next_position)
         replica.applier.on_apply.append(self._throttle.on_record_applied)
 
@@ -222,6 +228,8 @@ class EventPublisher:
     async def _stream_events(self, reader: EventReader, cursor: JournalEventCursor, context: Context) -> None:
         loop, as_of_ns = asyncio.get_running_loop(), 0
         sent_s, start_position = loop.time(), cursor.position
+        knows_redactions = False
+        """Whether this replica has caught up since the subscription started, and so knows every earlier redaction."""
         is_at_end = False
         """Whether the subscriber has been notified that it reached the end of the journal, which lets a reader of past
         events stop.
@@ -235,7 +243,13 @@ class EventPublisher:
             if events.packed or reached_end or loop.time() - sent_s >= PROGRESS_MARK_INTERVAL_S:
                 self._require_fresh()
                 sides = await self._read_sides(reader, events) if isinstance(reader, EntryReader) else None
-                await context.write(self._serialize_response(events, as_of_ns, sides))
+                origins = await self._feed.read_origins() if events.packed else []
+                if events.texts and not knows_redactions:
+                    await self._catch_up()
+                    knows_redactions = True
+                response = self._build_response(events, as_of_ns, sides, origins)
+                _hide_account_events(response, events, await self._redactions.find_account_events(events))
+                await context.write(_serialize_response(response, events))
                 sent_s = loop.time()
                 await asyncio.sleep(self._throttle.pause_s(len(events.packed)))
             if events.is_end:
@@ -277,7 +291,7 @@ class EventPublisher:
         return await self._verify_cursor(subscription.start)
 
     async def _catch_up(self) -> None:
-        """Apply all committed records before a subscription's start time is converted to a cursor.
+        """Apply all committed records before a start time is converted to a cursor, or redactions are looked up.
 
         The wait for the leader's commit index is brief, so events that predate the start time may still arrive later.
         The current Subscribe call filters them out. A subscriber that resumes from its first cursor in a new call would
@@ -327,14 +341,12 @@ class EventPublisher:
             await self._feed.applied.wait_for_change(self._feed.applied.count, POSITION_CHECK_INTERVAL_S)
         return True
 
-    def _serialize_response(self, events: JournalEvents, as_of_ns: int, sides: bytes | None) -> bytes:
-        """Serialize a SubscribeResponse. `sides` is None unless the subscriber requested entries.
-
-        The large fields are encoded by hand, because protobuf would copy them twice, which costs more than the rest of
-        publishing.
-        """
+    def _build_response(
+        self, events: JournalEvents, as_of_ns: int, sides: bytes | None, origins: list[ClusterOrigin]
+    ) -> SubscribeResponse:
+        """Return a response without its large fields. `sides` is None unless the subscriber requested entries."""
         limits, controls = _build_event_settings(events)
-        other_fields = SubscribeResponse(
+        return SubscribeResponse(
             group=self._replica.identity.group,
             callers=events.callers,
             asked_by=events.caller_numbers.astype("<u2").tobytes(),
@@ -351,10 +363,8 @@ class EventPublisher:
             controls=controls,
             entries=sides is not None,
             sides=sides,
-        ).SerializeToString()
-        if not events.packed:
-            return other_fields
-        return encode_events(events.packed, events.positions.astype("<u8").tobytes(), other_fields)
+            origins=[EventOrigin(position=position, cluster_id=cluster_id) for position, cluster_id in origins],
+        )
 
     def _to_group_position(self, cursor: JournalEventCursor) -> GroupPosition:
         return GroupPosition(group=self._replica.identity.group, position=cursor.position, time=cursor.before_ns)
@@ -364,6 +374,32 @@ class EventPublisher:
         if stale_s is None or stale_s > STALE_S_MAX:
             message = "this replica has lost contact with its group's leader; retry on another replica"
             raise CallFailed(unavailable(Reason.NOT_READY, message))
+
+
+def _serialize_response(response: SubscribeResponse, events: JournalEvents) -> bytes:
+    """Serialize a response with the rows and positions of its events.
+
+    Those large fields are encoded by hand, because protobuf would copy them twice, which costs more than the rest of
+    publishing.
+    """
+    if not events.packed:
+        return response.SerializeToString()
+    return encode_events(events.packed, events.positions.astype("<u8").tobytes(), response.SerializeToString())
+
+
+def _hide_account_events(response: SubscribeResponse, events: JournalEvents, indexes: set[int]) -> None:
+    """Hide the texts of the account events at `indexes`."""
+    if not indexes:
+        return
+    kinds = extract_kinds(as_words(events.packed)[:, LAST_WORD])
+    for texts in response.texts:
+        if texts.event in indexes:
+            description_field = "description" if kinds[texts.event] == Kind.CREATE_ACCOUNT else "new_description"
+            hide_account_texts(texts, (description_field, "metadata"))
+            texts.redacted = True
+    for controls in response.controls:
+        if controls.event in indexes:
+            hide_account_texts(controls.changes)
 
 
 def _build_event_texts(event_index: int, texts: ResolvedReference) -> EventTexts:

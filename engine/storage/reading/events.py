@@ -9,8 +9,9 @@ Such a leg was booked at the time of the decision, before its row was written he
 timestamp, its journal time, because cursors and relays need a time that increases along the journal. The booking time
 is reported separately.
 
-An event is permanently identified by its group and position. Its contents depend only on its block, and for an EXPIRE
-on one earlier block, so every replica reports it identically every time.
+An event is permanently identified by its group, its position and the cluster that logged it (`event_origins`). Its
+contents depend only on its block, and for an EXPIRE on one earlier block, so every replica reads it identically every
+time. The publisher then hides redacted texts.
 """
 
 import contextlib

@@ -1,7 +1,8 @@
 """Attributes journal rows to the callers that requested them, using the caller tables of their log records."""
 
+from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -21,21 +22,52 @@ _BLOCK_STRIDE: Final = 1 << 32
 """The distance between two blocks in a numbering of the rows of all their log records."""
 
 
+class SpanCallers(NamedTuple):
+    """The entries of a span's caller tables, and the entries that may have requested each of its `k` rows."""
+
+    names: list[str]
+    entry_numbers: Indexes
+    """The 1-based index into `names` of each entry, or 0 if the entry has no name."""
+    first_entries: Indexes
+    """The first entry that may have requested each row. Shape (k,)."""
+    last_entries: Indexes
+    """The last entry that may have requested each row. Shape (k,)."""
+    row_numbers: Indexes
+    """The 1-based index into `names` of each row's caller, or 0 if that caller is unknown. Shape (k,)."""
+
+    def mask_possible_rows(self, is_wanted: Callable[[str], bool]) -> npt.NDArray[np.bool_]:
+        """Return which rows a caller whose name passes `is_wanted` has requested, or may have requested."""
+        is_wanted_entry = np.array([False, *map(is_wanted, self.names)])[self.entry_numbers]
+        counts = np.concatenate(([0], is_wanted_entry.cumsum()))
+        is_possible: npt.NDArray[np.bool_] = counts[self.last_entries + 1] > counts[self.first_entries]
+        return is_possible
+
+
 def read_span_callers(span: BlockSpan) -> tuple[list[str], Indexes]:
     """Do the work of `read_row_callers` for all rows of a span."""
     if len(span) == 1:
         return read_row_callers(span.block(0))
+    callers = attribute_span_rows(span)
+    return callers.names, callers.row_numbers
+
+
+def attribute_span_rows(span: BlockSpan) -> SpanCallers:
+    """Match the rows of a span with its caller tables, by the rule of `read_row_callers`."""
     headers = span.gather(span.offsets + HEADER_BYTES, np.full(len(span), HEADER.size)).view(np.uint32)
     sent_counts, caller_counts, name_sizes = headers.reshape(len(span), -1).T.take(_COUNT_COLUMNS, 0).astype(np.int64)
     if not name_sizes.any():
-        return [], np.zeros(len(span.rows), np.int64)
+        zeros = np.zeros(len(span.rows), np.int64)
+        return SpanCallers([], np.zeros(1, np.int64), zeros, zeros, zeros)
     table_offsets, table_sizes = span.offsets + HEADER_BYTES + HEADER.size, caller_counts * CALLER.size
     callers = span.gather(table_offsets, table_sizes).view(_CALLER)
     names, numbers = _number_names(
         span.gather(table_offsets + table_sizes, name_sizes).tobytes(), callers["name_bytes"]
     )
     has_others = (caller_counts > 1).repeat(caller_counts)  # An only caller has requested all rows.
-    starts = _BLOCK_STRIDE * np.arange(len(span)).repeat(caller_counts) + callers["first_row"] * has_others
+    blocks = np.arange(len(span)).repeat(caller_counts)
+    range_ends = callers["first_row"].astype(np.int64) + callers["rows"]
+    np.maximum.at(sent_counts, blocks, range_ends)  # See `_count_sent_rows`.
+    starts = _BLOCK_STRIDE * blocks + callers["first_row"] * has_others
     ends = starts + np.where(has_others, callers["rows"], _BLOCK_STRIDE // 2)
     # A first, empty range receives the rows that precede all callers.
     starts, ends, numbers = (np.concatenate(([0], column[starts < ends])) for column in (starts, ends, numbers))
@@ -43,7 +75,9 @@ def read_span_callers(span: BlockSpan) -> tuple[list[str], Indexes]:
     earliest, latest = _bound_record_rows(span, sent_counts)
     first_callers, last_callers = (starts[1:].searchsorted(rows, "right") for rows in (earliest, latest))
     is_known = (stretches[first_callers] == stretches[last_callers]) & (latest < ends[last_callers])
-    return names, numbers[first_callers] * (is_known & (earliest >= 0))
+    row_numbers = numbers[first_callers] * (is_known & (earliest >= 0))
+    first_callers += earliest >= ends[first_callers]  # That entry ends before the row, perhaps in an earlier block.
+    return SpanCallers(names, numbers, first_callers, last_callers, row_numbers)
 
 
 def _number_names(joined_names: bytes, sizes: npt.NDArray[np.uint16]) -> tuple[list[str], Indexes]:
@@ -75,7 +109,7 @@ def read_row_callers(block: Block) -> tuple[list[str], npt.NDArray[np.int64]]:
     names: dict[str, int] = {}
     caller_numbers = np.zeros(len(block.rows), np.int64)
     requested_rows, callers = caller_numbers[_count_expiry_rows(block) :], read_callers(block.preamble)
-    record_callers = np.zeros(int(HEADER.unpack_from(block.preamble)[3]), np.int64)
+    record_callers = np.zeros(_count_sent_rows(block, callers), np.int64)
     for caller in callers:
         if caller.identity:
             caller_number = names.setdefault(caller.identity, len(names) + 1)
@@ -105,13 +139,21 @@ def read_row_caller(block: Block, row: int) -> Caller | None:
     if not caller_numbers[row]:
         return None
     name, callers = names[caller_numbers[row] - 1], read_callers(block.preamble)
-    if int(HEADER.unpack_from(block.preamble)[3]) == len(block.rows) - _count_expiry_rows(block):
+    if _count_sent_rows(block, callers) == len(block.rows) - _count_expiry_rows(block):
         record_row = row - _count_expiry_rows(block)
         return next(
             (caller for caller in callers if caller.first_row <= record_row < caller.first_row + caller.rows), None
         )
     same_identity = [caller for caller in callers if caller.identity == name]
     return same_identity[0] if len(same_identity) == 1 else Caller(0, 0, name, 0, 0)
+
+
+def _count_sent_rows(block: Block, callers: Sequence[Caller]) -> int:
+    """Return the number of journal rows that a block's log record requested.
+
+    A settlement requests rows that the record does not hold, so the caller table can reach past the record's last row.
+    """
+    return max([int(HEADER.unpack_from(block.preamble)[3]), *(caller.first_row + caller.rows for caller in callers)])
 
 
 def _count_expiry_rows(block: Block) -> int:

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections import Counter
+from dataclasses import replace
 from unittest import mock
 
 from apps.relay.postgres import TableChanges
@@ -10,6 +11,7 @@ from apps.relay.runner import EventMerger, SinkUnavailable
 from chaos.generator.operations import Update, parse_metadata
 from engine.core.formats.records import Flag
 from engine.core.outcomes import Outcome
+from engine.rpc.messages.redacted_texts import REDACTED_TEXT
 from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from postingengine import AccountFlag, ControlChanges
@@ -37,7 +39,7 @@ class _ReplicaStream:
         node = next(node for node in cluster.nodes if node.address == address)
         node.replica.applier.on_apply = []  # The journal does not grow, so the stream needs no notifications.
         self._responses, self._delay_s = asyncio.Queue[bytes](1), STREAM_DELAY_S_MAX / (1 + node.group)
-        publisher = EventPublisher(node.replica, JournalFeed(node.replica))
+        publisher = EventPublisher(node.replica, JournalFeed(node.replica), node.group_clients.client)
         self._task = node.process.spawn(publisher.publish(SubscribeRequest.FromString(request), self))
         self.write, self.cancel = self._responses.put, self._task.cancel
 
@@ -106,9 +108,16 @@ def _pair_fields(event: Event, model: LedgerModel) -> tuple[object, object]:
     name = name_of(event.id)
     if event.kind is EventKind.CREATE_ACCOUNT:
         creation = model.ledger.accounts[event.id].created.event
-        return (event.amount, event.flags & PUBLIC_FLAGS), (creation.amount, creation.flags & PUBLIC_FLAGS)
+        texts = _list_texts(event) - {REDACTED_TEXT} if _is_redacted(model, name) else set()
+        return (event.amount, event.flags & PUBLIC_FLAGS, texts), (
+            creation.amount,
+            creation.flags & PUBLIC_FLAGS,
+            set(),
+        )
     if event.kind is EventKind.UPDATE_ACCOUNT:
-        update = model.updates[name]
+        update = (
+            _hide_texts(model.updates[name]) if _is_redacted(model, name_of(event.account)) else model.updates[name]
+        )
         observed = name_of(event.account), event.amount, dict(event.metadata), event.new_description or ""
         expected_fields = update.name, update.overdraft, parse_metadata(update.meta), update.description
         return (observed, event.controls or ControlChanges()), (expected_fields, _expect_controls(update))
@@ -130,6 +139,22 @@ def _pair_fields(event: Event, model: LedgerModel) -> tuple[object, object]:
         previous = [model.transfers[leg.of], *adjustments][adjustments.index(transfer)]
         observed["change"], expected["change"] = event.adjusted_by, transfer.moved - previous.moved
     return observed, expected
+
+
+def _is_redacted(model: LedgerModel, account: str) -> bool:
+    return any(update.redact and update.name == account for update in model.updates.values())
+
+
+def _list_texts(creation: Event) -> set[str]:
+    controls = creation.controls or ControlChanges()
+    return {creation.description, *creation.metadata.values(), controls.debit_block, controls.credit_block} - {"", None}
+
+
+def _hide_texts(update: Update) -> Update:
+    """Return an update as the events of a redacted account show it."""
+    fields = "description", "debit_block", "credit_block"
+    hidden = {field: REDACTED_TEXT for field in fields if getattr(update, field) not in ("", "none")}
+    return replace(update, meta=update.meta and f"redacted:{REDACTED_TEXT}", **hidden)
 
 
 def _expect_controls(update: Update) -> ControlChanges:

@@ -31,6 +31,7 @@ from tests.equality.play import (
     number,
     signed,
 )
+from tests.simulation.groups.wire import CLIENTS
 
 PUBLIC_FLAGS = LIMITED | AccountFlag.FROZEN | AccountFlag.CLOSED
 COPIES_MAX = {operations.Receipt: RECEIPTS_MAX, operations.NearIds: NEAR_IDS_MAX, operations.List: FILTER_CODES_MAX}
@@ -283,6 +284,18 @@ class ReadChecker:
         transfers = map(self._model.transfers.__getitem__, ids)
         order = [(transfer.applied_ns, transfer.leg.id) for transfer in transfers if transfer.is_posted]
         require_equal("order of a search", order, sorted(order, key=lambda pair: pair[0], reverse=read.newest))
+
+    async def check_audit_searches(self) -> None:
+        """Search for all overrides and for the only caller's transfers, also those that recovery workers finished."""
+        overrides = Flag.FORCE, Flag.LIMIT_EXEMPT
+        for flags, caller in ((overrides, ""), ((), CLIENTS), ((), "nobody")):
+            request = finding_pb2.ListTransfersRequest(flags=flags, caller=caller)
+            listed = await self._read_pages(request, "transfers", 0)
+            posted = [transfer.leg for transfer in self._model.transfers.values() if transfer.is_posted]
+            expected = Counter(leg.id for leg in posted if leg.flags & sum(flags) or caller == CLIENTS)
+            observed = Counter(name_of(stored.transfer.id) for stored in listed if flags or stored.asked_by)
+            unknown = Counter(name_of(stored.transfer.id) for stored in listed if not (flags or stored.asked_by))
+            require_equal("audit search", dict(observed + (unknown & expected)), dict(expected))
 
     def _search(self, read: operations.List) -> Iterator[str]:
         reference = read.ref or read.ref_text

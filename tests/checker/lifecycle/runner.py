@@ -100,6 +100,7 @@ class _Run:
             await consumer.consume(self._choose_router())
             consumer.compare(batches)
         await ReportChecker(self._cluster, ROUTER, self._writes.model).check()
+        await ReadChecker(self._cluster, ROUTER, self._writes.model).check_audit_searches()
 
     def _choose_router(self) -> str:
         return self._cluster.rng.choice((ROUTER, OTHER_ROUTER))

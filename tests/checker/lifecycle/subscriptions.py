@@ -58,4 +58,4 @@ class Consumer:
 
 def _count_events(batches):
     events = (event for batch in batches for event in batch if event.kind is not EventKind.SETTINGS)
-    return dict(Counter((event.group, event.position, event.id) for event in events))
+    return dict(Counter((event.event_id, event.id) for event in events))

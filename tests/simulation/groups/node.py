@@ -162,7 +162,7 @@ class Node:
             process.rows = rows
 
         machine.on_rows.append(watch)
-        neighbours = PeerGroupClients(replica)
+        neighbours = self.group_clients = PeerGroupClients(replica)
         worker = _make_recovery_worker(replica, neighbours)
         handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
         if self.serves_short_calls:

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeAlias
 
+from engine.core.caller_names import RECOVERY_CALLER_PREFIX
 from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import IN_DOUBT
@@ -58,7 +59,7 @@ class RecoveryStepSender:
     ) -> None:
         """`client_of` must also serve `group` itself. `read_texts` reads that group's stored texts by their keys."""
         self._group, self._read_texts, self._lanes = group, read_texts, Lanes(client_of, cluster_id, _FAILPOINTS)
-        caller = ((CALLER_KEY, f"courier of group {group}"),)
+        caller = ((CALLER_KEY, f"{RECOVERY_CALLER_PREFIX}{group}"),)
         self._origin = Origin(StepRequestOptions(caller, ANY_PLACEMENT, RETRY_ATTEMPT_NUMBER), 0.0)
         self._origin.can_combine = False  # Only a request that waits for a recall learns that a bucket stays short.
         self._timeouts = defaultdict[int, AdaptiveTimeout](AdaptiveTimeout)

@@ -1,4 +1,4 @@
-"""Lists transfers by code and time, without an account or a reference, by scanning the journal.
+"""Lists transfers by code, flag, caller and time, without an account or a reference, by scanning the journal.
 
 This needs no index, so it adds nothing to the cost of posting. A group lists only the transfers that it decided, so
 that a search of all groups returns each transfer once. Those transfers are booked at their rows' timestamps, which
@@ -21,6 +21,7 @@ from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import allocate_stored_rows
 from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.journal.texts import StoredTexts
+from engine.storage.reading.caller_lookup import mask_sent_by
 from engine.storage.views.index.run import U64Array
 from engine.storage.views.queries.query_types import ViewsProgress
 from engine.storage.views.queries.transfer_search import (
@@ -58,6 +59,8 @@ def scan_journal(
         chunk = journal.stored_rows_at(chunk_positions)
         indexes = np.flatnonzero(match_rows(chunk.rows, query))
         indexes = indexes[_is_decided_here(journal, ledger_state.group, chunk.rows[indexes], chunk_positions[indexes])]
+        if query.caller:
+            indexes = indexes[mask_sent_by(journal, chunk_positions[indexes], query.caller)]
         stored, positions = (
             stored.concatenate(chunk.select(indexes)),
             np.concatenate((positions, chunk_positions[indexes])),

@@ -34,6 +34,7 @@ from engine.core.formats.records import (
     Kind,
     Words,
     extract_codes,
+    extract_flags,
     extract_kinds,
 )
 from engine.core.formats.records import FOLLOWED as FOLLOWED_ID
@@ -136,6 +137,15 @@ class TransferSearchQuery(NamedTuple):
     """The ledgers that the caller may read, or empty for all."""
     only_refusals: bool = False
     """If true, match only refused transfers. It requires `with_refusals`."""
+    flags: int = 0
+    """The flag bits of which a transfer must have at least one, or 0 for any transfer."""
+    caller: str = ""
+    """The caller whose transfers to match. Rows do not hold their callers, so `match_rows` ignores this filter."""
+
+    @property
+    def is_audit(self) -> bool:
+        """Whether the search is by flag or caller, so that its results name their callers."""
+        return bool(self.flags or self.caller)
 
     @property
     def references(self) -> tuple[bytes, ...]:
@@ -602,6 +612,8 @@ def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None =
         matches &= np.isin(rows[:, LEDGER] & LOW_32_MASK, list(query.visible_ledgers))
     if query.codes:
         matches &= np.isin(extract_codes(rows[:, LAST_WORD]), list(query.codes))
+    if query.flags:
+        matches &= extract_flags(rows[:, LAST_WORD]) & np.uint64(query.flags) != 0
     if query.reference is not None:
         matches &= field_matches_any(rows, REFERENCE, query.references)
     if (query.amount_min, query.amount_max) != (0, AMOUNT_MAX):
