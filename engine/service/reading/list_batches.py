@@ -174,29 +174,23 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
         bounds, is_long = [], False
         for query, final_ns in zip(queries, accounts.times_ns.tolist(), strict=True):
             start, end = query.page.clip(query.from_ns, final_ns + 1)
-            bounds.append((start[0], max(0, start[1]), end[0], max(0, end[1])))
+            bounds.append((start[0], max(0, start[1]), end[0], max(0, end[1]), query.page.limit, TIME_MAX))
         source = RowSource.WITHOUT_MOVEMENTS if kind.criteria.only_refusals else RowSource.TRANSFERS
         if kind.criteria.only_open_reservations:
             source, counters = RowSource.OPEN_RESERVATIONS, self._replica.machine.ledger_state.tables.counters
             is_long = counters[RESERVATION_HIGH_WATER] > INLINE_RESERVATIONS_MAX
         ranges = AccountRanges(accounts.ids, accounts.rows, np.array(bounds, np.uint64))
-        job = partial(
-            Views.read_account_rows, ranges=ranges, depth=depth, source=source, newest_first=kind.newest_first
-        )
+        search = ranges, depth, source, kind.criteria
         found = await self._statements.run_short(
-            job, on_thread=is_long, gives_way=len(queries) * depth > PROMPT_ROWS_MAX
+            lambda views: views.read_account_pages(*search, newest_first=kind.newest_first),
+            on_thread=is_long,
+            gives_way=len(queries) * depth > PROMPT_ROWS_MAX,
         )
         needed_index = accounts.applied.log_index if accounts.sufficient_index is None else accounts.sufficient_index
         if found is None or found.covered.log_index < needed_index:  # The views may have been reopened.
             return None
-        pages, listed = found.filter(kind.criteria, accounts.ids).cut_pages([query.page.limit for query in queries])
-        return TransferPages(
-            listed.rows,
-            listed.positions,
-            pages,
-            max(listed.covered, accounts.applied, key=_LOG_INDEX),
-            listed.copy_stored,
-        )
+        covered = max(found.covered, accounts.applied, key=_LOG_INDEX)
+        return TransferPages(found.rows, found.positions, found.pages, covered, (found.stored, found.stored_indexes))
 
     async def _search(self, query: _ListQuery, accounts: FinalAccounts, attempt: Attempt) -> TransferPages:
         """Find the page of a slow read. No transfer can be booked before its end, so paging cannot skip a transfer."""

@@ -17,8 +17,8 @@ from engine.service.reading.snapshot_reads import transfers_at
 from engine.service.reading.transfers import EncodedTransfers, encode_current_transfers, encode_transfers_at
 from engine.service.replica import Replica
 from engine.storage.cold.cold_blocks import ChunksMissing
-from engine.storage.journal.row_reader import RowBuffers
 from engine.storage.journal.step_rows import read_row_steps
+from engine.storage.reading.transfer_lookup import ListedRows
 from engine.storage.views.index.entry_loops import U64Array
 from engine.storage.views.queries.account_pages import PageSlices
 from engine.storage.views.queries.dependents import lacks_reference
@@ -40,8 +40,8 @@ class TransferPages(NamedTuple):
     positions: U64Array
     pages: PageSlices
     covered: ViewsProgress
-    copy_stored: Callable[[slice], RowBuffers] | None = None
-    """Returns some of the rows as the journal stores them, if the search has kept those."""
+    stored: ListedRows | None = None
+    """The rows as the journal stores them, if the search has kept those."""
     inheriting: frozenset[int] = frozenset()
     """The positions of the rows that match through the reference of their original."""
 
@@ -98,7 +98,7 @@ async def encode_listed(
 
 
 def _encode_part(replica: Replica, found: TransferPages, part: slice) -> EncodedTransfers:
-    stored = None if found.copy_stored is None else found.copy_stored(part)
+    stored = None if found.stored is None else (found.stored[0], found.stored[1][part])
     return encode_transfers_at(replica, found.positions[part], found.rows[part, TIMESTAMP], stored)
 
 

@@ -54,7 +54,7 @@ class _StatementQuery(HistoryQuery, kw_only=True):
     token_arguments: tuple[object, ...]
 
     def clip(self, final_ns: int) -> tuple[int, int, int, int]:
-        """Return the `AccountRanges.bounds` of the entries that lie beyond the cursor."""
+        """Return the range in `AccountRanges.bounds` of the entries that lie beyond the cursor."""
         if (cursor := self.cursor) is None:
             return self.from_ns, 0, final_ns + 1, 0
         if self.newest_first:
@@ -156,21 +156,25 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
         self, queries: list[_StatementQuery], accounts: FinalAccounts, totals: Words, depth: int, views: Views
     ) -> _StatementPages | None:
         """Find the pages that lie within the first `depth` entries of their ranges, given their starting `totals`."""
-        bounds = np.array([*map(_StatementQuery.clip, queries, accounts.times_ns.tolist())], np.uint64)
-        ranges, newest_first = AccountRanges(accounts.ids, accounts.rows, bounds), queries[0].newest_first
-        found = views.read_account_rows(ranges, depth, RowSource.MOVEMENTS, newest_first=newest_first)
-        if found.covered.log_index < accounts.applied.log_index:  # The views were reopened after they had caught up.
-            return None
-        # The original from which an entry inherits its reference may be in cold storage.
-        if self._replica.machine.store.journal.hot_start.position and is_dependent(found.rows).any():
-            return None
-        ends = [found.covered.position] * len(queries)
+        newest_first = queries[0].newest_first
+        ends = [TIME_MAX] * len(queries)
         if newest_first:  # A stale read can find rows that the closing totals of the first page do not include.
             ends = [query.cursor.end_position if query.cursor else accounts.applied.position for query in queries]
-            found = found.select(found.positions < np.array(ends, np.uint64)[found.items])
-        slices, lines = found.cut_pages([query.limit for query in queries])
+        bounds = [
+            (*query.clip(final_ns), query.limit, end)
+            for query, final_ns, end in zip(queries, accounts.times_ns.tolist(), ends, strict=True)
+        ]
+        ranges = AccountRanges(accounts.ids, accounts.rows, np.array(bounds, np.uint64))
+        lines = views.read_account_pages(ranges, depth, RowSource.MOVEMENTS, newest_first=newest_first)
+        if lines.covered.log_index < accounts.applied.log_index:  # The views were reopened after they had caught up.
+            return None
+        # The original from which an entry inherits its reference may be in cold storage.
+        if self._replica.machine.store.journal.hot_start.position and is_dependent(lines.rows).any():
+            return None
+        if not newest_first:
+            ends = [lines.covered.position] * len(queries)
         is_debit, posted, pages = lines.mask_debits(accounts.ids), np.empty((len(lines.rows), 4), np.uint64), {}
-        for item, (page, key) in slices.items():
+        for item, (page, key) in lines.pages.items():
             fill_page_totals(totals[item], lines.rows[page], is_debit[page], posted[page], newest_first=newest_first)
             pages[item] = page, StatementCursor(*key, ends[item], decode_side_totals(totals[item])) if key else None
         all_lines = StatementPage(lines.rows, lines.positions, is_debit, posted, None, lines.covered)

@@ -43,8 +43,8 @@ from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barri
 from engine.service.reading.batches import parse_batches, run_shared_job
 from engine.service.replica import Replica
 from engine.storage.cross_group.open_transactions import REFERENCE_COLUMNS, OpenReferences, find_prepared_until
-from engine.storage.journal.row_reader import COORDINATOR, RowBuffers
-from engine.storage.reading.transfer_lookup import TransferRecords, look_up_ids, look_up_positions
+from engine.storage.journal.row_reader import COORDINATOR
+from engine.storage.reading.transfer_lookup import ListedRows, TransferRecords, look_up_ids, look_up_positions
 from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
@@ -136,11 +136,11 @@ def _encode_ignoring_locks(replica: Replica, ids: Words) -> EncodedTransfers:
 
 
 def encode_transfers_at(
-    replica: Replica, positions: npt.NDArray[np.uint64], times_ns: npt.NDArray[np.uint64], stored: RowBuffers | None
+    replica: Replica, positions: npt.NDArray[np.uint64], times_ns: npt.NDArray[np.uint64], stored: ListedRows | None
 ) -> EncodedTransfers:
     """Encode the transfers that `look_up_positions` finds, with the timestamps `times_ns`. Runs on the apply thread."""
     records = look_up_positions(replica.machine, positions, stored)
-    records.rows[:, TIMESTAMP] = times_ns[records.items]
+    records.rows[:, TIMESTAMP] = times_ns if len(records.items) == len(times_ns) else times_ns[records.items]
     return _encode(replica, records, len(positions))
 
 

@@ -453,25 +453,16 @@ class IdempotencyIndex:
         """Return the combined effect of the adjustments of each reservation in `ids`, shape (n, 2)."""
         return _decode_adjustments(self._sum_entries(ids, key_shifts=2))
 
-    def read_reservation_effects(self, ids: Words) -> tuple[DependentTotals, Words, Adjustments]:
-        """Return the dependent totals, committed amounts and adjustments of the reservations `ids` from one search."""
-        count, repeated_ids = len(ids), np.concatenate((ids, ids, ids))
-        keys, totals = self._fingerprint_ids(repeated_ids), allocate_totals(count)
-        convert_to_committed_keys(keys[count:])
-        convert_to_committed_keys(keys[2 * count :])
-        sums = self._sum_under_keys(repeated_ids, keys)
-        split_dependent_sums(sums[:count], np.arange(count), *totals)
-        return totals, sums[count : 2 * count, 3:5], _decode_adjustments(sums[2 * count :])
+    def find_dependent_entries(self, ids: Words, keys: npt.NDArray[np.uint64]) -> IndexMatches:
+        """Return the `FOLLOWED` entries under `keys`, which belong to `ids`, shape (n, 2). Ids can share a key."""
+        return self._search(EntryFamily.FOLLOWED, ids, keys, _repeat_scope(RECENT, len(ids)))
 
     def _sum_entries(self, ids: Words, key_shifts: int) -> Words:
         """Add up each id's `FOLLOWED` entries under its fingerprint plus `key_shifts` times `COMMITTED_KEY_OFFSET`."""
         keys = self._fingerprint_ids(ids)
         for _ in range(key_shifts):
             convert_to_committed_keys(keys)
-        return self._sum_under_keys(ids, keys)
-
-    def _sum_under_keys(self, ids: Words, keys: npt.NDArray[np.uint64]) -> Words:
-        matches = self._search(EntryFamily.FOLLOWED, ids, keys, _repeat_scope(RECENT, len(ids)))
+        matches = self.find_dependent_entries(ids, keys)
         totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
         sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
         return totals

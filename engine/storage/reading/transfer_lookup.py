@@ -11,23 +11,19 @@ For example, group 1 prepared the second leg of "pay 100 from promo, and the rem
 Its COMMIT step holds 95, so the lookup reports 95. The group of promo stores that leg too, but reports no amount.
 """
 
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 
 from engine.core.apply.batch_io import NO_POSITION
-from engine.core.cross_group.states import Step
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.formats.records import (
     CREDIT,
     DEBIT,
     FOLLOWED,
-    ID,
-    LAST_WORD,
     LEDGER,
     TIMESTAMP,
     Words,
-    copy_word_pairs,
-    extract_outcomes,
 )
 from engine.core.formats.status_columns import (
     ADJUSTED_DEADLINE_NS,
@@ -44,24 +40,36 @@ from engine.core.formats.status_columns import (
     NEEDS_RELEASED_AMOUNT,
     NEEDS_RESERVATION,
     NEEDS_REVERSED,
-    REVERSED,
     STATUS_WORDS,
 )
 from engine.core.formats.words import SHIFT_32
-from engine.core.kernel import reservations
 from engine.core.kernel.u128 import ALL_ONES
-from engine.core.outcomes import Outcome
 from engine.formatting import NS_PER_S
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.cold.id_matches import narrow_by_id_checks, narrow_to_ends
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.journal.compact_block import Indexes, Positions
-from engine.storage.journal.row_reader import FIRST_POSITION, SIDES, TRANSACTION_ID, Mask, RowBuffers
-from engine.storage.journal.step_rows import read_row_steps
+from engine.storage.journal.row_reader import (
+    FIRST_POSITION,
+    SIDES,
+    TRANSACTION_ID,
+    Mask,
+    RowBuffers,
+    allocate_row_buffers,
+)
+from engine.storage.reading import dependent_effects, lookup_loops
 from engine.storage.reading import transfer_status as status
 from engine.storage.views.index.search_index import concatenate_ranges
 
 _NO_GROUPS: Final = np.empty(0, np.uint16)
 _NO_POSITION: Final = np.uint64(NO_POSITION)
+_SUM_WORDS: Final = ENTRY_WORDS[EntryFamily.FOLLOWED]
+_copy_listed_rows: Final = skip_type_checks(lookup_loops.copy_listed_rows)
+_list_effect_keys: Final = skip_type_checks(dependent_effects.list_effect_keys)
+_apply_effects: Final = skip_type_checks(dependent_effects.apply_effects)
+
+ListedRows: TypeAlias = tuple[RowBuffers, Indexes]
+"""Journal rows with their details, and a contiguous array with the indexes of the wanted rows among them."""
 
 
 class TransferRecords(NamedTuple):
@@ -90,32 +98,33 @@ def look_up_ids(machine: StateMachine, ids: Words) -> TransferRecords:
     return _look_up(machine, ids, _find_earliest_positions(machine, ids))
 
 
-def look_up_positions(machine: StateMachine, positions: Positions, stored: RowBuffers | None) -> TransferRecords:
+def look_up_positions(machine: StateMachine, positions: Positions, listed: ListedRows | None) -> TransferRecords:
     """Return the transfers that own the ids of the journal rows at `positions`, shape (n,), which may be any steps.
 
-    `stored` holds those rows with their details if the caller has already read them. It is overwritten.
+    `listed` holds those rows if the caller has already read them.
     """
-    journal, positions = machine.store.journal, positions.copy()
-    stored = stored or journal.read(positions, with_details=True)
-    ids, steps = copy_word_pairs(stored.rows, ID), read_row_steps(stored.rows)
-    if np.count_nonzero(steps):
-        is_decided = (steps == Step.DECIDE.value) & (
-            extract_outcomes(stored.rows[:, LAST_WORD]) == Outcome.POSTED.value
-        )
-        if len(others := (steps * ~is_decided).nonzero()[0]):
-            positions[others] = np.minimum(positions[others], _find_earliest_positions(machine, ids[others]))
-            for column, values in zip(stored, journal.read(positions[others], with_details=True), strict=True):
-                column[others] = values
+    journal, positions, count = machine.store.journal, positions.copy(), len(positions)
+    source, indexes = listed or (journal.read(positions, with_details=True), np.arange(count))
+    stored, ids = allocate_row_buffers(count, with_details=True), np.empty((count, 2), np.uint64)
+    later_items = np.empty(count, np.int64)
+    if later_count := _copy_listed_rows(*source[:4], indexes, *stored[:4], ids, later_items):
+        later_items = later_items[:later_count]
+        earliest = _find_earliest_positions(machine, ids.take(later_items, 0), positions.take(later_items))
+        positions[later_items] = earliest
+        for column, values in zip(stored[:4], journal.read(earliest, with_details=True), strict=False):
+            column[later_items] = values
     return _look_up(machine, ids, positions, stored)
 
 
-def _find_earliest_positions(machine: StateMachine, ids: Words) -> Positions:
-    """Return the lowest position that the id index lists for each id, or `NO_POSITION`."""
+def _find_earliest_positions(machine: StateMachine, ids: Words, positions: Positions | None = None) -> Positions:
+    """Return the lowest position that the id index lists for each id, up to its element of `positions`.
+
+    That array is overwritten. By default, it holds `NO_POSITION`.
+    """
+    if positions is None:
+        (positions := np.empty(len(ids), np.uint64)).fill(_NO_POSITION)
     matches = narrow_by_id_checks(machine.store.journal, ids, machine.loader.ids.find_ids(ids))
-    if matches.key_indexes.tolist() == [*range(len(ids))]:  # Each id has exactly one row.
-        return matches.entries[:, 1].copy()
-    positions = np.full(len(ids), _NO_POSITION)
-    np.minimum.at(positions, matches.key_indexes, matches.entries[:, 1])
+    lookup_loops.lower_positions(*matches, positions)
     return positions
 
 
@@ -130,7 +139,7 @@ def _look_up(
         records, needs = _read_outcomes(machine, ids, positions, None)
     for need, run_stage in _STAGES:
         if needs & need & ~skipped_needs:
-            run_stage(machine, records, records.select_needing(need))
+            run_stage(machine, records)
     return records
 
 
@@ -138,7 +147,10 @@ def _read_outcomes(
     machine: StateMachine, ids: Words, positions: Positions, stored: RowBuffers | None
 ) -> tuple[TransferRecords, int]:
     """Return the records at `positions` with their outcomes, and the union of their further needs."""
-    ledger_state, items = machine.ledger_state, (positions != _NO_POSITION).nonzero()[0]
+    ledger_state, items = (
+        machine.ledger_state,
+        np.arange(len(ids)) if stored else (positions != _NO_POSITION).nonzero()[0],
+    )
     if len(items) < len(ids):
         ids, positions = ids.take(items, 0), positions[items]
     rows, requested, is_last_leg, details, _ = stored or machine.store.journal.read(positions, with_details=True)
@@ -164,7 +176,8 @@ def _add_endings(machine: StateMachine, records: TransferRecords, indexes: Index
     )
 
 
-def _add_decided_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+def _add_decided_amounts(machine: StateMachine, records: TransferRecords) -> None:
+    indexes = records.select_needing(NEEDS_DECIDED_AMOUNT)
     starts = records.statuses[indexes, ENDING_POSITION].view(np.int64)
     positions = _list_ranges(starts, starts + records.statuses[indexes, ENDING_ROW_COUNT].view(np.int64))
     endings = machine.store.journal.read(positions, with_details=True)
@@ -173,36 +186,28 @@ def _add_decided_amounts(machine: StateMachine, records: TransferRecords, indexe
     )
 
 
-def _add_reversed_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
-    totals = machine.loader.ids.read_dependent_totals(records.rows[indexes, ID : ID + 2])
-    records.statuses[indexes, REVERSED : REVERSED + 2] = totals.reversed
-
-
-def _add_reservation_totals(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
-    ledger_state, id_index, ids = machine.ledger_state, machine.loader.ids, records.rows[indexes, ID : ID + 2]
-    if ledger_state.reshard_view is not None:
+def _add_dependent_effects(machine: StateMachine, records: TransferRecords) -> None:
+    """Give the transfers their reversed amounts, and the reservations their states and totals."""
+    state, id_index, rows, statuses = machine.ledger_state, machine.loader.ids, records.rows, records.statuses
+    if state.reshard_view is not None and len(indexes := records.select_needing(NEEDS_RESERVATION)):
         sides = records.details[indexes, SIDES : SIDES + 2].astype(np.uint16)
-        sides = ledger_state.reshard_view.remap_sides(records.rows[indexes], records.positions[indexes], sides)
+        sides = state.reshard_view.remap_sides(rows[indexes], records.positions[indexes], sides)
         records.details[indexes, SIDES : SIDES + 2] = sides
-    table_rows = ledger_state.find_reservations(ids)
-    totals, committed, adjustments = id_index.read_reservation_effects(ids)
-    status.apply_reservation_totals(
-        *(records.rows, records.details, records.statuses, indexes, ledger_state.group),
-        table_rows >= 0,
-        ledger_state.tables.reservations[table_rows, reservations.REMAINING : reservations.REMAINING + 2],
-        totals.ended,
-        committed,
-        adjustments.is_adjusted,
-        adjustments.changes,
-    )
-    if len(extended := adjustments.timeout_positions.nonzero()[0]):
-        rows = machine.store.journal.rows_with_booking_times(adjustments.timeout_positions[extended])
-        deadlines_ns = rows[:, TIMESTAMP] + (rows[:, LEDGER] >> SHIFT_32) * np.uint64(NS_PER_S)
-        records.statuses[indexes[extended], ADJUSTED_DEADLINE_NS] = deadlines_ns
+    capacity = dependent_effects.RESERVATION_KEYS * len(rows)
+    ids, keys = np.empty((capacity, 2), np.uint64), np.empty(capacity, np.uint64)
+    count = _list_effect_keys(rows, statuses, id_index.stored_runs.seed, ids, keys)
+    matches, sums = id_index.find_dependent_entries(ids[:count], keys[:count]), np.zeros((count, _SUM_WORDS), np.uint64)
+    table = state.tables.reservation_slots, state.tables.reservations, state.hash_seed
+    if _apply_effects(rows, records.details, statuses, state.group, ids, *matches, sums, *table):
+        extended = statuses[:, ADJUSTED_DEADLINE_NS].nonzero()[0]
+        adjustments = machine.store.journal.rows_with_booking_times(statuses[extended, ADJUSTED_DEADLINE_NS])
+        timeouts_ns = (adjustments[:, LEDGER] >> SHIFT_32) * np.uint64(NS_PER_S)
+        statuses[extended, ADJUSTED_DEADLINE_NS] = adjustments[:, TIMESTAMP] + timeouts_ns
 
 
-def _add_released_amounts(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+def _add_released_amounts(machine: StateMachine, records: TransferRecords) -> None:
     """Give each RELEASE the amount that its reservation returned, or zero if this group does not know that amount."""
+    indexes = records.select_needing(NEEDS_RELEASED_AMOUNT)
     ids = records.rows[indexes, FOLLOWED : FOLLOWED + 2]
     # This stage must not recur, because this group may know a remote original's id as that of another release.
     originals = _look_up(machine, ids, _find_earliest_positions(machine, ids), None, NEEDS_RELEASED_AMOUNT)
@@ -210,8 +215,9 @@ def _add_released_amounts(machine: StateMachine, records: TransferRecords, index
     records.statuses[indexes[originals.items], MOVED : MOVED + 2] = returned_amounts
 
 
-def _renumber_legs(machine: StateMachine, records: TransferRecords, indexes: Indexes) -> None:
+def _renumber_legs(machine: StateMachine, records: TransferRecords) -> None:
     """Make the leg numbers skip the moves between buckets that a router added to a chain."""
+    indexes = records.select_needing(NEEDS_CALLER_LEG)
     starts, ends = records.details[indexes, FIRST_POSITION].view(np.int64), records.positions[indexes].view(np.int64)
     positions = _list_ranges(starts, ends)
     rows = machine.store.journal.read(positions).rows
@@ -227,8 +233,7 @@ def _list_ranges(starts: Indexes, ends: Indexes) -> Indexes:
 
 _STAGES: Final = (
     (NEEDS_DECIDED_AMOUNT, _add_decided_amounts),
-    (NEEDS_RESERVATION, _add_reservation_totals),
-    (NEEDS_REVERSED, _add_reversed_amounts),
+    (NEEDS_RESERVATION | NEEDS_REVERSED, _add_dependent_effects),
     (NEEDS_RELEASED_AMOUNT, _add_released_amounts),
     (NEEDS_CALLER_LEG, _renumber_legs),
 )

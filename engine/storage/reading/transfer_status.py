@@ -11,23 +11,14 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply.batch_io import ReservationEnd
 from engine.core.compiler.jit import entry, helper
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import AMOUNT, ID, LAST_WORD, TIMESTAMP, VARIABLE_FLAGS, Kind, Words
 from engine.core.formats.status_columns import (
-    ADJUSTED_TOTAL,
-    COMMITTED,
     ENDING_POSITION,
     ENDING_ROW_COUNT,
-    GIVEN_BACK,
     KNOWN,
-    KNOWS_ADJUSTMENT,
-    KNOWS_COMMITTED,
-    KNOWS_EXPIRY_EVERYWHERE,
-    KNOWS_GIVEN_BACK,
     KNOWS_MOVED,
-    KNOWS_RESERVATION,
     KNOWS_REVERSED,
     LEG,
     MOVED,
@@ -40,21 +31,17 @@ from engine.core.formats.status_columns import (
     NEEDS_RESERVATION,
     NEEDS_REVERSED,
     OUTCOME,
-    REMAINING,
-    RESERVATION_END,
 )
-from engine.core.kernel.u128 import ALL_ONES, ZERO, add, subtract
+from engine.core.kernel.u128 import ALL_ONES, ZERO
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.row_reader import (
     BOOKED_NS,
     COORDINATOR,
-    RECORD_VERSION,
     RELEASED_AMOUNT,
     SIDES,
     STEP_ROW_COUNT,
     TRANSACTION_ID,
-    Mask,
     extract_bits,
 )
 
@@ -70,7 +57,6 @@ _POSTED, _CHAIN_FAILED = int(Outcome.POSTED), int(Outcome.CHAIN_FAILED)
 _SECURED, _WITHDRAWN, _EFFECT_MAX = int(Outcome.SECURED), int(Outcome.WITHDRAWN), int(EFFECTIVE_OUTCOME_MAX)
 _RELEASE_STEP: Final = int(Step.RELEASE)
 _LATER_STEPS: Final = (int(Step.COMMIT), int(Step.HOLD), _RELEASE_STEP)
-_OPEN, _EXPIRED = np.uint8(ReservationEnd.OPEN), np.uint8(ReservationEnd.EXPIRED)
 
 
 @helper
@@ -214,46 +200,3 @@ def apply_decided_amounts(
                 high = middle
         if extract_bits(ending_rows[low, LAST_WORD], 48, 13) == leg:
             _set_decided_amount(status, ending_rows[low], requested[index], ending_details[low])
-
-
-@entry("void(u8[:, ::1], u8[:, ::1], u8[:, ::1], i8[::1], u8, b1[::1], u8[:, :], u1[::1], u8[:, :], b1[::1], u8[:, :])")
-def apply_reservation_totals(
-    rows: Words,
-    all_details: Words,
-    statuses: Words,
-    indexes: Indexes,
-    group: int,
-    is_open: Mask,
-    remaining: Words,
-    ends: npt.NDArray[np.uint8],
-    committed: Words,
-    is_adjusted: Mask,
-    changes: Words,
-) -> None:
-    """Set the state and amounts of the successful reservations at `indexes`, to which the later arrays correspond.
-
-    Every group of a chain stores all its legs, but only a leg's coordinator and the groups of its accounts see its
-    adjustments, commits and expiry. Any other group therefore reports nothing.
-    """
-    for number, index in enumerate(indexes):
-        status, details = statuses[index], all_details[index]
-        groups = details[COORDINATOR], details[SIDES], details[SIDES + 1]
-        if group not in groups:
-            continue
-        low, high = add(status[MOVED], status[MOVED + 1], changes[number, 0], changes[number, 1])
-        status[ADJUSTED_TOTAL], status[ADJUSTED_TOTAL + 1] = low, high
-        status[KNOWN] |= KNOWS_RESERVATION | (KNOWS_ADJUSTMENT if is_adjusted[number] else ZERO)
-        if is_open[number]:
-            status[REMAINING], status[REMAINING + 1] = remaining[number, 0], remaining[number, 1]
-        if is_open[number] or ends[number] == _OPEN:
-            status[COMMITTED], status[COMMITTED + 1] = subtract(low, high, status[REMAINING], status[REMAINING + 1])
-            status[KNOWN] |= KNOWS_COMMITTED
-            continue
-        status[RESERVATION_END] = ends[number]
-        if details[RECORD_VERSION] >= np.uint64(COMMITTED_TOTALS_VERSION):
-            status[COMMITTED], status[COMMITTED + 1] = committed[number, 0], committed[number, 1]
-            status[GIVEN_BACK], status[GIVEN_BACK + 1] = subtract(low, high, status[COMMITTED], status[COMMITTED + 1])
-            status[KNOWN] |= KNOWS_COMMITTED | KNOWS_GIVEN_BACK
-        is_local = not extract_bits(rows[index, LAST_WORD], 61, 3) and groups == (group, group, group)
-        if ends[number] == _EXPIRED and is_local:
-            status[KNOWN] |= KNOWS_EXPIRY_EVERYWHERE

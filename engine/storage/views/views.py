@@ -27,8 +27,8 @@ from engine.storage.views.index.tail import RUN_ROWS
 from engine.storage.views.indexer import TAIL_ROWS_MAX, ViewsIndexer
 from engine.storage.views.queries.account_pages import (
     AccountPageReader,
+    AccountPages,
     AccountRanges,
-    AccountRows,
     RowSource,
     have_plain_history,
 )
@@ -156,13 +156,19 @@ class Views:
             pages = AccountPageReader(snapshot, reader, self._journal, self._ledger_state)
             fill_from_later_rows(pages, depth, points, known, items, result)
 
-    def read_account_rows(
-        self, ranges: AccountRanges, depth: int, source: RowSource = RowSource.TRANSFERS, *, newest_first: bool = False
-    ) -> AccountRows:
-        """Return the first rows of many accounts' ranges. See `AccountPageReader.read`."""
+    def read_account_pages(
+        self,
+        ranges: AccountRanges,
+        depth: int,
+        source: RowSource = RowSource.TRANSFERS,
+        criteria: TransferSearchQuery | None = None,
+        *,
+        newest_first: bool = False,
+    ) -> AccountPages:
+        """Return one page of each of many accounts' ranges. See `AccountPageReader.read`."""
         with self.indexer.open_snapshot() as (snapshot, reader):
             pages = AccountPageReader(snapshot, reader, self._journal, self._ledger_state)
-            return pages.read(ranges, depth, source, newest_first=newest_first)
+            return pages.read(ranges, depth, source, criteria, newest_first=newest_first)
 
     def reserved_at(self, account_id: bytes, time_ns: int) -> SideTotals | None:
         """Return an account's reserved debits and credits up to and including `time_ns`.

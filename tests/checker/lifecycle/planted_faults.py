@@ -4,9 +4,10 @@ from collections.abc import Mapping
 from itertools import islice
 from unittest import mock
 
+from engine.core.formats.status_columns import GIVEN_BACK
 from engine.service.split.recall.needs import BucketUse
 from engine.service.split.recall.recalls import Recalls
-from engine.storage.reading import transfer_status
+from engine.storage.reading import transfer_lookup, transfer_status
 from engine.storage.recovery import DEFAULT_LIMITS
 
 _list_needs, _find_indebted_sides = BucketUse.list_needs, Recalls.find_indebted_sides
@@ -20,17 +21,17 @@ def _ignore_debts_in_shared_rounds(recalls, use, *marks):
     return _find_indebted_sides(recalls, use, *marks) & (not marks or len(use.list_needs()) < 2)
 
 
-_apply_reservation_totals = transfer_status.apply_reservation_totals
+_apply_effects = transfer_lookup._apply_effects
 
 
-def _total_foreign_reservations(rows, details, statuses, indexes, group, *totals):
+def _total_foreign_reservations(rows, details, statuses, group, ids, key_indexes, entries, sums, *table):
     """Compute the amounts of reservations whose adjustments the group cannot see, and fail on a negative amount."""
     own_details, own_statuses = details.copy(), statuses.copy()
     own_details[:, transfer_status.COORDINATOR] = group
-    _apply_reservation_totals(rows, own_details, own_statuses, indexes, group, *totals)
-    if (own_statuses[indexes, transfer_status.GIVEN_BACK + 1].astype("i8") < 0).any():
+    _apply_effects(rows, own_details, own_statuses, group, ids, key_indexes, entries, sums.copy(), *table)
+    if (own_statuses[:, GIVEN_BACK + 1].astype("i8") < 0).any():
         raise ValueError("a reservation has given back a negative amount")
-    _apply_reservation_totals(rows, details, statuses, indexes, group, *totals)
+    return _apply_effects(rows, details, statuses, group, ids, key_indexes, entries, sums, *table)
 
 
 async def _skip_wait(*_: object) -> None:
@@ -48,7 +49,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
         "engine.storage.reading.events._EventCollector._append_adjustments": lambda *_: None
     },
     "lookup-misses-foreign-adjustment": {
-        "engine.storage.reading.transfer_status.apply_reservation_totals": _total_foreign_reservations
+        "engine.storage.reading.transfer_lookup._apply_effects": _total_foreign_reservations
     },
     "search-ignores-moved-accounts": {
         "router.reading.search.Reason": mock.Mock(),

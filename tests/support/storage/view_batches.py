@@ -27,18 +27,20 @@ def check_account_rows(views, machine, random):
             for start, end in product((first, low), (high, last)):
                 cases.append((account, (*start, *end), [key for key in keys if start <= key < end]))
     ids, bounds = (np.array([case[column] for case in cases], np.uint64) for column in range(2))
-    ranges = AccountRanges(ids, machine.ledger_state.find_accounts(ids), bounds)
+    accounts = machine.ledger_state.find_accounts(ids)
     for limit, newest_first in product((1, 7, 200), (False, True)):
-        found = views.read_account_rows(ranges, limit + 1, newest_first=newest_first).filter(query, ids)
+        limits = np.array([(limit, TIME_MAX)] * len(cases), np.uint64)
+        ranges = AccountRanges(ids, accounts, np.hstack((bounds, limits)))
+        found = views.read_account_pages(ranges, limit + 1, criteria=query, newest_first=newest_first)
         found_keys = list(zip(found.rows[:, 13].tolist(), found.positions.tolist(), strict=True))
-        assert found_keys
-        pages, lines = found.cut_pages([limit] * len(cases))
+        assert found_keys and (found.stored.rows[found.stored_indexes, :13] == found.rows[:, :13]).all()
+        # A filter may need the entries beyond the limit too.
+        deeper = views.read_account_pages(ranges, limit + 9, criteria=query, newest_first=newest_first)
+        assert deeper.pages == found.pages and deeper.positions.tolist() == found.positions.tolist()
         for item, (_, _, keys) in enumerate(cases):
-            expected, (page, cursor) = sorted(keys, reverse=newest_first), pages[item]
-            assert lines.positions[page].tolist() == [position for _, position in expected[:limit]]
+            expected, (page, cursor) = sorted(keys, reverse=newest_first), found.pages[item]
+            assert found_keys[page] == expected[:limit] and (found.items[page] == item).all()
             assert cursor == (expected[limit - 1] if len(expected) > limit else None)
-            start, end = found.items.searchsorted([item, item + 1])  # A filter may need the rows beyond the page too.
-            assert found_keys[start:end] == expected[: end - start]
 
 
 def check_past_totals(views, machine, *, is_short=False, stride=1):

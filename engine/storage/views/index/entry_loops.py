@@ -1,18 +1,16 @@
 """The compiled loops that link the tail's entries, and that search the tail and the runs for many accounts at once.
 
-`tail_links`, `account_pages` and `past_totals` call them, and explain the algorithms.
+`tail_links`, `account_pages` (through `page_loops`) and `past_totals` call them, and explain the algorithms.
 """
 
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
-from numba import types
 
-from engine.core.formats.records import TIMESTAMP, Words
+from engine.core.formats.records import Words
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
-from engine.core.placement import hash_id
 from engine.storage.jit import copy_row, entry, helper
 
 I64Array: TypeAlias = npt.NDArray[np.int64]
@@ -42,19 +40,25 @@ CANDIDATE_WORDS: Final = 4
 ABANDONED: Final = -1
 """The count of ties for a point that would take too many steps."""
 
-_STORED_U32: Final = types.Array(types.uint32, 1, "C", readonly=True)
-_STORED_U64: Final = types.Array(types.uint64, 1, "C", readonly=True)
-_WORDS: Final = types.uint64[:, ::1]
 
-
-@entry("void(u4[:, ::1], u8[::1], i8, u4[::1], u8[:, ::1])")
-def link_entries(keys: U32Array, times: U64Array, count: int, heads: U32Array, links: Words) -> None:
-    """Append a link for each of `keys`, shape (n, keys per time), after the first `count` links."""
+@entry("void(u4[:], u4[:], i8, u8[::1], i8, i8, u4[::1], u8[:, ::1])")
+def link_entries(
+    keys: U32Array,
+    second_keys: U32Array,
+    width: int,
+    times: U64Array,
+    start: int,
+    end: int,
+    heads: U32Array,
+    links: Words,
+) -> None:
+    """Append the links of the rows from `start` up to `end`. A row has `width` keys, which is 1 or 2."""
+    count = width * start
     latest_ns, slot_mask = links[count - 1, LATEST_NS] if count else ZERO, np.uint64(len(heads) - 1)
-    for row in range(len(keys)):
+    for row in range(start, end):
         latest_ns = max(latest_ns, times[row])
-        for column in range(keys.shape[1]):
-            key = np.uint64(keys[row, column])
+        for column in range(width):
+            key = np.uint64(second_keys[row] if column else keys[row])
             links[count, KEY_AND_PREVIOUS] = key << SHIFT_32 | np.uint64(heads[key & slot_mask])
             links[count, LATEST_NS] = latest_ns
             count += 1
@@ -85,33 +89,19 @@ def list_linked(keys: U64Array, from_ns: np.uint64, heads: U32Array, links: Word
 
 
 @helper
-def _precedes(time_ns: np.uint64, position: np.uint64, other_ns: np.uint64, other_position: np.uint64) -> bool:
+def precedes(time_ns: np.uint64, position: np.uint64, other_ns: np.uint64, other_position: np.uint64) -> bool:
+    """Return whether an entry sorts before another, by time and then by position."""
     return bool(time_ns < other_ns or (time_ns == other_ns and position < other_position))
 
 
 @helper
-def _is_in_range(query: U64Array, time_ns: np.uint64, position: np.uint64) -> bool:
-    is_early = _precedes(time_ns, position, query[START_NS], query[START_POSITION])
-    return not is_early and _precedes(time_ns, position, query[END_NS], query[END_POSITION])
+def is_in_range(query: U64Array, time_ns: np.uint64, position: np.uint64) -> bool:
+    """Return whether an entry lies in the range of a query."""
+    is_early = precedes(time_ns, position, query[START_NS], query[START_POSITION])
+    return not is_early and precedes(time_ns, position, query[END_NS], query[END_POSITION])
 
 
-@entry("UniTuple(u8, 2)(u8[:, ::1], i8[::1], u8[:, ::1], b1[::1], u8, u8[:, ::1])")
-def fill_queries(
-    ids: Words, accounts: I64Array, bounds: Words, is_served: npt.NDArray[np.bool_], seed: np.uint64, queries: Words
-) -> tuple[np.uint64, np.uint64]:
-    """Write one query per account, and return the earliest and the latest time of their ranges."""
-    first_ns, last_ns = ALL_ONES, ZERO
-    for item in range(len(queries)):
-        query = queries[item]
-        query[MOVEMENTS], query[IS_SERVED] = accounts[item], is_served[item]
-        query[SEARCH_ENTRIES] = hash_id(ids[item, 0], ids[item, 1], seed) >> SHIFT_32
-        for word in range(bounds.shape[1]):
-            query[START_NS + word] = bounds[item, word]
-        first_ns, last_ns = min(first_ns, query[START_NS]), max(last_ns, query[END_NS])
-    return first_ns, last_ns
-
-
-@entry("b1(u8[:, ::1], u8[:, ::1], u8, u8, u8, i8, b1, i8[:, ::1])")
+@helper
 def count_wanted(
     queries: Words,
     candidates: Words,
@@ -146,23 +136,23 @@ def count_wanted(
 @helper
 def _offer(heap: Words, size: int, query: U64Array, flip: np.uint64, time_ns: np.uint64, position: np.uint64) -> int:
     """Add an entry in the query's range to a max-heap that keeps its smallest candidates, and return the new size."""
-    if not _is_in_range(query, time_ns, position):
+    if not is_in_range(query, time_ns, position):
         return size
     time_ns, position, hole = time_ns ^ flip, position ^ flip, 0
     new_size = min(size + 1, len(heap))
     if size < len(heap):
         hole = size
-        while hole and _precedes(heap[(hole - 1) // 2, TIME], heap[(hole - 1) // 2, POSITION], time_ns, position):
+        while hole and precedes(heap[(hole - 1) // 2, TIME], heap[(hole - 1) // 2, POSITION], time_ns, position):
             copy_row(heap, hole, heap, (hole - 1) // 2)
             hole = (hole - 1) // 2
-    elif _precedes(time_ns, position, heap[0, TIME], heap[0, POSITION]):
+    elif precedes(time_ns, position, heap[0, TIME], heap[0, POSITION]):
         while 2 * hole + 1 < size:
             child = 2 * hole + 1
-            if child + 1 < size and _precedes(
+            if child + 1 < size and precedes(
                 heap[child, TIME], heap[child, POSITION], heap[child + 1, TIME], heap[child + 1, POSITION]
             ):
                 child += 1
-            if not _precedes(time_ns, position, heap[child, TIME], heap[child, POSITION]):
+            if not precedes(time_ns, position, heap[child, TIME], heap[child, POSITION]):
                 break
             copy_row(heap, hole, heap, child)
             hole = child
@@ -180,28 +170,27 @@ def _label(candidates: Words, count: int, added_count: int, list_number: int) ->
     return count + added_count
 
 
-@entry("i8(u8[:, ::1], i8[:, ::1], u8, u8, i8, u4[::1], u8[:, ::1], u4[:], u8[::1], i8, u8[:, ::1])")
+@helper
 def collect_from_tail(
-    queries: Words,
-    wanted_counts: I64Array,
-    flip: np.uint64,
-    first_position: np.uint64,
+    search: tuple[Words, I64Array, np.uint64, np.uint64],
     kind: int,
     heads: U32Array,
     links: Words,
-    offsets: U32Array,
+    offsets: npt.NDArray[Any],
     times: U64Array,
     steps_max: int,
     candidates: Words,
 ) -> int:
     """Write the first `wanted_counts[query, kind]` entries of one list per query to `candidates`, and count them.
 
-    `offsets` and `times` describe the snapshot's movements, or its search entries, whose offsets end in a flag bit.
+    `search` holds the queries, the wanted counts, the flip and the tail's first position. `heads` is the whole hash
+    table of the links. `offsets` and `times` describe the snapshot's movements, or are its search entries.
     """
+    queries, wanted_counts, flip, first_position = search
     count = 0
     for item in range(len(queries)):
         query, heap = queries[item], candidates[count : count + wanted_counts[item, kind]]
-        index, size, steps = np.int64(heads[item]) - 1, 0, 0
+        index, size, steps = np.int64(heads[query[kind] & np.uint64(len(heads) - 1)]) - 1, 0, 0
         while len(heap) and index >= 0 and links[index, LATEST_NS] >= query[START_NS]:
             if flip and size == len(heap) and links[index, LATEST_NS] ^ flip > heap[0, TIME]:
                 break
@@ -210,7 +199,9 @@ def collect_from_tail(
                 break
             row = index >> 1 if kind == MOVEMENTS else index
             if row < len(times) and links[index, KEY_AND_PREVIOUS] >> SHIFT_32 == query[kind]:
-                offset = np.uint64(offsets[row]) if kind == MOVEMENTS else np.uint64(offsets[row]) >> ONE
+                offset = (
+                    np.uint64(offsets[row]) if kind == MOVEMENTS else (np.uint64(offsets[row]) & LOW_32_MASK) >> ONE
+                )
                 size = _offer(heap, size, query, flip, times[row], first_position + offset)
             index, steps = _find_previous(links, index), steps + 1
         count = _label(candidates, count, size, 2 * item + kind)
@@ -274,16 +265,7 @@ def _offer_by_ranges(
     return size
 
 
-@entry(
-    types.int64(
-        *(_WORDS, types.int64[:, ::1], *[types.uint64] * 4),
-        *[_STORED_U32] * 6,
-        _STORED_U64,
-        _STORED_U32,
-        *[_STORED_U64] * 3,
-        *(types.int64, types.int64, _WORDS),
-    )
-)
+@helper
 def collect_from_run(
     queries: Words,
     wanted_counts: I64Array,
@@ -343,66 +325,6 @@ def collect_from_run(
             candidate = candidates[count + step]
             candidate[TIME], candidate[POSITION], candidate[IS_BOUND] = bound, (first_position + offset) ^ flip, ONE
         count = _label(candidates, count, size, 2 * item + MOVEMENTS)
-    return count
-
-
-@helper
-def _sort_candidates(
-    queries: Words, candidates: Words, rows: Words, flip: np.uint64, heads: I64Array, successors: I64Array
-) -> None:
-    """Give candidates and rows their booking times, and link each query's candidates in the order of its page."""
-    for query_index in range(len(queries)):
-        heads[query_index] = -1
-    for index in range(len(candidates) - 1, -1, -1):
-        candidate = candidates[index]
-        if candidate[IS_BOUND]:
-            candidate[TIME] = rows[index, TIMESTAMP] ^ flip
-        rows[index, TIMESTAMP], item = candidate[TIME] ^ flip, np.int64(candidate[LIST] >> ONE)
-        if not (
-            queries[item, IS_SERVED] and _is_in_range(queries[item], rows[index, TIMESTAMP], candidate[POSITION] ^ flip)
-        ):
-            continue
-        previous, following = -1, heads[item]
-        while following >= 0 and _precedes(
-            candidates[following, TIME], candidates[following, POSITION], candidate[TIME], candidate[POSITION]
-        ):
-            previous, following = following, successors[following]
-        successors[index] = following
-        if previous < 0:
-            heads[item] = index
-        else:
-            successors[previous] = index
-
-
-@entry("i8(u8[:, ::1], u8[:, ::1], u8[:, ::1], u8, i8, i8[::1], i8[::1], i8[::1], b1[::1])")
-def order_candidates(
-    queries: Words,
-    candidates: Words,
-    rows: Words,
-    flip: np.uint64,
-    depth: int,
-    scratch: I64Array,
-    order: I64Array,
-    items: I64Array,
-    is_complete: npt.NDArray[np.bool_],
-) -> int:
-    """Write the indexes of each query's first candidates to `order`, up to the `depth`-th entry of either list.
-
-    `items` receives their queries. `scratch` needs an element per query and per candidate. Returns the number of
-    candidates written.
-    """
-    heads, successors, count = scratch[: len(queries)], scratch[len(queries) :], 0
-    _sort_candidates(queries, candidates, rows, flip, heads, successors)
-    for item in range(len(queries)):
-        index, movement_count, search_count = heads[item], 0, 0
-        while index >= 0 and max(movement_count, search_count) < depth:
-            if candidates[index, LIST] & ONE:
-                search_count += 1
-            else:
-                movement_count += 1
-            order[count], items[count] = index, item
-            count, index = count + 1, successors[index]
-        is_complete[item] = queries[item, IS_SERVED] != ZERO and max(movement_count, search_count) < depth
     return count
 
 

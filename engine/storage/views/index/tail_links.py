@@ -2,7 +2,7 @@
 
 Each entry points to the previous entry in its slot of a hash table. The links are built when a query first needs them,
 so they cost nothing on a replica that only posts. Links never change after they are written, so a query needs the lock
-only to copy its lists' heads.
+only to copy its lists' heads. A short walk holds the lock instead.
 """
 
 import threading
@@ -24,8 +24,9 @@ class EntryLinks:
 
     def __init__(self, expected_rows: int) -> None:
         self._slot_count = 1 << min(SLOT_BITS_MAX, expected_rows.bit_length())
-        self._lock = threading.Lock()
-        self._heads, self._links = np.empty(0, np.uint32), np.empty((0, LINK_WORDS), np.uint64)
+        self.lock = threading.Lock()
+        """Held while `heads` or `links` changes."""
+        self.heads, self.links = np.zeros(1, np.uint32), np.empty((0, LINK_WORDS), np.uint64)
         self.row_count = 0
         """The number of movements or search entries that are linked."""
 
@@ -33,25 +34,22 @@ class EntryLinks:
         """Link the rows that are not linked yet. Each row has one entry per column of keys."""
         width = len(key_columns)
         while self.row_count < len(times):
-            with self._lock:
-                rows, count = slice(self.row_count, self.row_count + ROWS_PER_STEP), width * self.row_count
+            with self.lock:
+                start, count = self.row_count, width * self.row_count
                 if not count:
-                    self._heads = np.zeros(self._slot_count, np.uint32)
-                if width * len(times) > len(self._links):
+                    self.heads = np.zeros(self._slot_count, np.uint32)
+                if width * len(times) > len(self.links):
                     links = np.empty((width * max(self._slot_count, 2 * len(times)), LINK_WORDS), np.uint64)
-                    links[:count] = self._links[:count]
-                    self._links = links
-                keys = np.stack([column[rows] for column in key_columns], axis=1)
-                link_entries(keys, times[rows], count, self._heads, self._links)
-                self.row_count += len(keys)
+                    links[:count] = self.links[:count]
+                    self.links = links
+                end = max(start, min(start + ROWS_PER_STEP, len(times)))
+                link_entries(key_columns[0], key_columns[-1], width, times, start, end, self.heads, self.links)
+                self.row_count = end
 
     def find_heads(self, keys: U64Array) -> tuple[U32Array, Words]:
         """Return the number of the newest entry in each key's slot, and the links."""
-        with self._lock:
-            heads = (
-                self._heads.take(keys & (self._slot_count - 1)) if self.row_count else np.zeros(len(keys), np.uint32)
-            )
-            return heads, self._links
+        with self.lock:
+            return self.heads.take(keys & (len(self.heads) - 1)), self.links
 
 
 class LinkedEntries(NamedTuple):

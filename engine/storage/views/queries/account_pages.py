@@ -1,4 +1,4 @@
-"""Finds short pages of many accounts' transfers at once, with one compiled call per segment and one journal read.
+"""Finds short pages of many accounts' transfers at once, with compiled steps around one journal read.
 
 An account has two lists in the tail and in each run: its movements, and its search entries, which are the transfers
 that moved nothing. A search at *depth* d works as follows:
@@ -7,23 +7,23 @@ that moved nothing. A search at *depth* d works as follows:
 2. Stop for an account after d entries of either list are known to precede all remaining segments.
 3. Read the candidates' rows, because a run stores no booking times for an account whose entries are in journal order.
 4. Sort the candidates, and cut them off after the d-th entry of either list. No entry is missing before that cut.
+5. Fill each page with the candidates before the cut that pass the filter (`match_rows`).
 
 The work per account is bounded, because a batch may run on the event loop. An account that needs more work, or needs
 cold history, is *abandoned*. A slow read then uses `TransferSearcher` or `StatementReader`.
 """
 
-from bisect import bisect_right
-from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.formats.records import DEBIT, LAST_WORD, TIMESTAMP, Kind, Words, extract_kinds
 from engine.core.formats.words import LOW_32_MASK, SHIFT_32
 from engine.core.kernel import reservations
-from engine.core.kernel.u128 import ALL_ONES, ZERO
+from engine.core.kernel.u128 import ALL_ONES
 from engine.core.ledger_state import LedgerState
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.row_reader import RowBuffers
@@ -35,21 +35,15 @@ from engine.storage.views.index.entry_loops import (
     MOVEMENTS,
     POSITION,
     QUERY_WORDS,
-    SEARCH_ENTRIES,
     TIME,
     I64Array,
     U64Array,
-    collect_from_run,
-    collect_from_tail,
-    count_wanted,
-    fill_queries,
-    order_candidates,
 )
-from engine.storage.views.index.run_list import ViewRunInfo
 from engine.storage.views.index.run_store import CACHED_RUNS_MAX, ViewRunReader
 from engine.storage.views.index.search_index import ACCOUNT_SALT
+from engine.storage.views.queries import page_loops
 from engine.storage.views.queries.entry_ranges import SortKey
-from engine.storage.views.queries.query_types import ViewsProgress, ViewsSnapshot
+from engine.storage.views.queries.query_types import TIME_MAX, ViewsProgress, ViewsSnapshot
 from engine.storage.views.queries.transfer_search import (
     TransferSearchQuery,
     iterate_segments,
@@ -69,6 +63,12 @@ WALKED_LINKS_MAX: Final = 1 << 12
 UNCLIPPED_ENTRIES_MAX: Final = 128
 """The longest list without booking times whose rows are all read to find where a time range starts or ends."""
 _NO_CANDIDATES: Final = np.empty((0, CANDIDATE_WORDS), np.uint64)
+_ALL_MATCH: Final = np.empty(0, np.bool_)
+_fill_queries: Final = skip_type_checks(page_loops.fill_queries)
+_search_tail: Final = skip_type_checks(page_loops.search_tail)
+_search_run: Final = skip_type_checks(page_loops.search_run)
+_list_candidates: Final = skip_type_checks(page_loops.list_candidates)
+_cut_pages: Final = skip_type_checks(page_loops.cut_pages)
 
 
 class RowSource(Enum):
@@ -82,75 +82,38 @@ class RowSource(Enum):
 
 
 class AccountRanges(NamedTuple):
-    """The accounts of n queries, and the part of each account's history to read."""
+    """The accounts of n queries, and the part of each account's history to read. The arrays must be contiguous."""
 
     ids: Words
     rows: I64Array
     """Each account's row in the account table."""
     bounds: Words
-    """The booking time and position at which each range starts, and those before which it ends. Shape (n, 4)."""
+    """Six words per query: the booking time and position at which its range starts, those before which the range ends,
+    the most rows on its page, and the journal position from which rows are left out.
+    """
 
 
-class AccountRows(NamedTuple):
-    """The first m journal rows in the ranges of n queries, ordered by query and then as on a page."""
+class AccountPages(NamedTuple):
+    """The m journal rows on the pages of n queries, one page after another."""
 
+    pages: PageSlices
+    """A query has no page if it was abandoned, or if its candidates neither exceed its limit nor complete its range."""
     items: I64Array
     """The index of each row's query. Shape (m,)."""
     rows: Words
     """The rows as stored, except that the timestamps are booking times. Shape (m, 16)."""
     positions: U64Array
-    is_complete: Mask
-    """Whether each query's range has no further row. An abandoned query is incomplete and has no rows. Shape (n,)."""
     covered: ViewsProgress
     stored: RowBuffers
     """All candidates as the journal stores them. They have their details unless the source is `MOVEMENTS`."""
     stored_indexes: I64Array
     """The index of each row in `stored`. Shape (m,)."""
 
-    def copy_stored(self, part: slice) -> RowBuffers:
-        """Return a copy of some rows with their details, so that a lookup need not read the journal again."""
-        indexes = self.stored_indexes[part]
-        return RowBuffers._make([column.take(indexes, 0) for column in self.stored])
-
-    def select(self, is_kept: Mask) -> "AccountRows":
-        """Return the rows that a mask keeps."""
-        columns = self.items[is_kept], self.rows.compress(is_kept, axis=0), self.positions[is_kept]
-        return AccountRows(*columns, self.is_complete, self.covered, self.stored, self.stored_indexes[is_kept])
-
-    def filter(self, query: TransferSearchQuery, account_ids: Words) -> "AccountRows":
-        """Return the rows that match a filter without a reference or metadata, given each query's account."""
-        matches = match_rows(self.rows, query, account_ids.take(self.items, axis=0))
-        return self.select(matches) if 0 in matches.tobytes() else self
-
     def mask_debits(self, account_ids: Words) -> Mask:
         """Return which movements debit their query's account."""
         names_debit = (self.rows[:, DEBIT : DEBIT + 2] == account_ids[self.items]).all(axis=1)
         is_debit: Mask = names_debit != (extract_kinds(self.rows[:, LAST_WORD]) == Kind.REVERSE.value)
         return is_debit
-
-    def cut_pages(self, limits: Sequence[int]) -> tuple[PageSlices, "AccountRows"]:
-        """Return the queries' pages, and the rows of all those pages.
-
-        A query has no page if the rows neither exceed its limit nor complete its range.
-        """
-        pages: PageSlices = {}
-        items, dropped, end, kept_count = self.items.data, [], 0, 0
-        for item, (limit, is_complete) in enumerate(zip(limits, self.is_complete.tolist(), strict=True)):
-            start, end, length = end, bisect_right(items, item, end), 0
-            if end - start > limit:
-                length, last = limit, start + limit - 1
-                cursor = self.rows.item(last, TIMESTAMP), self.positions.item(last)
-                pages[item] = slice(kept_count, kept_count + length), cursor
-            elif is_complete:
-                length = end - start
-                pages[item] = slice(kept_count, kept_count + length), None
-            dropped += [*range(start + length, end)]
-            kept_count += length
-        if not dropped:
-            return pages, self
-        is_kept = np.ones(end, np.bool_)
-        is_kept[dropped] = False
-        return pages, self.select(is_kept)
 
 
 def have_plain_history(ledger_state: LedgerState, ids: Words) -> Mask:
@@ -170,31 +133,52 @@ class AccountPageReader:
         """Read from `snapshot`. The LMDB read transaction of `reader` must stay open."""
         self._snapshot, self._reader, self._journal, self._ledger_state = snapshot, reader, journal, ledger_state
 
-    def read(self, ranges: AccountRanges, depth: int, source: RowSource, *, newest_first: bool) -> AccountRows:
-        """Return at least the first `depth` rows of each range that has so many, unless its query is abandoned."""
-        queries, flip = np.empty((len(ranges.rows), QUERY_WORDS), np.uint64), ALL_ONES if newest_first else ZERO
-        is_served, seed = (
-            have_plain_history(self._ledger_state, ranges.ids),
-            np.uint64(self._ledger_state.hash_seed ^ ACCOUNT_SALT),
-        )
+    def read(
+        self,
+        ranges: AccountRanges,
+        depth: int,
+        source: RowSource,
+        criteria: TransferSearchQuery | None = None,
+        *,
+        newest_first: bool,
+    ) -> AccountPages:
+        """Return the pages that lie within the first `depth` entries of their ranges.
+
+        `criteria` is a filter without a reference or metadata, and applies to each query's own account.
+        """
+        (ids, _, bounds), ledger_state, flip = ranges, self._ledger_state, TIME_MAX if newest_first else 0
+        queries = np.empty((len(ids), QUERY_WORDS), np.uint64)
+        first_ns, last_ns = _fill_queries(*ranges, np.uint64(ledger_state.hash_seed ^ ACCOUNT_SALT), queries)
         if self._snapshot.runs.unindexed:
-            is_served[:] = False
-        first_ns, last_ns = fill_queries(*ranges, is_served, seed, queries)
+            queries[:, IS_SERVED] = False
+        elif ledger_state.reshard_view is not None:
+            queries[:, IS_SERVED] = have_plain_history(ledger_state, ids)
         if source is RowSource.WITHOUT_MOVEMENTS:
             queries[:, MOVEMENTS] = LOW_32_MASK  # No account has this row.
         if source is RowSource.OPEN_RESERVATIONS:
-            candidates = self._collect_reservations(queries, flip)
+            count = len(candidates := self._collect_reservations(queries, flip))
         else:
-            candidates = self._collect(queries, int(first_ns), int(last_ns), depth, flip, source)
-        positions, is_complete = candidates[:, POSITION] ^ flip, np.empty(len(queries), np.bool_)
+            candidates, count = self._collect(queries, first_ns, last_ns, depth, flip, source)
+        positions, accounts = np.empty(count, np.uint64), np.empty((count, 2), np.uint64)
+        _list_candidates(ids, candidates, flip, positions, accounts)
         stored = self._journal.read(positions, with_details=source is not RowSource.MOVEMENTS)
-        rows, (scratch, order, items) = stored.rows.copy(), np.empty((3, len(queries) + len(positions)), np.int64)
-        count = order_candidates(queries, candidates, rows, flip, depth, scratch, order, items, is_complete)
-        order = order[:count]
-        columns = items[:count], rows.take(order, 0), positions.take(order)
-        return AccountRows(*columns, is_complete, self._snapshot.covered, stored, order)
+        matches = _ALL_MATCH if criteria is None else match_rows(stored.rows, criteria, accounts)
+        scratch, ends = np.empty(len(ids) + count, np.int64), np.empty((len(ids), 2), np.int64)
+        items, rows, indexes = np.empty(count, np.int64), np.empty_like(stored.rows), np.empty(count, np.int64)
+        search, output = (queries, bounds, flip, depth), (items, rows, positions, indexes, ends)
+        count = _cut_pages(*search, candidates, stored.rows, matches, scratch, *output)
+        pages: PageSlices = {}
+        start = 0
+        for item, (end, state) in enumerate(ends.tolist()):
+            if state == page_loops.HAS_NEXT_PAGE:
+                pages[item] = slice(start, end), (rows.item(end - 1, TIMESTAMP), positions.item(end - 1))
+            elif state == page_loops.LAST_PAGE:
+                pages[item] = slice(start, end), None
+            start = end
+        covered = self._snapshot.covered
+        return AccountPages(pages, items[:count], rows[:count], positions[:count], covered, stored, indexes[:count])
 
-    def _collect_reservations(self, queries: Words, flip: np.uint64) -> Words:
+    def _collect_reservations(self, queries: Words, flip: int) -> Words:
         """Do the work of `_collect` for all open reservations of the accounts."""
         accounts = queries[:, MOVEMENTS]
         table = list_open_reservations(self._ledger_state, accounts, self._snapshot.covered.position)
@@ -208,61 +192,48 @@ class AccountPageReader:
         return candidates
 
     def _collect(
-        self, queries: Words, from_ns: int, until_ns: int, depth: int, flip: np.uint64, source: RowSource
-    ) -> Words:
-        """Return the candidates of all queries, whose ranges lie between `from_ns` and `until_ns`."""
-        candidates, wanted_counts = _NO_CANDIDATES, np.empty((len(queries), 2), np.int64)
-        segments = iterate_segments(self._snapshot, from_ns, until_ns, newest_first=bool(flip))
-        for segment_count, (run, first_ns, last_ns) in enumerate(segments):
-            times = np.uint64(first_ns), np.uint64(last_ns)
+        self, queries: Words, from_ns: int, until_ns: int, depth: int, flip: int, source: RowSource
+    ) -> tuple[Words, int]:
+        """Return the candidates of all queries, whose ranges lie between `from_ns` and `until_ns`, and their number."""
+        search = queries, np.empty((len(queries), 2), np.int64), flip, depth, source is not RowSource.MOVEMENTS
+        snapshot, candidates, count = self._snapshot, _NO_CANDIDATES, 0
+        segments = iterate_segments(snapshot, from_ns, until_ns, newest_first=bool(flip))
+        for segment_count, segment in enumerate(segments):
+            run, first_ns, last_ns = segment
             if is_exhausted := segment_count >= CACHED_RUNS_MAX:  # Treat all remaining segments as one.
-                times = (ZERO, times[1]) if flip else (times[0], ALL_ONES)
-            if not count_wanted(
-                queries, candidates, flip, *times, depth, source is not RowSource.MOVEMENTS, wanted_counts
-            ):
-                break
+                first_ns, last_ns = (0, last_ns) if flip else (first_ns, TIME_MAX)
             if is_exhausted or (run is not None and run.first_position < self._journal.hot_start.position):
-                queries[wanted_counts[:, MOVEMENTS] > 0, IS_SERVED] = False
-            elif len(added := self._collect_segment(run, queries, wanted_counts, depth, flip)):
-                candidates = np.concatenate((candidates, added)) if len(candidates) else added
-        return candidates
+                if not page_loops.abandon_in_segment(*search, candidates, count, first_ns, last_ns):
+                    break
+                continue
+            room = len(queries) * (2 * depth + (0 if run is None else UNCLIPPED_ENTRIES_MAX))
+            if count + room > len(candidates):
+                earlier, candidates = candidates, np.empty((2 * count + room, CANDIDATE_WORDS), np.uint64)
+                if count:
+                    candidates[:count] = earlier[:count]
+            if run is None:
+                new_count = self._search_tail(*search, candidates, count, first_ns, last_ns)
+            else:
+                new_count = _search_run(
+                    *(*search, candidates, count, first_ns, last_ns),
+                    *(run.first_position, run.first_booked_ns, run.last_booked_ns, *self._reader.read_lists(run)),
+                    *(run_format.COMPUTED_ENTRIES_MAX, UNCLIPPED_ENTRIES_MAX),
+                )
+            if new_count == page_loops.FINISHED:
+                break
+            count = new_count
+        return candidates, count
 
-    def _collect_segment(
-        self, run: ViewRunInfo | None, queries: Words, wanted_counts: I64Array, depth: int, flip: np.uint64
-    ) -> Words:
-        capacity = len(queries) * (2 * depth + (0 if run is None else UNCLIPPED_ENTRIES_MAX))
-        candidates, snapshot, count = np.empty((capacity, CANDIDATE_WORDS), np.uint64), self._snapshot, 0
-        if run is not None:
-            first_position, first_ns, last_ns = map(
-                np.uint64, (run.first_position, run.first_booked_ns, run.last_booked_ns)
+    def _search_tail(self, *arguments: Any) -> int:
+        """Call `page_loops.search_tail`, given its arguments up to the segment's times."""
+        snapshot = self._snapshot
+        (movements, terms), tail, (words, times) = snapshot.links, snapshot.tail, snapshot.search_entries
+        if movements.row_count < len(tail.offsets):
+            snapshot.by_account.link()
+        if terms.row_count < len(words):
+            snapshot.by_term.link()
+        with movements.lock, terms.lock:
+            return _search_tail(
+                *(*arguments, snapshot.tail_position, movements.heads, movements.links, tail.offsets, tail.booked_ns),
+                *(terms.heads, terms.links, words, times, WALKED_LINKS_MAX),
             )
-            count = collect_from_run(
-                queries,
-                wanted_counts,
-                flip,
-                first_position,
-                first_ns,
-                last_ns,
-                *self._reader.read_lists(run),
-                run_format.COMPUTED_ENTRIES_MAX,
-                UNCLIPPED_ENTRIES_MAX,
-                candidates,
-            )
-            return candidates[:count]
-        for kind, entries, offsets in (
-            (MOVEMENTS, snapshot.by_account, snapshot.tail.offsets),
-            (SEARCH_ENTRIES, snapshot.by_term, snapshot.search_entries.words.view("<u4")[::2]),
-        ):
-            count += collect_from_tail(
-                queries,
-                wanted_counts,
-                flip,
-                np.uint64(snapshot.tail_position),
-                kind,
-                *entries.find_heads(queries[:, kind]),
-                offsets,
-                entries.times,
-                WALKED_LINKS_MAX,
-                candidates[count:],
-            )
-        return candidates[:count]

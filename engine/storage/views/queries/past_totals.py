@@ -109,15 +109,14 @@ def fill_from_later_rows(
 ) -> None:
     """Compute the totals at those of the points `items` that have fewer than `depth` entries from their time on."""
     ids, times = points.accounts[items], points.times_ns[items]
-    bounds = np.array([(time_ns, 0, TIME_MAX, 0) for time_ns in times.tolist()], np.uint64)
-    found = pages.read(AccountRanges(ids, known.rows[items], bounds), depth, RowSource.MOVEMENTS, newest_first=True)
-    if found.covered.position < known.end_position:
+    bounds = np.array([(time_ns, 0, TIME_MAX, 0, depth, known.end_position) for time_ns in times.tolist()], np.uint64)
+    later = pages.read(AccountRanges(ids, known.rows[items], bounds), depth, RowSource.MOVEMENTS, newest_first=True)
+    if later.covered.position < known.end_position:
         return
-    slices, later = found.select(found.positions < known.end_position).cut_pages([depth] * len(items))
     is_tied, is_debit = later.rows[:, TIMESTAMP] == times[later.items], later.mask_debits(ids)
     is_own = is_tied & (later.rows[:, ID : ID + 2] == points.transfer_ids[items][later.items]).all(axis=1)
     sums, running_totals = np.zeros((len(items), 4), np.uint64), np.empty((depth, 4), np.uint64)
-    for index, (rows, _) in slices.items():
+    for index, (rows, _) in later.pages.items():
         has_entry = is_own[rows].any()
         undone = slice(rows.start, rows.start + is_own[rows].argmax() if has_entry else rows.stop - is_tied[rows].sum())
         fill_running_totals(sums[index], later.rows[undone], is_debit[undone], running_totals)

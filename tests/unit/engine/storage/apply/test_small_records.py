@@ -70,8 +70,8 @@ def list_index_entries(machine: StateMachine) -> list[tuple[int, int]]:
 def list_dependent_totals(machine: StateMachine) -> list[bytes]:
     """Return the reversed, expired and committed amounts and the end codes that the id index has for all ids."""
     rows = machine.store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64))
-    totals, committed, _ = machine.loader.ids.read_reservation_effects(rows[:, :2].copy())
-    return [column.tobytes() for column in (*totals, committed)]
+    index, ids = machine.loader.ids, rows[:, :2].copy()
+    return [column.tobytes() for column in (*index.read_dependent_totals(ids), index.read_committed_amounts(ids))]
 
 
 @pytest.mark.money

@@ -49,9 +49,9 @@ def test_batched_statement_read_leaves_out_accounts_that_exceed_its_work_limit(
 ):
     monkeypatch.setattr(account_pages, limit, 1)
     ids = list_caller_accounts(machine)
-    bounds = np.array([(0, 0, TIME_MAX, 0)] * len(ids), np.uint64)
+    bounds = np.array([(0, 0, TIME_MAX, 0, 199, TIME_MAX)] * len(ids), np.uint64)
     with views_of(machine, tmp_path, run_rows) as views:
         ranges = AccountRanges(ids, machine.ledger_state.find_accounts(ids), bounds)
-        found = covering(views, machine).read_account_rows(ranges, 200)
-    assert len(found.cut_pages([199] * len(ids))[0]) < len(ids)
-    assert found.is_complete[found.items].all()
+        found = covering(views, machine).read_account_pages(ranges, 200)
+    assert len(found.pages) < len(ids)
+    assert set(found.items.tolist()) <= found.pages.keys()
