@@ -70,6 +70,7 @@ from engine.core.accounts.velocity_limits import (
 )
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX, SLOTS
 from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
+from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.balance_locks import list_locks
 from engine.core.cross_group.kernel.in_doubt import rebuild_in_doubt
 from engine.core.cross_group.kernel.open_transactions import FIELD_HASH
@@ -122,6 +123,7 @@ CHUNK_ROWS: Final = 4096
 _CACHE_LINE_BYTES: Final = 64
 _STALE_DEADLINES_MIN: Final = 1024
 _Word = TypeVar("_Word", bound=np.generic)
+_find_local_accounts: Final = skip_type_checks(find_local_accounts)
 
 
 def allocate_tables(accounts: int, reservations: int, transactions: int, counters: U64Array) -> LedgerTables:
@@ -569,7 +571,7 @@ class LedgerState:
         it.
         """
         rows = np.empty(len(ids), np.int64)
-        find_local_accounts(self.tables, np.array(ids, np.uint64, order="C"), rows)
+        _find_local_accounts(self.tables, np.array(ids, np.uint64, order="C"), rows)
         return rows
 
     def compute_slots(self, ids: Words) -> npt.NDArray[np.uint16]:

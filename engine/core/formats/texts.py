@@ -27,6 +27,7 @@ An account command that blocks debits or credits has a text of the kind BLOCK_RE
 import struct
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
+from itertools import compress
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -40,6 +41,8 @@ ID_BYTES: Final = 16
 
 _VERSION: Final = np.uint64(0xF << 52)
 _VERSION_8: Final = np.uint64(0x8 << 52)
+_VERSION_BYTE: Final = 6
+_HAS_VERSION_8: Final = bytes(byte >> 4 == 8 for byte in range(256))
 _VARIANT: Final = np.uint64(0xC0)
 _VARIANT_RFC: Final = np.uint64(0x80)
 
@@ -169,6 +172,13 @@ def may_have_text(reference: bytes) -> bool:
     Such keys are version 8 UUIDs.
     """
     return reference[6] >> 4 == 8 and reference[8] >> 6 == 2
+
+
+def find_text_keys(rows: Words) -> dict[int, bytes]:
+    """Return the references that may be the key of a text, by ascending index in `rows`, shape (n, 16)."""
+    data = rows[:, REFERENCE : REFERENCE + 2].tobytes()
+    indexes = compress(range(len(rows)), data[_VERSION_BYTE::ID_BYTES].translate(_HAS_VERSION_8))
+    return {index: key for index in indexes if may_have_text(key := data[index * ID_BYTES : (index + 1) * ID_BYTES])}
 
 
 def list_text_keys(rows: Words) -> list[bytes]:

@@ -50,7 +50,7 @@ from engine.core.formats.status_columns import (
     RESERVATION_END,
     REVERSED,
 )
-from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, may_have_texts
+from engine.core.formats.texts import ID_BYTES, TextKind, extract_reference, find_text_keys
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.rpc.wire.fields import encode_field_header
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState
@@ -331,24 +331,26 @@ def _write_transfers(
 
 def encode_records(records: TransferColumns, item_count: int, group: int, read_texts: ReadTexts) -> list[bytes]:
     """Return a StoredTransfer as field 1 of an enclosing message for each item of a lookup, or b"" if it has none."""
-    packed_texts, text_lengths = _NO_TEXTS, np.zeros((len(records.rows), 2), np.int64)
-    (indexes,) = records.rows[:, REFERENCE].nonzero()  # The key of a text has its version in this word.
-    if len(indexes):
-        references = records.rows[indexes, REFERENCE : REFERENCE + 2]
-        is_key = may_have_texts(references)
-        keys = references.view("V16")[is_key, 0].tolist()
-        if keys and (texts := read_texts(set(keys))):
-            pieces = list[bytes]()
-            for key in keys:
-                text = texts.get(key, b"")
-                pieces += text, text and texts.get(extract_reference(text), b"")
-            text_lengths[indexes[is_key]] = np.fromiter(map(len, pieces), np.int64).reshape(-1, 2)
-            packed_texts = np.frombuffer(bytearray().join(pieces), np.uint8)
+    packed_texts, text_lengths = _pack_texts(records.rows, read_texts)
     buffer = np.empty(TRANSFER_BYTES_MAX * len(records.rows) + TEXT_GROWTH_MAX * len(packed_texts), np.uint8)
     offsets = np.zeros(item_count + 1, np.int64)
     _write_transfers(*records, group, packed_texts, text_lengths, buffer, offsets)
     data = buffer[: offsets.item(-1)].tobytes()
     return [data[start:end] for start, end in pairwise(offsets.tolist())]
+
+
+def _pack_texts(rows: Words, read_texts: ReadTexts) -> tuple[Bytes, npt.NDArray[np.int64]]:
+    """Return the arguments `texts` and `text_lengths` of `_write_transfers`."""
+    keys, lengths = find_text_keys(rows), np.zeros((len(rows), 2), np.int64)
+    if not (keys and (texts := read_texts(set(keys.values())))):
+        return _NO_TEXTS, lengths
+    packed, length_view = bytearray(), lengths.data
+    for index, key in keys.items():
+        if text := texts.get(key):
+            linked_text = texts.get(extract_reference(text), b"")
+            length_view[index, 0], length_view[index, 1] = len(text), len(linked_text)
+            packed += text + linked_text
+    return np.frombuffer(packed, np.uint8), lengths
 
 
 @cache  # A result has less than 16 KiB.

@@ -203,9 +203,7 @@ class ViewsIndexer:
     def is_caught_up(self, log_index: int) -> bool:
         """Return whether `catch_up` has nothing to do. This reads only memory, so the views may be closed."""
         snapshot = self.snapshot
-        is_linked = snapshot.links[0].row_count >= len(snapshot.tail.offsets)
-        is_linked &= snapshot.links[1].row_count >= len(snapshot.search_entries.words)
-        return is_linked and snapshot.covered.log_index >= log_index
+        return not snapshot.unlinked_count and snapshot.covered.log_index >= log_index
 
     def find_index_covering(self, accounts: Collection[bytes], applied_index: int) -> int | None:
         """Return the indexed log index, if no later block up to `applied_index` names one of the accounts.
@@ -213,9 +211,10 @@ class ViewsIndexer:
         Their pages then need no `catch_up`, which has a high fixed cost. The search gives up if too many blocks are
         waiting, so that a later `catch_up` stays short.
         """
-        log_index = self.covered.log_index
+        snapshot = self.snapshot
+        log_index = snapshot.covered.log_index
         blocks = self._journal.recent.blocks_after(log_index)
-        if blocks is None or len(blocks) > SEARCHED_BLOCKS_MAX or not self.is_caught_up(log_index):
+        if blocks is None or len(blocks) > SEARCHED_BLOCKS_MAX or snapshot.unlinked_count > ROWS_PER_STEP:
             return None
         if (blocks[-1].log_index if blocks else log_index) < applied_index:
             return None

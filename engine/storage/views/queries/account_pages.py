@@ -228,9 +228,8 @@ class AccountPageReader:
         """Call `page_loops.search_tail`, given its arguments up to the segment's times."""
         snapshot = self._snapshot
         (movements, terms), tail, (words, times) = snapshot.links, snapshot.tail, snapshot.search_entries
-        if movements.row_count < len(tail.offsets):
+        if snapshot.unlinked_count:
             snapshot.by_account.link()
-        if terms.row_count < len(words):
             snapshot.by_term.link()
         with movements.lock, terms.lock:
             return _search_tail(

@@ -128,6 +128,12 @@ class ViewsSnapshot(NamedTuple):
         words, times = self.search_entries
         return LinkedEntries(self.links[1], (words.view("<u4")[1::2],), times)
 
+    @property
+    def unlinked_count(self) -> int:
+        """The number of movements or of search entries that the next query must link first, whichever is greater."""
+        movements, terms = self.links
+        return max(0, len(self.tail.offsets) - movements.row_count, len(self.search_entries.words) - terms.row_count)
+
     def find_movements(self, account: int, from_ns: int = 0) -> npt.NDArray[np.int64]:
         """Return the ascending indexes of an account's movements in `tail`. Those before `from_ns` may be omitted."""
         return self.by_account.select(np.array([account], np.uint64), from_ns)
