@@ -40,6 +40,7 @@ from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.read_frames import BATCH_SCALE_KEY, READ_PATHS, READS_KEY, SHARES_CONNECTIONS
 from postingengine.wire import LOOKUPS_KEY
 from router.admin.administration import AdminHandlers
+from router.annotations import AnnotationRouter
 from router.directory import ClusterDirectory
 from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
 from router.metrics import list_router_metrics
@@ -251,7 +252,11 @@ class Router:
         reads = read_handlers.handlers() | search_handlers | cursor_handlers
         derived_reads = DerivedReads(reads, directory, limits)
         self._posting.add_balances = derived_reads.add_balances
-        return {"PostTransfers": self._posting.post_transfers, **reads, **derived_reads.handlers()}, derived_reads.read
+        writes: dict[str, Handler] = {
+            "PostTransfers": self._posting.post_transfers,
+            "AnnotateTransfers": AnnotationRouter(directory, limits, read_handlers).serve,
+        }
+        return writes | reads | derived_reads.handlers(), derived_reads.read
 
     def _services(self, unary_handlers: dict[str, Handler]) -> dict[str, Handlers]:
         admin_handlers = AdminHandlers(self._directory, self._config.limits, self._list_capacities).handlers()

@@ -30,6 +30,7 @@ from postingengine.accounts import (
 )
 from postingengine.aio import AsyncClient, original_of
 from postingengine.amounts import AMOUNT_ALL, Amount, minor_units, whole_units
+from postingengine.annotations import AnnotationChange, AnnotationOutcome, AnnotationResult, AnnotationRevision
 from postingengine.balances import TransferBalances
 from postingengine.certificates import read_key, read_pem, token_credentials
 from postingengine.days import BusinessDay, BusinessDays, DayReport, GroupCutoff, LateTransfer, TrialBalanceLine
@@ -91,6 +92,10 @@ __all__ = [
     "AccountUpdate",
     "Allowance",
     "Amount",
+    "AnnotationChange",
+    "AnnotationOutcome",
+    "AnnotationResult",
+    "AnnotationRevision",
     "AsyncClient",
     "Balance",
     "Basis",

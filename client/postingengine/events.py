@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from postingengine.accounts import ControlChanges, Limits
 from postingengine.amounts import signed, unsigned
+from postingengine.annotations import AnnotationRevision, decode_annotation_revision
 from postingengine.faults import invalid
 from postingengine.ids import IdBytes
 from postingengine.messages import decode_control_changes, limits_of
@@ -54,6 +55,10 @@ class EventKind(IntEnum):
     """A reservation expired, and its remaining amount was released."""
     SETTINGS = 129
     """A group applied new cluster settings, such as a new ledger. Each group emits its own event."""
+    ANNOTATE = 130
+    """The annotations of the transfer `followed` changed. It is delivered only if `kinds` names it."""
+    REDACT = 131
+    """The transfer `followed` was redacted. It is delivered only if `kinds` names it, once from each group."""
 
     @classmethod
     def _missing_(cls, value: object) -> "EventKind | None":
@@ -138,7 +143,7 @@ class _Event(NamedTuple):
     reference: IdBytes
     """The business key as 16 bytes, all zeros if there is none. A text reference is in `reference.text`."""
     followed: IdBytes
-    """Id of the original transfer that this event commits, releases, reverses or adjusts, or all zeros."""
+    """Id of the original transfer that this event commits, releases, reverses, adjusts or annotates, or zeros."""
     timestamp: int
     """Booking time in nanoseconds since the Unix epoch."""
     effective_at: int
@@ -200,6 +205,8 @@ class Event(Extended, _Event):
     """In a stream of entries, the side that this delivery describes. Its `sequence` orders the deliveries."""
     redacted: bool = False
     """Whether a redaction hides texts of this event, which an earlier delivery may have had."""
+    annotation: AnnotationRevision | None = None
+    """For ANNOTATE, the change of the transfer's annotations."""
 
     _journal_time: int = 0
     _origin: _Origin = _UNKNOWN_ORIGIN
@@ -310,7 +317,7 @@ class EventBatch:
             yield self
             return
         extras_by_part = defaultdict[int, list[tuple[str, Any]]](list)
-        for name in ("requested", "texts", "limits", "controls", "adjusted", "booked"):
+        for name in ("requested", "texts", "limits", "controls", "adjusted", "booked", "annotations"):
             for extra_item in getattr(self._answer, name):
                 extras_by_part[extra_item.event // size].append((name, extra_item))
         places_before = self.before
@@ -349,7 +356,7 @@ class EventBatch:
             yield from _list_entries(event, event_sides, place or Place(event.position, 0))
             place = Place(event.position + 1, event.journal_time)
 
-    def _decode_events(self) -> Iterator[Event]:
+    def _decode_events(self) -> Iterator[Event]:  # noqa: PLR0912 - a call per event would slow consumers down.
         names = ("", *self._answer.callers)
         requested_amounts = {item.event: unsigned(item.amount) for item in self._answer.requested}
         asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
@@ -359,6 +366,7 @@ class EventBatch:
         controls = {item.event: decode_control_changes(item.changes) for item in self._answer.controls}
         changes = {item.event: signed(item.change) for item in self._answer.adjusted}
         booking_times = {item.event: item.time for item in self._answer.booked}
+        annotations = {item.event: decode_annotation_revision(item.change) for item in self._answer.annotations}
         group, places_before, origin = self.group, self.before, _UNKNOWN_ORIGIN
         later_origins = [_Origin(item.position, item.cluster_id) for item in reversed(self._answer.origins)]
         for index, (fields, position, caller_number) in enumerate(records):
@@ -417,6 +425,8 @@ class EventBatch:
                 event.controls = controls[index]
             if changes and index in changes:
                 event.adjusted_by = changes[index]
+            if annotations and index in annotations:
+                event.annotation = annotations[index]
             if self.balances:
                 event.debit_balance = self.balances.get((event.debit, timestamp))
                 event.credit_balance = self.balances.get((event.credit, timestamp))

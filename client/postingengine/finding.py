@@ -28,7 +28,8 @@ AUDIT_FILTERS: Final = "the filters by flag and caller"
 class Search(TypedDict, total=False):
     """Keyword arguments of `find_transfers`. All given filters apply.
 
-    One of `account`, `reference`, `metadata`, `codes`, `flags`, `caller`, `from_time` and `to_time` is required.
+    One of `account`, `reference`, `metadata`, `annotations`, `codes`, `flags`, `caller`, `from_time` and `to_time`
+    is required.
     """
 
     account: Id
@@ -69,6 +70,8 @@ class Search(TypedDict, total=False):
     """Only transfers that have at least one of these flags, such as `Flag.FORCE | Flag.LIMIT_EXEMPT`."""
     caller: str
     """Only transfers that this caller sent, such as "client/shop", or may have sent if `asked_by` is empty."""
+    annotations: Mapping[str, str]
+    """Only transfers whose current annotations contain all of these pairs."""
 
 
 class AccountSearch(TypedDict, total=False):
@@ -151,6 +154,8 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
         request.reference_text = _reference_text(search["reference"])
     if "metadata" in search:
         request.metadata.update(check_metadata(search["metadata"]))
+    if "annotations" in search:
+        request.annotations.update(check_metadata(search["annotations"], "annotations"))
     if "kinds" in search:
         request.kinds.extend([cast(TransferKind, Kind(kind)) for kind in search["kinds"]])
     if "codes" in search:

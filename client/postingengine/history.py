@@ -6,6 +6,7 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from postingengine.amounts import signed, unsigned
+from postingengine.annotations import AnnotationRevision, decode_annotation_revision
 from postingengine.events import EventKind
 from postingengine.ids import IdBytes
 from postingengine.messages import stored_transfer
@@ -85,8 +86,8 @@ class TransferEvent(Extended, _TransferEvent):
     """The flags of the transfer `transfer_id`, such as FORCE."""
 
 
-class TransferHistory(NamedTuple):
-    """The audit trail of a transfer, as returned by `history`."""
+class _TransferHistory(NamedTuple):
+    """The tuple fields of `TransferHistory`."""
 
     transfer: StoredTransfer
     """The transfer's current state."""
@@ -98,14 +99,24 @@ class TransferHistory(NamedTuple):
     """Groups that did not respond, so their entries are missing from the audit trail."""
 
 
+class TransferHistory(Extended, _TransferHistory):
+    """The audit trail of a transfer, as returned by `history`."""
+
+    annotation_changes: tuple[AnnotationRevision, ...] = ()
+    """The latest 1000 changes of the transfer's annotations, and its redaction, oldest first. Not a tuple field."""
+
+
 def history_of(found: history_pb2.GetTransferHistoryResponse) -> TransferHistory:
     """Convert a `GetTransferHistoryResponse` to a `TransferHistory`."""
-    return TransferHistory(
+    history = TransferHistory(
         stored_transfer(found.transfer),
         tuple(map(_decode_event, found.events)),
         tuple(found.waits_for),
         tuple(found.missing),
     )
+    if found.annotation_changes:
+        history.annotation_changes = tuple(map(decode_annotation_revision, found.annotation_changes))
+    return history
 
 
 def _decode_event(event: history_pb2.TransferEvent) -> TransferEvent:

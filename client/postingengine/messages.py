@@ -481,6 +481,9 @@ def stored_transfer(
     }
     if reservation_state or transfer.kind is not Kind.POST:
         _add_reservation_amounts(decoded, stored)
+    if version := stored.annotations_version:
+        decoded.annotations, decoded.annotations_version = decode_metadata(stored.annotations), version
+        decoded.redacted = stored.redacted
     return decoded
 
 

@@ -61,49 +61,49 @@ def contains_pairs(metadata: Mapping[str, str], wanted: Mapping[str, str]) -> bo
     return all(metadata.get(key) == value for key, value in wanted.items())
 
 
-def metadata_fault(metadata: Mapping[str, str]) -> str | None:
+def metadata_fault(metadata: Mapping[str, str], field: str = "metadata") -> str | None:
     """Return an error message if metadata exceeds a limit or has invalid characters, or None if it is valid."""
     if len(metadata) > METADATA_PAIRS_MAX:
-        return f"metadata has {len(metadata)} pairs, more than {METADATA_PAIRS_MAX}: remove some"
+        return f"{field} has {len(metadata)} pairs, more than {METADATA_PAIRS_MAX}: remove some"
     size = 0
     for key, value in metadata.items():
         if not key:
-            return "metadata has an empty key: give each value a key"
+            return f"{field} has an empty key: give each value a key"
         pair = key + value
         is_plain = pair.isascii() and pair.isprintable() and "=" not in key
         if is_plain and len(key) <= METADATA_KEY_BYTES_MAX and len(value) <= METADATA_VALUE_BYTES_MAX:
             size += len(pair)
-        elif (fault := _pair_fault(key, value)) is not None:
+        elif (fault := _pair_fault(key, value, field)) is not None:
             return fault
         else:
             size += len(pair.encode())
     if size > METADATA_BYTES_MAX:
-        return f"metadata has {size} bytes of keys and values as UTF-8, more than {METADATA_BYTES_MAX}: shorten it"
+        return f"{field} has {size} bytes of keys and values as UTF-8, more than {METADATA_BYTES_MAX}: shorten it"
     return None
 
 
-def check_metadata(metadata: Mapping[str, str]) -> Mapping[str, str]:
+def check_metadata(metadata: Mapping[str, str], field: str = "metadata") -> Mapping[str, str]:
     """Return metadata unchanged if it is valid. Otherwise raise `InvalidItem`."""
     if metadata is NO_METADATA:
         return metadata
     if not isinstance(metadata, dict | Mapping):
-        raise wrong_type(f"metadata is a {type(metadata).__name__}; it must be a mapping of str to str", "metadata")
+        raise wrong_type(f"{field} is a {type(metadata).__name__}; it must be a mapping of str to str", field)
     for key, value in metadata.items():
         if not isinstance(key, str):
-            raise wrong_type(f"metadata has a key of type {type(key).__name__}; keys must be str", "metadata")
+            raise wrong_type(f"{field} has a key of type {type(key).__name__}; keys must be str", field)
         if not isinstance(value, str):
-            message = f"metadata[{_show(key)}] is a {type(value).__name__}; values must be str, so convert it"
-            raise wrong_type(message, "metadata")
-    if (fault := metadata_fault(metadata)) is not None:
-        raise invalid(fault, "metadata", "TEXT_INVALID")
+            message = f"{field}[{_show(key)}] is a {type(value).__name__}; values must be str, so convert it"
+            raise wrong_type(message, field)
+    if (fault := metadata_fault(metadata, field)) is not None:
+        raise invalid(fault, field, "TEXT_INVALID")
     return metadata
 
 
-def _pair_fault(key: str, value: str) -> str | None:
+def _pair_fault(key: str, value: str, field: str) -> str | None:
     if "=" in key:
-        return f'metadata key {_show(key)} contains "=", which separates a key from its value: remove it'
-    return fault_in(key, f"metadata key {_show(key)}", METADATA_KEY_BYTES_MAX) or fault_in(
-        value, f"metadata[{_show(key)}]", METADATA_VALUE_BYTES_MAX
+        return f'{field} key {_show(key)} contains "=", which separates a key from its value: remove it'
+    return fault_in(key, f"{field} key {_show(key)}", METADATA_KEY_BYTES_MAX) or fault_in(
+        value, f"{field}[{_show(key)}]", METADATA_VALUE_BYTES_MAX
     )
 
 

@@ -308,6 +308,8 @@ class Queries(ABC):
             if is_audit_search(request) and not page.is_audit_search:
                 raise option_ignored(AUDIT_FILTERS)
             matches = page.transfers[:]
+            if "annotations" in search and request.annotations and not all(item.annotations for item in matches):
+                raise option_ignored("annotations")
             if wanted_pairs:  # An engine without metadata ignores that filter.
                 matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
             transfers = TransferPage(map(stored_transfer, matches), decode_read_points(page.read_at))
@@ -321,11 +323,12 @@ class Queries(ABC):
         transfer_pages,
         "find_transfers",
         """Iterate over transfers in booking order, with their current state. A search needs `account`, `reference`,
-        `metadata`, `codes`, `flags`, `caller` or a time range.
+        `metadata`, `annotations`, `codes`, `flags`, `caller` or a time range.
 
         - `account`: only transfers with this account on either side.
         - `reference`: only transfers that have this reference, or inherit it from their original transfer.
         - `metadata`: only transfers whose own metadata contains all of these pairs.
+        - `annotations`: only transfers whose current annotations contain all of these pairs.
         - `ledger`, `kinds`, `codes`: only transfers with these values.
         - `flags`: only transfers with at least one of these flags, such as `Flag.FORCE | Flag.LIMIT_EXEMPT`.
         - `caller`: only transfers that this caller sent. With `flags` or `caller`, each result has `asked_by`.

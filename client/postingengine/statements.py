@@ -225,6 +225,12 @@ class StoredTransfer(Extended, _StoredTransfer):
     """For a reservation, the expiry time that an adjustment has set, or 0. See `expires_at`."""
     asked_by: str = ""
     """Only in a search by flags or caller: the name of the caller that sent the transfer, or "" if it is unknown."""
+    annotations: Metadata = NO_METADATA
+    """The current pairs that `annotate` has set."""
+    annotations_version: int = 0
+    """The number of changes that `annotate` and `redact_transfer` have applied to the transfer."""
+    redacted: bool = False
+    """Whether `redact_transfer` has removed the transfer's description, metadata and annotations."""
 
     @property
     def expires_at(self) -> int | None:

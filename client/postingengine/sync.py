@@ -332,6 +332,9 @@ class Client:
     create_accounts = _run_on_loop(AsyncClient.create_accounts)
     update_account = _run_on_loop(AsyncClient.update_account)
     update_accounts = _run_on_loop(AsyncClient.update_accounts)
+    annotate = _run_on_loop(AsyncClient.annotate)
+    redact_transfer = _run_on_loop(AsyncClient.redact_transfer)
+    annotate_transfers = _run_on_loop(AsyncClient.annotate_transfers)
 
     account = _run_in_caller_thread(Queries.account)
     accounts = _run_in_caller_thread(Queries.accounts)

@@ -34,6 +34,8 @@ class Role(StrEnum):
     """Read data that spans all accounts: audits, open reservations and transactions, the settings and their history."""
     ADMIN = "admin"
     """Grant and revoke roles."""
+    ANNOTATE = "annotate"
+    """Change the annotations of transfers, and redact transfers. Granting it needs format level 10."""
 
 
 PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role is not Role.ADMIN)
@@ -96,6 +98,18 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def owner_grants(self) -> tuple[OwnerGrant, ...]:
         """The grants that are limited to an owner."""
         return () if self.for_owners is UNSET else self.for_owners
+
+    @property
+    def new_feature(self) -> str | None:
+        """A kind of grant among these that format level 9 cannot store, or None if there is none."""
+        if self.owner_grants:
+            return "grants for owners"
+        return "the role annotate" if any(grant.role is Role.ANNOTATE for grant in self.grants) else None
+
+    def without_new_features(self) -> "Roles":
+        """Return a copy with only the grants that a router of format level 9 can decode."""
+        grants = tuple(grant for grant in self.grants if grant.role is not Role.ANNOTATE)
+        return Roles(self.version, self.policy, grants)
 
     def with_owner_grants(self, grants: Iterable[OwnerGrant]) -> "Roles":
         """Return a copy that has these grants for owners in place of its own."""

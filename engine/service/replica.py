@@ -16,6 +16,8 @@ from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.rpc.messages.texts import NO_TEXTS, Texts, select_referenced_texts
 from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.activity import Activity
+from engine.service.annotations.annotation_log import AnnotationLog
+from engine.service.annotations.copier import AnnotationCopier
 from engine.service.cross_group.clock_exchange import ClockExchange
 from engine.service.cross_group.recovery.deadlocks import DeadlockPreventer
 from engine.service.cross_group.reused_ids.checker import IdChecker
@@ -98,6 +100,8 @@ class Replica(ReplicaCore):
         self.reused_ids = ReusedIdFindings()
         self.activity = Activity()
         self.clock_exchange = ClockExchange(self, self.activity)
+        self.annotations = AnnotationLog(self)
+        self.annotation_copier = AnnotationCopier(self, self.annotations)
         self.maintenance = Maintenance(self, self._on_tick, self.activity)
         self._catch_up_task: asyncio.Task[None] | None = None
         self.before_first_record: Callable[[], None] | None = None
@@ -118,6 +122,7 @@ class Replica(ReplicaCore):
 
     def _on_tick(self) -> None:
         self.recalls.check_debts()
+        self.annotation_copier.check()
         self.clock_exchange.check()
 
     def _deliver(self, log_index: int, term: int, record: bytes | memoryview) -> None:
@@ -177,6 +182,7 @@ class Replica(ReplicaCore):
         if self._catch_up_task is not None:
             self._catch_up_task.cancel()
         self.recalls.stop()
+        self.annotation_copier.stop()
         await self.log.stop()
         await self.applier.stop()
 

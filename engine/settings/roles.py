@@ -87,8 +87,8 @@ class RoleChanges(SettingsCoordinator):
                         f"nothing was changed, because the resulting roles would be invalid: {problem}",
                     )
                 )
-            if updated_roles.owner_grants and not current_roles.owner_grants:
-                await self._require_owner_support()
+            if updated_roles.new_feature and not current_roles.new_feature:
+                await self._require_support(updated_roles.new_feature)
             if await self._change_first_group(updated_roles) == updated_roles:
                 return await self._propagate(updated_roles)
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
@@ -112,8 +112,8 @@ class RoleChanges(SettingsCoordinator):
                 message = "you cannot revoke your own admin role: have another administrator do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
-    async def _require_owner_support(self) -> None:
-        """Raise `CallFailed` unless every group can log grants for owners.
+    async def _require_support(self, feature: str) -> None:
+        """Raise `CallFailed` unless every group can log the grants that need format level 10.
 
         A group that refused them could receive no later change of roles either, including a revocation.
         """
@@ -121,9 +121,9 @@ class RoleChanges(SettingsCoordinator):
             response = await self._send_change(group, None)
             if isinstance(response, Fault):
                 raise CallFailed(response)
-            if not response.supports_pinned_accounts:  # Both features need format level 10.
+            if not response.supports_pinned_accounts:  # All of these features need format level 10.
                 message = (
-                    f"nothing was changed, because group {group} does not support grants for owners yet: upgrade its "
+                    f"nothing was changed, because group {group} does not support {feature} yet: upgrade its "
                     "replicas and backup processes, run `posting-engine upgrade --finalize`, and retry"
                 )
                 raise CallFailed(refused(Reason.CALL_UNKNOWN, message))

@@ -8,6 +8,7 @@ database        contents
 `runs`          the parts of the id index's sorted runs (`ids/run_store.py`)
 `texts`         descriptions, text references and metadata (`journal/texts.py`)
 `beside`        account names (`account_metadata.py`), descriptions and metadata (`account_texts.py`)
+`annotations`   annotations and redactions of transfers (`annotations/tables.py`)
 `checkpoint`    chunks of accounts, open reservations and open transactions (`checkpoint.py`)
 `padding`       filler for gaps in the file that no block can use (`padding.py`)
 `state`         the journal head, the store's origin, the manifests of the id runs and the checkpoint,
@@ -53,7 +54,7 @@ from engine.storage.journal.journal import (
 )
 from engine.storage.journal.packs import enables_packs
 from engine.storage.journal.rows import PackedBlock
-from engine.storage.journal.span_sections import read_span_texts
+from engine.storage.journal.span_sections import find_payloads, read_span_texts
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.map_size import choose_automatic_map_bytes
 from engine.storage.padding import GapPadding
@@ -171,6 +172,7 @@ class Store:
             self.journal = Journal(self.environment, folder, cold_storage)
             self.cold = self.journal.cold_catalog
             self.texts = StoredTexts(self.environment, folder)
+            self.annotations = self.texts.annotations
             self.account_metadata = AccountMetadataStore(self.environment, folder)
             self.runs = IdRunStore(self.environment, self.state, folder)
             self.padding = GapPadding(self.environment)
@@ -220,6 +222,7 @@ class Store:
             block for block in blocks if block.data[EXTRA_SIZE_BYTES] != NO_EXTRA and block.data[_KIND_BYTE] != _STEPS
         ]
         self.texts.save(transaction)
+        self.annotations.save(transaction)
         self.account_metadata.save(transaction, blocks_with_payload)
         self.cold.save(transaction)
         if self.cold.saving_drop is not None:
@@ -229,6 +232,12 @@ class Store:
     def note_applied_rows(self, rows: Words) -> None:
         """Update the accounts' texts in memory for newly applied journal rows, shape (n, 16)."""
         self.account_metadata.texts.add_rows(rows, self.texts)
+
+    def add_copied_annotations(self, span: BlockSpan) -> None:
+        """Update the annotations in memory for journal blocks that this store receives instead of log records."""
+        indexes = find_payloads(span, RecordKind.ANNOTATIONS)
+        for index in indexes.tolist():
+            self.annotations.apply(span.block(index).extra, span.timestamps_ns.item(index))
 
     def append_spans(self, spans: Sequence[BlockSpan]) -> None:
         """Write verified blocks that no state machine has applied to this store, in one synced transaction."""
@@ -243,9 +252,10 @@ class Store:
         self.end_save()
 
     def _note_archived(self, span: BlockSpan) -> None:
-        """Update the texts and the catalog of cold history in memory, as applying these blocks would."""
+        """Update the texts, annotations and catalog of cold history in memory, as applying these blocks would."""
         if texts := read_span_texts(span):
             self.texts.add_payload(texts)
+        self.add_copied_annotations(span)
         command_rows = np.flatnonzero(extract_kinds(span.rows[:, LAST_WORD]) >= Kind.CREATE_ACCOUNT)
         is_wanted = span.kinds == int(RecordKind.COLD)
         is_wanted[span.row_starts.searchsorted(command_rows, "right") - 1] = True
@@ -259,14 +269,16 @@ class Store:
                 self.note_applied_rows(span.rows[span.row_starts[index] : span.row_starts[index + 1]])
 
     def begin_save(self) -> None:
-        """Assign the texts, account metadata and changes of cold history in memory to the next `append`."""
+        """Assign the texts, annotations, account metadata and cold history changes in memory to the next `append`."""
         self.texts.begin_save()
+        self.annotations.begin_save()
         self.account_metadata.begin_save()
         self.cold.begin_save()
 
     def end_save(self) -> None:
         """Record that the transaction of that `append` has been committed."""
         self.texts.end_save()
+        self.annotations.end_save()
         self.account_metadata.end_save()
         self.cold.end_save()
 

@@ -412,9 +412,11 @@ def merge_transfer_records(
         complete = [transfer for transfer in stored if not _is_missing_amounts(transfer)]
         stored = complete if any(transfer.outcome == _POSTED for transfer in complete) else stored
     records = [to_group_record(transfer) for transfer in stored]
+    with_texts = not any(transfer.redacted for transfer in stored)  # A redaction reaches the groups one by one.
     for index, record in enumerate(records):
         if len(records) > 1:
-            records[index] = record._replace(transfer_fields=serialize_transfer_fields(stored[index]))
+            fields = serialize_transfer_fields(stored[index], with_texts=with_texts)
+            records[index] = record._replace(transfer_fields=fields)
         if record.outcome == Outcome.CHAIN_FAILED and stored[index].leg:
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
             records[index] = records[index]._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
@@ -448,10 +450,21 @@ def to_group_record(stored: StoredTransfer) -> GroupRecord:
     return GroupRecord(stored.group, coordinator, int(stored.outcome), reservation_state, stored.timestamp)
 
 
-def serialize_transfer_fields(stored: StoredTransfer) -> bytes:
+def is_same_transfer(first: StoredTransfer, second: StoredTransfer) -> bool:
+    """Return whether two groups' records have the same requested fields, even if only one group has redacted it yet."""
+    with_texts = not (first.redacted or second.redacted)
+    return serialize_transfer_fields(first, with_texts=with_texts) == serialize_transfer_fields(
+        second, with_texts=with_texts
+    )
+
+
+def serialize_transfer_fields(stored: StoredTransfer, *, with_texts: bool = True) -> bytes:
     """Serialize a transfer's requested fields for comparison, without the LINKED flag, which describes its chain."""
     fields = Transfer()
     fields.CopyFrom(stored.transfer)
+    if not with_texts:
+        fields.ClearField("description")
+        fields.ClearField("metadata")
     del fields.flags[:]
     fields.flags.extend(flag for flag in stored.transfer.flags if flag != TransferFlag.TRANSFER_FLAG_LINKED)
     return fields.SerializeToString(deterministic=True)

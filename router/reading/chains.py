@@ -18,7 +18,7 @@ from postingengine.v1.posting_service_pb2 import (
     GetTransfersResponse,
 )
 from postingengine.v1.transfer_pb2 import CHAIN_STATE_REFUSED, StoredTransfer
-from router.admin.merge_responses import serialize_transfer_fields
+from router.admin.merge_responses import is_same_transfer
 from router.reading.fan_out import CallerContext
 from router.reading.reads import ReadHandlers
 
@@ -40,8 +40,7 @@ async def get_chain(reading: ReadHandlers, query: GetChainRequest, caller: Calle
         for leg, result in zip(caller_legs, lookup.transfers, strict=True)
         for record in (result.stored, *result.duplicates)
         # Another group may know the id as that of another transfer.
-        if record.chain_state
-        and (record.leg, serialize_transfer_fields(record)) == (leg.leg, serialize_transfer_fields(leg))
+        if record.chain_state and record.leg == leg.leg and is_same_transfer(record, leg)
     ]
     return GetChainResponse(legs=legs, read_at=lookup.read_at)
 

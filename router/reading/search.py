@@ -31,6 +31,7 @@ from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.types_pb2 import Consistency
 from router.admin.merge_responses import (
     awaited_coordinators,
+    is_same_transfer,
     merge_transfer_records,
     outdated_coordinators,
     serialize_transfer_fields,
@@ -229,7 +230,7 @@ class SearchHandlers:
         if response.missing and not _is_search_by_account(query):  # Several groups may stand in for a coordinator.
             transfers = list(
                 {
-                    serialize_transfer_fields(transfer): transfer
+                    serialize_transfer_fields(transfer, with_texts=False): transfer
                     for transfer in transfers
                     if not _was_returned(transfer, cursors, query)
                 }.values()
@@ -314,9 +315,9 @@ class SearchHandlers:
                 continue
             if fault is not None and fault.code in UNAVAILABLE_CODES and not partial:
                 raise CallFailed(fault)
-            listed_transfer, listed_fields = transfers[index], serialize_transfer_fields(transfers[index])
+            listed_transfer = transfers[index]
             records = (response.stored, *response.duplicates)
-            same_records = (record for record in records if serialize_transfer_fields(record) == listed_fields)
+            same_records = (record for record in records if is_same_transfer(record, listed_transfer))
             transfers[index] = record = next(same_records, listed_transfer)
             record.asked_by = listed_transfer.asked_by
             if not took_effect(record.outcome):
@@ -357,6 +358,12 @@ class SearchHandlers:
         return history_pb2.GetTransferHistoryResponse(
             transfer=merged_record.stored,
             events=events,
+            annotation_changes=[
+                change
+                for history in histories
+                if history.transfer.group == merged_record.stored.coordinator
+                for change in history.annotation_changes
+            ],
             waits_for=awaited_coordinators(histories),
             read_at=[point for history in histories for point in history.read_at],
             missing=missing_groups,
@@ -572,6 +579,9 @@ class _PageFetcher(NamedTuple):
                 return response_type(has_only_refusals=query.only_refusals)
             raise
         require_audit_filters(query, page, group)
+        if query.annotations and page.transfers and not page.transfers[0].annotations:
+            message = f"group {group} runs a release that cannot search by annotations: finish `posting-engine upgrade`"
+            raise CallFailed(faults.refused(Reason.CALL_UNKNOWN, message))
         return page
 
     async def _fetch_or_partial(
@@ -767,5 +777,5 @@ def _pack_cursors(cursors: Mapping[int, _TransferCursor]) -> tuple[object, ...]:
 
 
 def _is_search_by_account(query: finding_pb2.ListTransfersRequest) -> bool:
-    """Return whether the request searches by account, and not by reference or only by metadata, code and time."""
-    return bool(query.account) and (not query.reference or query.open_holds)
+    """Return whether the request searches by account, so that the account's groups list the results."""
+    return bool(query.account) and not query.annotations and (not query.reference or query.open_holds)

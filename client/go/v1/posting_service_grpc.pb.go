@@ -31,6 +31,11 @@ type PostingServiceClient interface {
 	// "timeout_ms". A server that shuts down responds to the batches that it has received and then ends the stream with
 	// OK. Any batch without a response has an unknown outcome: retry it on another server with the same ids.
 	StreamTransfers(ctx context.Context, opts ...grpc.CallOption) (PostingService_StreamTransfersClient, error)
+	// Changes the annotations of stored transfers, or redacts them, and returns one result per change, in order. No money
+	// moves. The call has no faults of single items: if a change is invalid, its transfer is unknown (NOT_FOUND) or the
+	// caller may not change that transfer, the whole call fails before any change is applied, and `item` names the
+	// change. After any other failure, retry all changes with the same ids. It needs format level 10.
+	AnnotateTransfers(ctx context.Context, in *AnnotateTransfersRequest, opts ...grpc.CallOption) (*AnnotateTransfersResponse, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(ctx context.Context, in *GetAccountsRequest, opts ...grpc.CallOption) (*GetAccountsResponse, error)
 	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
@@ -51,7 +56,7 @@ type PostingServiceClient interface {
 	// on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
 	// allow a long deadline for a large ledger.
 	GetTotals(ctx context.Context, in *GetTotalsRequest, opts ...grpc.CallOption) (*GetTotalsResponse, error)
-	// Finds transfers by account, by reference, by metadata, or by code, flag, caller and time.
+	// Finds transfers by account, by reference, by metadata, by annotations, or by code, flag, caller and time.
 	ListTransfers(ctx context.Context, in *ListTransfersRequest, opts ...grpc.CallOption) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference, name, metadata, status or balance.
 	ListAccounts(ctx context.Context, in *ListAccountsRequest, opts ...grpc.CallOption) (*ListAccountsResponse, error)
@@ -138,6 +143,15 @@ func (x *postingServiceStreamTransfersClient) Recv() (*StreamTransfersResponse, 
 		return nil, err
 	}
 	return m, nil
+}
+
+func (c *postingServiceClient) AnnotateTransfers(ctx context.Context, in *AnnotateTransfersRequest, opts ...grpc.CallOption) (*AnnotateTransfersResponse, error) {
+	out := new(AnnotateTransfersResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.PostingService/AnnotateTransfers", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (c *postingServiceClient) GetAccounts(ctx context.Context, in *GetAccountsRequest, opts ...grpc.CallOption) (*GetAccountsResponse, error) {
@@ -316,6 +330,11 @@ type PostingServiceServer interface {
 	// "timeout_ms". A server that shuts down responds to the batches that it has received and then ends the stream with
 	// OK. Any batch without a response has an unknown outcome: retry it on another server with the same ids.
 	StreamTransfers(PostingService_StreamTransfersServer) error
+	// Changes the annotations of stored transfers, or redacts them, and returns one result per change, in order. No money
+	// moves. The call has no faults of single items: if a change is invalid, its transfer is unknown (NOT_FOUND) or the
+	// caller may not change that transfer, the whole call fails before any change is applied, and `item` names the
+	// change. After any other failure, retry all changes with the same ids. It needs format level 10.
+	AnnotateTransfers(context.Context, *AnnotateTransfersRequest) (*AnnotateTransfersResponse, error)
 	// Reads accounts with their balances, and returns one result per id, in order.
 	GetAccounts(context.Context, *GetAccountsRequest) (*GetAccountsResponse, error)
 	// Reads transfers with their outcomes, and returns one result per id, in order. It queries all groups, unless
@@ -336,7 +355,7 @@ type PostingServiceServer interface {
 	// on neither. Each group adds up its own accounts. A past time costs more the more transfers were booked after it, so
 	// allow a long deadline for a large ledger.
 	GetTotals(context.Context, *GetTotalsRequest) (*GetTotalsResponse, error)
-	// Finds transfers by account, by reference, by metadata, or by code, flag, caller and time.
+	// Finds transfers by account, by reference, by metadata, by annotations, or by code, flag, caller and time.
 	ListTransfers(context.Context, *ListTransfersRequest) (*ListTransfersResponse, error)
 	// Finds accounts by ledger, code, reference, name, metadata, status or balance.
 	ListAccounts(context.Context, *ListAccountsRequest) (*ListAccountsResponse, error)
@@ -375,6 +394,9 @@ func (UnimplementedPostingServiceServer) PostTransfers(context.Context, *PostTra
 }
 func (UnimplementedPostingServiceServer) StreamTransfers(PostingService_StreamTransfersServer) error {
 	return status.Errorf(codes.Unimplemented, "method StreamTransfers not implemented")
+}
+func (UnimplementedPostingServiceServer) AnnotateTransfers(context.Context, *AnnotateTransfersRequest) (*AnnotateTransfersResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method AnnotateTransfers not implemented")
 }
 func (UnimplementedPostingServiceServer) GetAccounts(context.Context, *GetAccountsRequest) (*GetAccountsResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method GetAccounts not implemented")
@@ -512,6 +534,24 @@ func (x *postingServiceStreamTransfersServer) Recv() (*StreamTransfersRequest, e
 		return nil, err
 	}
 	return m, nil
+}
+
+func _PostingService_AnnotateTransfers_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AnnotateTransfersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(PostingServiceServer).AnnotateTransfers(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.PostingService/AnnotateTransfers",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(PostingServiceServer).AnnotateTransfers(ctx, req.(*AnnotateTransfersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
 
 func _PostingService_GetAccounts_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -802,6 +842,10 @@ var _PostingService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PostTransfers",
 			Handler:    _PostingService_PostTransfers_Handler,
+		},
+		{
+			MethodName: "AnnotateTransfers",
+			Handler:    _PostingService_AnnotateTransfers_Handler,
 		},
 		{
 			MethodName: "GetAccounts",

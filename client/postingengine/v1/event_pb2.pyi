@@ -1,4 +1,5 @@
 from postingengine.v1 import account_pb2 as _account_pb2
+from postingengine.v1 import annotation_pb2 as _annotation_pb2
 from postingengine.v1 import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -22,6 +23,8 @@ class EventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     EVENT_KIND_UPDATE_ACCOUNT: _ClassVar[EventKind]
     EVENT_KIND_EXPIRE: _ClassVar[EventKind]
     EVENT_KIND_SETTINGS: _ClassVar[EventKind]
+    EVENT_KIND_ANNOTATE: _ClassVar[EventKind]
+    EVENT_KIND_REDACT: _ClassVar[EventKind]
 
 class SubscriptionAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -41,6 +44,8 @@ EVENT_KIND_CREATE_ACCOUNT: EventKind
 EVENT_KIND_UPDATE_ACCOUNT: EventKind
 EVENT_KIND_EXPIRE: EventKind
 EVENT_KIND_SETTINGS: EventKind
+EVENT_KIND_ANNOTATE: EventKind
+EVENT_KIND_REDACT: EventKind
 SUBSCRIPTION_ACTION_UNSPECIFIED: SubscriptionAction
 SUBSCRIPTION_ACTION_TAKE: SubscriptionAction
 SUBSCRIPTION_ACTION_KEEP: SubscriptionAction
@@ -174,8 +179,16 @@ class EventOrigin(_message.Message):
     cluster_id: str
     def __init__(self, position: _Optional[int] = ..., cluster_id: _Optional[str] = ...) -> None: ...
 
+class EventAnnotation(_message.Message):
+    __slots__ = ("event", "change")
+    EVENT_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    event: int
+    change: _annotation_pb2.AnnotationRevision
+    def __init__(self, event: _Optional[int] = ..., change: _Optional[_Union[_annotation_pb2.AnnotationRevision, _Mapping]] = ...) -> None: ...
+
 class SubscribeResponse(_message.Message):
-    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "origins")
+    __slots__ = ("group", "packed", "positions", "callers", "asked_by", "requested", "next", "as_of", "texts", "limits", "adjusted", "booked", "cutovers", "controls", "entries", "sides", "annotations", "origins")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     POSITIONS_FIELD_NUMBER: _ClassVar[int]
@@ -192,6 +205,7 @@ class SubscribeResponse(_message.Message):
     CONTROLS_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     SIDES_FIELD_NUMBER: _ClassVar[int]
+    ANNOTATIONS_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
     group: int
     packed: bytes
@@ -209,5 +223,6 @@ class SubscribeResponse(_message.Message):
     controls: _containers.RepeatedCompositeFieldContainer[EventControls]
     entries: bool
     sides: bytes
+    annotations: _containers.RepeatedCompositeFieldContainer[EventAnnotation]
     origins: _containers.RepeatedCompositeFieldContainer[EventOrigin]
-    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ...) -> None: ...
+    def __init__(self, group: _Optional[int] = ..., packed: _Optional[bytes] = ..., positions: _Optional[bytes] = ..., callers: _Optional[_Iterable[str]] = ..., asked_by: _Optional[bytes] = ..., requested: _Optional[_Iterable[_Union[RequestedAmount, _Mapping]]] = ..., next: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., as_of: _Optional[int] = ..., texts: _Optional[_Iterable[_Union[EventTexts, _Mapping]]] = ..., limits: _Optional[_Iterable[_Union[EventLimits, _Mapping]]] = ..., adjusted: _Optional[_Iterable[_Union[AdjustedAmount, _Mapping]]] = ..., booked: _Optional[_Iterable[_Union[BookingTime, _Mapping]]] = ..., cutovers: _Optional[_Iterable[_Union[GroupPosition, _Mapping]]] = ..., controls: _Optional[_Iterable[_Union[EventControls, _Mapping]]] = ..., entries: _Optional[bool] = ..., sides: _Optional[bytes] = ..., annotations: _Optional[_Iterable[_Union[EventAnnotation, _Mapping]]] = ..., origins: _Optional[_Iterable[_Union[EventOrigin, _Mapping]]] = ...) -> None: ...

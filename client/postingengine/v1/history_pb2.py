@@ -23,13 +23,14 @@ _sym_db = _symbol_database.Default()
 
 
 from postingengine.v1 import account_pb2 as postingengine_dot_v1_dot_account__pb2
+from postingengine.v1 import annotation_pb2 as postingengine_dot_v1_dot_annotation__pb2
 from postingengine.v1 import event_pb2 as postingengine_dot_v1_dot_event__pb2
 from postingengine.v1 import outcome_pb2 as postingengine_dot_v1_dot_outcome__pb2
 from postingengine.v1 import transfer_pb2 as postingengine_dot_v1_dot_transfer__pb2
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1epostingengine/v1/history.proto\x12\x10postingengine.v1\x1a\x1epostingengine/v1/account.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1epostingengine/v1/outcome.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\x9b\x04\n\rTransferEvent\x12\x13\n\x0btransfer_id\x18\x01 \x01(\x0c\x12)\n\x04kind\x18\x02 \x01(\x0e\x32\x1b.postingengine.v1.EventKind\x12,\n\x04step\x18\x03 \x01(\x0e\x32\x1e.postingengine.v1.TransferStep\x12*\n\x07outcome\x18\x04 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12)\n\x06\x61mount\x18\x05 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x11\n\ttimestamp\x18\x06 \x01(\x06\x12\r\n\x05group\x18\x07 \x01(\r\x12\x10\n\x08position\x18\x08 \x01(\x04\x12\x10\n\x08\x61sked_by\x18\t \x01(\t\x12\x10\n\x08\x61sked_at\x18\n \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x0b \x01(\r\x12/\n\rdebit_balance\x18\x0c \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x30\n\x0e\x63redit_balance\x18\r \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x11\n\tlog_index\x18\x0e \x01(\x04\x12\x12\n\nblock_hash\x18\x0f \x01(\x0c\x12\x13\n\x0b\x64\x65scription\x18\x10 \x01(\t\x12\x0e\n\x06ledger\x18\x11 \x01(\r\x12-\n\x05\x66lags\x18\x12 \x03(\x0e\x32\x1e.postingengine.v1.TransferFlag\"q\n\x19GetTransferHistoryRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x14\n\x0cwith_repeats\x18\x03 \x01(\x08\"\xd3\x01\n\x1aGetTransferHistoryResponse\x12\x32\n\x08transfer\x18\x01 \x01(\x0b\x32 .postingengine.v1.StoredTransfer\x12/\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.TransferEvent\x12\x11\n\twaits_for\x18\x03 \x03(\r\x12,\n\x07read_at\x18\x04 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x0f\n\x07missing\x18\x05 \x03(\r\"\x9d\x01\n\x19ListAccountChangesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12\x14\n\x0cnewest_first\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x05 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"\xea\x01\n\rAccountChange\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x11\n\ttimestamp\x18\x02 \x01(\x06\x12\x10\n\x08\x61sked_by\x18\x03 \x01(\t\x12,\n\x07\x63reated\x18\x04 \x01(\x0b\x32\x19.postingengine.v1.AccountH\x00\x12\x31\n\x06update\x18\x05 \x01(\x0b\x32\x1f.postingengine.v1.AccountUpdateH\x00\x12\x16\n\x0e\x63hanged_fields\x18\x06 \x03(\t\x12\r\n\x05group\x18\x07 \x01(\r\x12\x10\n\x08position\x18\x08 \x01(\x04\x42\t\n\x07request\"\x95\x01\n\x1aListAccountChangesResponse\x12\x30\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountChange\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint*\xa9\x02\n\x0cTransferStep\x12\x1d\n\x19TRANSFER_STEP_UNSPECIFIED\x10\x00\x12\x18\n\x14TRANSFER_STEP_JUDGED\x10\x01\x12\x1a\n\x16TRANSFER_STEP_RESERVED\x10\x02\x12\x19\n\x15TRANSFER_STEP_DECIDED\x10\x03\x12\x1b\n\x17TRANSFER_STEP_COMMITTED\x10\x04\x12\x16\n\x12TRANSFER_STEP_HELD\x10\x05\x12\x1c\n\x18TRANSFER_STEP_GIVEN_BACK\x10\x06\x12\x1f\n\x1bTRANSFER_STEP_REFUSAL_NOTED\x10\x07\x12\x19\n\x15TRANSFER_STEP_EXPIRED\x10\x08\x12\x1a\n\x16TRANSFER_STEP_REPEATED\x10\tBD\n\x10postingengine.v1B\x0cHistoryProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1epostingengine/v1/history.proto\x12\x10postingengine.v1\x1a\x1epostingengine/v1/account.proto\x1a!postingengine/v1/annotation.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1epostingengine/v1/outcome.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"\x9b\x04\n\rTransferEvent\x12\x13\n\x0btransfer_id\x18\x01 \x01(\x0c\x12)\n\x04kind\x18\x02 \x01(\x0e\x32\x1b.postingengine.v1.EventKind\x12,\n\x04step\x18\x03 \x01(\x0e\x32\x1e.postingengine.v1.TransferStep\x12*\n\x07outcome\x18\x04 \x01(\x0e\x32\x19.postingengine.v1.Outcome\x12)\n\x06\x61mount\x18\x05 \x01(\x0b\x32\x19.postingengine.v1.Uint128\x12\x11\n\ttimestamp\x18\x06 \x01(\x06\x12\r\n\x05group\x18\x07 \x01(\r\x12\x10\n\x08position\x18\x08 \x01(\x04\x12\x10\n\x08\x61sked_by\x18\t \x01(\t\x12\x10\n\x08\x61sked_at\x18\n \x01(\x06\x12\x0f\n\x07\x61ttempt\x18\x0b \x01(\r\x12/\n\rdebit_balance\x18\x0c \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x30\n\x0e\x63redit_balance\x18\r \x01(\x0b\x32\x18.postingengine.v1.Int128\x12\x11\n\tlog_index\x18\x0e \x01(\x04\x12\x12\n\nblock_hash\x18\x0f \x01(\x0c\x12\x13\n\x0b\x64\x65scription\x18\x10 \x01(\t\x12\x0e\n\x06ledger\x18\x11 \x01(\r\x12-\n\x05\x66lags\x18\x12 \x03(\x0e\x32\x1e.postingengine.v1.TransferFlag\"q\n\x19GetTransferHistoryRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x14\n\x0cwith_repeats\x18\x03 \x01(\x08\"\x95\x02\n\x1aGetTransferHistoryResponse\x12\x32\n\x08transfer\x18\x01 \x01(\x0b\x32 .postingengine.v1.StoredTransfer\x12/\n\x06\x65vents\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.TransferEvent\x12\x11\n\twaits_for\x18\x03 \x03(\r\x12,\n\x07read_at\x18\x04 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x0f\n\x07missing\x18\x05 \x03(\r\x12@\n\x12\x61nnotation_changes\x18\x06 \x03(\x0b\x32$.postingengine.v1.AnnotationRevision\"\x9d\x01\n\x19ListAccountChangesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12\x14\n\x0cnewest_first\x18\x02 \x01(\x08\x12\x11\n\tpage_size\x18\x03 \x01(\x05\x12\x12\n\npage_token\x18\x04 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x05 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"\xea\x01\n\rAccountChange\x12\x0f\n\x07version\x18\x01 \x01(\r\x12\x11\n\ttimestamp\x18\x02 \x01(\x06\x12\x10\n\x08\x61sked_by\x18\x03 \x01(\t\x12,\n\x07\x63reated\x18\x04 \x01(\x0b\x32\x19.postingengine.v1.AccountH\x00\x12\x31\n\x06update\x18\x05 \x01(\x0b\x32\x1f.postingengine.v1.AccountUpdateH\x00\x12\x16\n\x0e\x63hanged_fields\x18\x06 \x03(\t\x12\r\n\x05group\x18\x07 \x01(\r\x12\x10\n\x08position\x18\x08 \x01(\x04\x42\t\n\x07request\"\x95\x01\n\x1aListAccountChangesResponse\x12\x30\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountChange\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint*\xa9\x02\n\x0cTransferStep\x12\x1d\n\x19TRANSFER_STEP_UNSPECIFIED\x10\x00\x12\x18\n\x14TRANSFER_STEP_JUDGED\x10\x01\x12\x1a\n\x16TRANSFER_STEP_RESERVED\x10\x02\x12\x19\n\x15TRANSFER_STEP_DECIDED\x10\x03\x12\x1b\n\x17TRANSFER_STEP_COMMITTED\x10\x04\x12\x16\n\x12TRANSFER_STEP_HELD\x10\x05\x12\x1c\n\x18TRANSFER_STEP_GIVEN_BACK\x10\x06\x12\x1f\n\x1bTRANSFER_STEP_REFUSAL_NOTED\x10\x07\x12\x19\n\x15TRANSFER_STEP_EXPIRED\x10\x08\x12\x1a\n\x16TRANSFER_STEP_REPEATED\x10\tBD\n\x10postingengine.v1B\x0cHistoryProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,18 +38,18 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.history_pb
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\014HistoryProtoP\001Z postingengine/v1;postingenginev1'
-  _globals['_TRANSFERSTEP']._serialized_start=1630
-  _globals['_TRANSFERSTEP']._serialized_end=1927
-  _globals['_TRANSFEREVENT']._serialized_start=210
-  _globals['_TRANSFEREVENT']._serialized_end=749
-  _globals['_GETTRANSFERHISTORYREQUEST']._serialized_start=751
-  _globals['_GETTRANSFERHISTORYREQUEST']._serialized_end=864
-  _globals['_GETTRANSFERHISTORYRESPONSE']._serialized_start=867
-  _globals['_GETTRANSFERHISTORYRESPONSE']._serialized_end=1078
-  _globals['_LISTACCOUNTCHANGESREQUEST']._serialized_start=1081
-  _globals['_LISTACCOUNTCHANGESREQUEST']._serialized_end=1238
-  _globals['_ACCOUNTCHANGE']._serialized_start=1241
-  _globals['_ACCOUNTCHANGE']._serialized_end=1475
-  _globals['_LISTACCOUNTCHANGESRESPONSE']._serialized_start=1478
-  _globals['_LISTACCOUNTCHANGESRESPONSE']._serialized_end=1627
+  _globals['_TRANSFERSTEP']._serialized_start=1731
+  _globals['_TRANSFERSTEP']._serialized_end=2028
+  _globals['_TRANSFEREVENT']._serialized_start=245
+  _globals['_TRANSFEREVENT']._serialized_end=784
+  _globals['_GETTRANSFERHISTORYREQUEST']._serialized_start=786
+  _globals['_GETTRANSFERHISTORYREQUEST']._serialized_end=899
+  _globals['_GETTRANSFERHISTORYRESPONSE']._serialized_start=902
+  _globals['_GETTRANSFERHISTORYRESPONSE']._serialized_end=1179
+  _globals['_LISTACCOUNTCHANGESREQUEST']._serialized_start=1182
+  _globals['_LISTACCOUNTCHANGESREQUEST']._serialized_end=1339
+  _globals['_ACCOUNTCHANGE']._serialized_start=1342
+  _globals['_ACCOUNTCHANGE']._serialized_end=1576
+  _globals['_LISTACCOUNTCHANGESRESPONSE']._serialized_start=1579
+  _globals['_LISTACCOUNTCHANGESRESPONSE']._serialized_end=1728
 # @@protoc_insertion_point(module_scope)

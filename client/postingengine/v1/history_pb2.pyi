@@ -1,4 +1,5 @@
 from postingengine.v1 import account_pb2 as _account_pb2
+from postingengine.v1 import annotation_pb2 as _annotation_pb2
 from postingengine.v1 import event_pb2 as _event_pb2
 from postingengine.v1 import outcome_pb2 as _outcome_pb2
 from postingengine.v1 import transfer_pb2 as _transfer_pb2
@@ -86,18 +87,20 @@ class GetTransferHistoryRequest(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.Consistency, _Mapping]] = ..., with_repeats: _Optional[bool] = ...) -> None: ...
 
 class GetTransferHistoryResponse(_message.Message):
-    __slots__ = ("transfer", "events", "waits_for", "read_at", "missing")
+    __slots__ = ("transfer", "events", "waits_for", "read_at", "missing", "annotation_changes")
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     EVENTS_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     READ_AT_FIELD_NUMBER: _ClassVar[int]
     MISSING_FIELD_NUMBER: _ClassVar[int]
+    ANNOTATION_CHANGES_FIELD_NUMBER: _ClassVar[int]
     transfer: _transfer_pb2.StoredTransfer
     events: _containers.RepeatedCompositeFieldContainer[TransferEvent]
     waits_for: _containers.RepeatedScalarFieldContainer[int]
     read_at: _containers.RepeatedCompositeFieldContainer[_types_pb2.ReadPoint]
     missing: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, transfer: _Optional[_Union[_transfer_pb2.StoredTransfer, _Mapping]] = ..., events: _Optional[_Iterable[_Union[TransferEvent, _Mapping]]] = ..., waits_for: _Optional[_Iterable[int]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ...) -> None: ...
+    annotation_changes: _containers.RepeatedCompositeFieldContainer[_annotation_pb2.AnnotationRevision]
+    def __init__(self, transfer: _Optional[_Union[_transfer_pb2.StoredTransfer, _Mapping]] = ..., events: _Optional[_Iterable[_Union[TransferEvent, _Mapping]]] = ..., waits_for: _Optional[_Iterable[int]] = ..., read_at: _Optional[_Iterable[_Union[_types_pb2.ReadPoint, _Mapping]]] = ..., missing: _Optional[_Iterable[int]] = ..., annotation_changes: _Optional[_Iterable[_Union[_annotation_pb2.AnnotationRevision, _Mapping]]] = ...) -> None: ...
 
 class ListAccountChangesRequest(_message.Message):
     __slots__ = ("account", "newest_first", "page_size", "page_token", "consistency")

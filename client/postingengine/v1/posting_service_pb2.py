@@ -24,6 +24,7 @@ _sym_db = _symbol_database.Default()
 
 from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
 from postingengine.v1 import account_pb2 as postingengine_dot_v1_dot_account__pb2
+from postingengine.v1 import annotation_pb2 as postingengine_dot_v1_dot_annotation__pb2
 from postingengine.v1 import event_pb2 as postingengine_dot_v1_dot_event__pb2
 from postingengine.v1 import fault_pb2 as postingengine_dot_v1_dot_fault__pb2
 from postingengine.v1 import finding_pb2 as postingengine_dot_v1_dot_finding__pb2
@@ -34,7 +35,7 @@ from postingengine.v1 import transfer_pb2 as postingengine_dot_v1_dot_transfer__
 from postingengine.v1 import types_pb2 as postingengine_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&postingengine/v1/posting_service.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\x1a\x1epostingengine/v1/account.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1cpostingengine/v1/fault.proto\x1a\x1epostingengine/v1/finding.proto\x1a\x1epostingengine/v1/history.proto\x1a postingengine/v1/statement.proto\x1a\x1dpostingengine/v1/totals.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"U\n\x15\x43reateAccountsRequest\x12+\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x19.postingengine.v1.Account\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16\x43reateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"Z\n\x15UpdateAccountsRequest\x12\x30\n\x07updates\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountUpdate\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16UpdateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xd0\x01\n\x14PostTransfersRequest\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.postingengine.v1.Transfer\x12\x0e\n\x06packed\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0e\n\x06shared\x18\x04 \x01(\x08\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedText\x12\x15\n\rwith_balances\x18\x06 \x01(\x08\x12\x14\n\x0cstrict_order\x18\x07 \x01(\x08\"\xdb\x01\n\x15PostTransfersResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferResult\x12\x16\n\x0epacked_results\x18\x02 \x01(\x0c\x12+\n\x06\x66\x61ults\x18\x03 \x03(\x0b\x32\x1b.postingengine.v1.ItemFault\x12\x34\n\x0blog_indexes\x18\x04 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\x12\x14\n\x0cpacked_moved\x18\x05 \x01(\x0c\"\xa6\x01\n\x16StreamTransfersRequest\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12\x35\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32&.postingengine.v1.PostTransfersRequest\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x10\n\x08in_parts\x18\x05 \x01(\x08J\x04\x08\x0f\x10\x10\"\xb6\x01\n\x17StreamTransfersResponse\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12:\n\x07results\x18\x02 \x01(\x0b\x32\'.postingengine.v1.PostTransfersResponseH\x00\x12#\n\x05\x66\x61ult\x18\x03 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x14\n\x0crest_follows\x18\x04 \x01(\x08\x42\x08\n\x06\x61nswerJ\x04\x08\x0f\x10\x10\"\xa2\x01\n\x12GetAccountsRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x14\n\x0cwith_buckets\x18\x03 \x01(\x08\x12\x15\n\ronly_balances\x18\x04 \x01(\x08\x12\x1e\n\x16return_partial_success\x18\x05 \x01(\x08\"H\n\x13GetAccountsResponse\x12\x31\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountAnswer\"g\n\x13GetTransfersRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x0f\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0c\"\xa9\x01\n\x0eTransferAnswer\x12\x32\n\x06stored\x18\x01 \x01(\x0b\x32 .postingengine.v1.StoredTransferH\x00\x12#\n\x05\x66\x61ult\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x34\n\nduplicates\x18\x03 \x03(\x0b\x32 .postingengine.v1.StoredTransferB\x08\n\x06\x61nswer\"y\n\x14GetTransfersResponse\x12\x33\n\ttransfers\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferAnswer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"Q\n\x0fGetChainRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"p\n\x10GetChainResponse\x12.\n\x04legs\x18\x01 \x03(\x0b\x32 .postingengine.v1.StoredTransfer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"\xf2\x01\n\x12ListEntriesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x11\n\tfrom_time\x18\x03 \x01(\x06\x12\x0f\n\x07to_time\x18\x04 \x01(\x06\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x12\n\npage_token\x18\x06 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x07 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x0e\n\x06packed\x18\x08 \x01(\x08\x12\x14\n\x0cnewest_first\x18\t \x01(\x08\"\x90\x02\n\x13ListEntriesResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.postingengine.v1.Entry\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x13\n\x06packed\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedText\x12\x15\n\x08is_split\x18\x06 \x01(\x08H\x01\x88\x01\x01\x12\x17\n\x0fis_newest_first\x18\x07 \x01(\x08\x42\t\n\x07_packedB\x0b\n\t_is_split\"\xbf\x01\n\x13GetBalanceAtRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x0c\n\x04time\x18\x03 \x01(\x06\x12\x32\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x15\n\rwith_reserved\x18\x05 \x01(\x08\x12\x16\n\x0e\x61\x66ter_transfer\x18\x06 \x01(\x0c\"\xbd\x01\n\x14GetBalanceAtResponse\x12\x30\n\x07\x62\x61lance\x18\x01 \x01(\x0b\x32\x1f.postingengine.v1.PostedBalance\x12,\n\x07read_at\x18\x02 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x11\n\thas_entry\x18\x03 \x01(\x08\x12\x0e\n\x06ledger\x18\x04 \x01(\r\x12\x15\n\x08is_split\x18\x05 \x01(\x08H\x00\x88\x01\x01\x42\x0b\n\t_is_split\"9\n\x1aGetTransferBalancesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x0e\n\x06groups\x18\x02 \x03(\r\"S\n\x1bGetTransferBalancesResponse\x12\x34\n\x08\x62\x61lances\x18\x01 \x03(\x0b\x32\".postingengine.v1.TransferBalances\"-\n\x0eMakeIdsRequest\x12\x0c\n\x04near\x18\x01 \x01(\x0c\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\x1e\n\x0fMakeIdsResponse\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\";\n\x12ListLedgersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"Y\n\x13ListLedgersResponse\x12)\n\x07ledgers\x18\x01 \x03(\x0b\x32\x18.postingengine.v1.Ledger\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xb8\x0e\n\x0ePostingService\x12\x63\n\x0e\x43reateAccounts\x12\'.postingengine.v1.CreateAccountsRequest\x1a(.postingengine.v1.CreateAccountsResponse\x12\x63\n\x0eUpdateAccounts\x12\'.postingengine.v1.UpdateAccountsRequest\x1a(.postingengine.v1.UpdateAccountsResponse\x12`\n\rPostTransfers\x12&.postingengine.v1.PostTransfersRequest\x1a\'.postingengine.v1.PostTransfersResponse\x12j\n\x0fStreamTransfers\x12(.postingengine.v1.StreamTransfersRequest\x1a).postingengine.v1.StreamTransfersResponse(\x01\x30\x01\x12Z\n\x0bGetAccounts\x12$.postingengine.v1.GetAccountsRequest\x1a%.postingengine.v1.GetAccountsResponse\x12]\n\x0cGetTransfers\x12%.postingengine.v1.GetTransfersRequest\x1a&.postingengine.v1.GetTransfersResponse\x12o\n\x12GetTransferHistory\x12+.postingengine.v1.GetTransferHistoryRequest\x1a,.postingengine.v1.GetTransferHistoryResponse\x12Q\n\x08GetChain\x12!.postingengine.v1.GetChainRequest\x1a\".postingengine.v1.GetChainResponse\x12Z\n\x0bListEntries\x12$.postingengine.v1.ListEntriesRequest\x1a%.postingengine.v1.ListEntriesResponse\x12]\n\x0cGetBalanceAt\x12%.postingengine.v1.GetBalanceAtRequest\x1a&.postingengine.v1.GetBalanceAtResponse\x12r\n\x13GetTransferBalances\x12,.postingengine.v1.GetTransferBalancesRequest\x1a-.postingengine.v1.GetTransferBalancesResponse\x12T\n\tGetTotals\x12\".postingengine.v1.GetTotalsRequest\x1a#.postingengine.v1.GetTotalsResponse\x12`\n\rListTransfers\x12&.postingengine.v1.ListTransfersRequest\x1a\'.postingengine.v1.ListTransfersResponse\x12]\n\x0cListAccounts\x12%.postingengine.v1.ListAccountsRequest\x1a&.postingengine.v1.ListAccountsResponse\x12o\n\x12ListAccountChanges\x12+.postingengine.v1.ListAccountChangesRequest\x1a,.postingengine.v1.ListAccountChangesResponse\x12Z\n\x0bListLedgers\x12$.postingengine.v1.ListLedgersRequest\x1a%.postingengine.v1.ListLedgersResponse\x12N\n\x07MakeIds\x12 .postingengine.v1.MakeIdsRequest\x1a!.postingengine.v1.MakeIdsResponse\x12V\n\tSubscribe\x12\".postingengine.v1.SubscribeRequest\x1a#.postingengine.v1.SubscribeResponse0\x01\x12T\n\tKeepPlace\x12\".postingengine.v1.KeepPlaceRequest\x1a#.postingengine.v1.KeepPlaceResponseBK\n\x10postingengine.v1B\x13PostingServiceProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&postingengine/v1/posting_service.proto\x12\x10postingengine.v1\x1a\x17google/rpc/status.proto\x1a\x1epostingengine/v1/account.proto\x1a!postingengine/v1/annotation.proto\x1a\x1cpostingengine/v1/event.proto\x1a\x1cpostingengine/v1/fault.proto\x1a\x1epostingengine/v1/finding.proto\x1a\x1epostingengine/v1/history.proto\x1a postingengine/v1/statement.proto\x1a\x1dpostingengine/v1/totals.proto\x1a\x1fpostingengine/v1/transfer.proto\x1a\x1cpostingengine/v1/types.proto\"U\n\x15\x43reateAccountsRequest\x12+\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x19.postingengine.v1.Account\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16\x43reateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"Z\n\x15UpdateAccountsRequest\x12\x30\n\x07updates\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountUpdate\x12\x0f\n\x07\x61ttempt\x18\x02 \x01(\r\"\x80\x01\n\x16UpdateAccountsResponse\x12\x30\n\x07results\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountResult\x12\x34\n\x0blog_indexes\x18\x02 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\"\xd0\x01\n\x14PostTransfersRequest\x12-\n\ttransfers\x18\x01 \x03(\x0b\x32\x1a.postingengine.v1.Transfer\x12\x0e\n\x06packed\x18\x02 \x01(\x0c\x12\x0f\n\x07\x61ttempt\x18\x03 \x01(\r\x12\x0e\n\x06shared\x18\x04 \x01(\x08\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedText\x12\x15\n\rwith_balances\x18\x06 \x01(\x08\x12\x14\n\x0cstrict_order\x18\x07 \x01(\x08\"\xdb\x01\n\x15PostTransfersResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferResult\x12\x16\n\x0epacked_results\x18\x02 \x01(\x0c\x12+\n\x06\x66\x61ults\x18\x03 \x03(\x0b\x32\x1b.postingengine.v1.ItemFault\x12\x34\n\x0blog_indexes\x18\x04 \x03(\x0b\x32\x1f.postingengine.v1.GroupLogIndex\x12\x14\n\x0cpacked_moved\x18\x05 \x01(\x0c\"\xa6\x01\n\x16StreamTransfersRequest\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12\x35\n\x05\x62\x61tch\x18\x02 \x01(\x0b\x32&.postingengine.v1.PostTransfersRequest\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x13\n\x0btraceparent\x18\x04 \x01(\t\x12\x10\n\x08in_parts\x18\x05 \x01(\x08J\x04\x08\x0f\x10\x10\"\xb6\x01\n\x17StreamTransfersResponse\x12\x14\n\x0c\x62\x61tch_number\x18\x01 \x01(\x04\x12:\n\x07results\x18\x02 \x01(\x0b\x32\'.postingengine.v1.PostTransfersResponseH\x00\x12#\n\x05\x66\x61ult\x18\x03 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x14\n\x0crest_follows\x18\x04 \x01(\x08\x42\x08\n\x06\x61nswerJ\x04\x08\x0f\x10\x10\"\xa2\x01\n\x12GetAccountsRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x14\n\x0cwith_buckets\x18\x03 \x01(\x08\x12\x15\n\ronly_balances\x18\x04 \x01(\x08\x12\x1e\n\x16return_partial_success\x18\x05 \x01(\x08\"H\n\x13GetAccountsResponse\x12\x31\n\x08\x61\x63\x63ounts\x18\x01 \x03(\x0b\x32\x1f.postingengine.v1.AccountAnswer\"g\n\x13GetTransfersRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x0f\n\x07\x61\x63\x63ount\x18\x03 \x01(\x0c\"\xa9\x01\n\x0eTransferAnswer\x12\x32\n\x06stored\x18\x01 \x01(\x0b\x32 .postingengine.v1.StoredTransferH\x00\x12#\n\x05\x66\x61ult\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\x34\n\nduplicates\x18\x03 \x03(\x0b\x32 .postingengine.v1.StoredTransferB\x08\n\x06\x61nswer\"y\n\x14GetTransfersResponse\x12\x33\n\ttransfers\x18\x01 \x03(\x0b\x32 .postingengine.v1.TransferAnswer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"Q\n\x0fGetChainRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\x32\n\x0b\x63onsistency\x18\x02 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\"p\n\x10GetChainResponse\x12.\n\x04legs\x18\x01 \x03(\x0b\x32 .postingengine.v1.StoredTransfer\x12,\n\x07read_at\x18\x02 \x03(\x0b\x32\x1b.postingengine.v1.ReadPoint\"\xf2\x01\n\x12ListEntriesRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x11\n\tfrom_time\x18\x03 \x01(\x06\x12\x0f\n\x07to_time\x18\x04 \x01(\x06\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x12\n\npage_token\x18\x06 \x01(\t\x12\x32\n\x0b\x63onsistency\x18\x07 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x0e\n\x06packed\x18\x08 \x01(\x08\x12\x14\n\x0cnewest_first\x18\t \x01(\x08\"\x90\x02\n\x13ListEntriesResponse\x12(\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x17.postingengine.v1.Entry\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12,\n\x07read_at\x18\x03 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x13\n\x06packed\x18\x04 \x01(\x0cH\x00\x88\x01\x01\x12+\n\x05texts\x18\x05 \x03(\x0b\x32\x1c.postingengine.v1.PackedText\x12\x15\n\x08is_split\x18\x06 \x01(\x08H\x01\x88\x01\x01\x12\x17\n\x0fis_newest_first\x18\x07 \x01(\x08\x42\t\n\x07_packedB\x0b\n\t_is_split\"\xbf\x01\n\x13GetBalanceAtRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\x0c\x12&\n\x05\x62\x61sis\x18\x02 \x01(\x0e\x32\x17.postingengine.v1.Basis\x12\x0c\n\x04time\x18\x03 \x01(\x06\x12\x32\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x1d.postingengine.v1.Consistency\x12\x15\n\rwith_reserved\x18\x05 \x01(\x08\x12\x16\n\x0e\x61\x66ter_transfer\x18\x06 \x01(\x0c\"\xbd\x01\n\x14GetBalanceAtResponse\x12\x30\n\x07\x62\x61lance\x18\x01 \x01(\x0b\x32\x1f.postingengine.v1.PostedBalance\x12,\n\x07read_at\x18\x02 \x01(\x0b\x32\x1b.postingengine.v1.ReadPoint\x12\x11\n\thas_entry\x18\x03 \x01(\x08\x12\x0e\n\x06ledger\x18\x04 \x01(\r\x12\x15\n\x08is_split\x18\x05 \x01(\x08H\x00\x88\x01\x01\x42\x0b\n\t_is_split\"9\n\x1aGetTransferBalancesRequest\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\x12\x0e\n\x06groups\x18\x02 \x03(\r\"S\n\x1bGetTransferBalancesResponse\x12\x34\n\x08\x62\x61lances\x18\x01 \x03(\x0b\x32\".postingengine.v1.TransferBalances\"-\n\x0eMakeIdsRequest\x12\x0c\n\x04near\x18\x01 \x01(\x0c\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"\x1e\n\x0fMakeIdsResponse\x12\x0b\n\x03ids\x18\x01 \x03(\x0c\";\n\x12ListLedgersRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"Y\n\x13ListLedgersResponse\x12)\n\x07ledgers\x18\x01 \x03(\x0b\x32\x18.postingengine.v1.Ledger\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xa6\x0f\n\x0ePostingService\x12\x63\n\x0e\x43reateAccounts\x12\'.postingengine.v1.CreateAccountsRequest\x1a(.postingengine.v1.CreateAccountsResponse\x12\x63\n\x0eUpdateAccounts\x12\'.postingengine.v1.UpdateAccountsRequest\x1a(.postingengine.v1.UpdateAccountsResponse\x12`\n\rPostTransfers\x12&.postingengine.v1.PostTransfersRequest\x1a\'.postingengine.v1.PostTransfersResponse\x12j\n\x0fStreamTransfers\x12(.postingengine.v1.StreamTransfersRequest\x1a).postingengine.v1.StreamTransfersResponse(\x01\x30\x01\x12l\n\x11\x41nnotateTransfers\x12*.postingengine.v1.AnnotateTransfersRequest\x1a+.postingengine.v1.AnnotateTransfersResponse\x12Z\n\x0bGetAccounts\x12$.postingengine.v1.GetAccountsRequest\x1a%.postingengine.v1.GetAccountsResponse\x12]\n\x0cGetTransfers\x12%.postingengine.v1.GetTransfersRequest\x1a&.postingengine.v1.GetTransfersResponse\x12o\n\x12GetTransferHistory\x12+.postingengine.v1.GetTransferHistoryRequest\x1a,.postingengine.v1.GetTransferHistoryResponse\x12Q\n\x08GetChain\x12!.postingengine.v1.GetChainRequest\x1a\".postingengine.v1.GetChainResponse\x12Z\n\x0bListEntries\x12$.postingengine.v1.ListEntriesRequest\x1a%.postingengine.v1.ListEntriesResponse\x12]\n\x0cGetBalanceAt\x12%.postingengine.v1.GetBalanceAtRequest\x1a&.postingengine.v1.GetBalanceAtResponse\x12r\n\x13GetTransferBalances\x12,.postingengine.v1.GetTransferBalancesRequest\x1a-.postingengine.v1.GetTransferBalancesResponse\x12T\n\tGetTotals\x12\".postingengine.v1.GetTotalsRequest\x1a#.postingengine.v1.GetTotalsResponse\x12`\n\rListTransfers\x12&.postingengine.v1.ListTransfersRequest\x1a\'.postingengine.v1.ListTransfersResponse\x12]\n\x0cListAccounts\x12%.postingengine.v1.ListAccountsRequest\x1a&.postingengine.v1.ListAccountsResponse\x12o\n\x12ListAccountChanges\x12+.postingengine.v1.ListAccountChangesRequest\x1a,.postingengine.v1.ListAccountChangesResponse\x12Z\n\x0bListLedgers\x12$.postingengine.v1.ListLedgersRequest\x1a%.postingengine.v1.ListLedgersResponse\x12N\n\x07MakeIds\x12 .postingengine.v1.MakeIdsRequest\x1a!.postingengine.v1.MakeIdsResponse\x12V\n\tSubscribe\x12\".postingengine.v1.SubscribeRequest\x1a#.postingengine.v1.SubscribeResponse0\x01\x12T\n\tKeepPlace\x12\".postingengine.v1.KeepPlaceRequest\x1a#.postingengine.v1.KeepPlaceResponseBK\n\x10postingengine.v1B\x13PostingServiceProtoP\x01Z postingengine/v1;postingenginev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -42,56 +43,56 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'postingengine.v1.posting_se
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\020postingengine.v1B\023PostingServiceProtoP\001Z postingengine/v1;postingenginev1'
-  _globals['_CREATEACCOUNTSREQUEST']._serialized_start=369
-  _globals['_CREATEACCOUNTSREQUEST']._serialized_end=454
-  _globals['_CREATEACCOUNTSRESPONSE']._serialized_start=457
-  _globals['_CREATEACCOUNTSRESPONSE']._serialized_end=585
-  _globals['_UPDATEACCOUNTSREQUEST']._serialized_start=587
-  _globals['_UPDATEACCOUNTSREQUEST']._serialized_end=677
-  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_start=680
-  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_end=808
-  _globals['_POSTTRANSFERSREQUEST']._serialized_start=811
-  _globals['_POSTTRANSFERSREQUEST']._serialized_end=1019
-  _globals['_POSTTRANSFERSRESPONSE']._serialized_start=1022
-  _globals['_POSTTRANSFERSRESPONSE']._serialized_end=1241
-  _globals['_STREAMTRANSFERSREQUEST']._serialized_start=1244
-  _globals['_STREAMTRANSFERSREQUEST']._serialized_end=1410
-  _globals['_STREAMTRANSFERSRESPONSE']._serialized_start=1413
-  _globals['_STREAMTRANSFERSRESPONSE']._serialized_end=1595
-  _globals['_GETACCOUNTSREQUEST']._serialized_start=1598
-  _globals['_GETACCOUNTSREQUEST']._serialized_end=1760
-  _globals['_GETACCOUNTSRESPONSE']._serialized_start=1762
-  _globals['_GETACCOUNTSRESPONSE']._serialized_end=1834
-  _globals['_GETTRANSFERSREQUEST']._serialized_start=1836
-  _globals['_GETTRANSFERSREQUEST']._serialized_end=1939
-  _globals['_TRANSFERANSWER']._serialized_start=1942
-  _globals['_TRANSFERANSWER']._serialized_end=2111
-  _globals['_GETTRANSFERSRESPONSE']._serialized_start=2113
-  _globals['_GETTRANSFERSRESPONSE']._serialized_end=2234
-  _globals['_GETCHAINREQUEST']._serialized_start=2236
-  _globals['_GETCHAINREQUEST']._serialized_end=2317
-  _globals['_GETCHAINRESPONSE']._serialized_start=2319
-  _globals['_GETCHAINRESPONSE']._serialized_end=2431
-  _globals['_LISTENTRIESREQUEST']._serialized_start=2434
-  _globals['_LISTENTRIESREQUEST']._serialized_end=2676
-  _globals['_LISTENTRIESRESPONSE']._serialized_start=2679
-  _globals['_LISTENTRIESRESPONSE']._serialized_end=2951
-  _globals['_GETBALANCEATREQUEST']._serialized_start=2954
-  _globals['_GETBALANCEATREQUEST']._serialized_end=3145
-  _globals['_GETBALANCEATRESPONSE']._serialized_start=3148
-  _globals['_GETBALANCEATRESPONSE']._serialized_end=3337
-  _globals['_GETTRANSFERBALANCESREQUEST']._serialized_start=3339
-  _globals['_GETTRANSFERBALANCESREQUEST']._serialized_end=3396
-  _globals['_GETTRANSFERBALANCESRESPONSE']._serialized_start=3398
-  _globals['_GETTRANSFERBALANCESRESPONSE']._serialized_end=3481
-  _globals['_MAKEIDSREQUEST']._serialized_start=3483
-  _globals['_MAKEIDSREQUEST']._serialized_end=3528
-  _globals['_MAKEIDSRESPONSE']._serialized_start=3530
-  _globals['_MAKEIDSRESPONSE']._serialized_end=3560
-  _globals['_LISTLEDGERSREQUEST']._serialized_start=3562
-  _globals['_LISTLEDGERSREQUEST']._serialized_end=3621
-  _globals['_LISTLEDGERSRESPONSE']._serialized_start=3623
-  _globals['_LISTLEDGERSRESPONSE']._serialized_end=3712
-  _globals['_POSTINGSERVICE']._serialized_start=3715
-  _globals['_POSTINGSERVICE']._serialized_end=5563
+  _globals['_CREATEACCOUNTSREQUEST']._serialized_start=404
+  _globals['_CREATEACCOUNTSREQUEST']._serialized_end=489
+  _globals['_CREATEACCOUNTSRESPONSE']._serialized_start=492
+  _globals['_CREATEACCOUNTSRESPONSE']._serialized_end=620
+  _globals['_UPDATEACCOUNTSREQUEST']._serialized_start=622
+  _globals['_UPDATEACCOUNTSREQUEST']._serialized_end=712
+  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_start=715
+  _globals['_UPDATEACCOUNTSRESPONSE']._serialized_end=843
+  _globals['_POSTTRANSFERSREQUEST']._serialized_start=846
+  _globals['_POSTTRANSFERSREQUEST']._serialized_end=1054
+  _globals['_POSTTRANSFERSRESPONSE']._serialized_start=1057
+  _globals['_POSTTRANSFERSRESPONSE']._serialized_end=1276
+  _globals['_STREAMTRANSFERSREQUEST']._serialized_start=1279
+  _globals['_STREAMTRANSFERSREQUEST']._serialized_end=1445
+  _globals['_STREAMTRANSFERSRESPONSE']._serialized_start=1448
+  _globals['_STREAMTRANSFERSRESPONSE']._serialized_end=1630
+  _globals['_GETACCOUNTSREQUEST']._serialized_start=1633
+  _globals['_GETACCOUNTSREQUEST']._serialized_end=1795
+  _globals['_GETACCOUNTSRESPONSE']._serialized_start=1797
+  _globals['_GETACCOUNTSRESPONSE']._serialized_end=1869
+  _globals['_GETTRANSFERSREQUEST']._serialized_start=1871
+  _globals['_GETTRANSFERSREQUEST']._serialized_end=1974
+  _globals['_TRANSFERANSWER']._serialized_start=1977
+  _globals['_TRANSFERANSWER']._serialized_end=2146
+  _globals['_GETTRANSFERSRESPONSE']._serialized_start=2148
+  _globals['_GETTRANSFERSRESPONSE']._serialized_end=2269
+  _globals['_GETCHAINREQUEST']._serialized_start=2271
+  _globals['_GETCHAINREQUEST']._serialized_end=2352
+  _globals['_GETCHAINRESPONSE']._serialized_start=2354
+  _globals['_GETCHAINRESPONSE']._serialized_end=2466
+  _globals['_LISTENTRIESREQUEST']._serialized_start=2469
+  _globals['_LISTENTRIESREQUEST']._serialized_end=2711
+  _globals['_LISTENTRIESRESPONSE']._serialized_start=2714
+  _globals['_LISTENTRIESRESPONSE']._serialized_end=2986
+  _globals['_GETBALANCEATREQUEST']._serialized_start=2989
+  _globals['_GETBALANCEATREQUEST']._serialized_end=3180
+  _globals['_GETBALANCEATRESPONSE']._serialized_start=3183
+  _globals['_GETBALANCEATRESPONSE']._serialized_end=3372
+  _globals['_GETTRANSFERBALANCESREQUEST']._serialized_start=3374
+  _globals['_GETTRANSFERBALANCESREQUEST']._serialized_end=3431
+  _globals['_GETTRANSFERBALANCESRESPONSE']._serialized_start=3433
+  _globals['_GETTRANSFERBALANCESRESPONSE']._serialized_end=3516
+  _globals['_MAKEIDSREQUEST']._serialized_start=3518
+  _globals['_MAKEIDSREQUEST']._serialized_end=3563
+  _globals['_MAKEIDSRESPONSE']._serialized_start=3565
+  _globals['_MAKEIDSRESPONSE']._serialized_end=3595
+  _globals['_LISTLEDGERSREQUEST']._serialized_start=3597
+  _globals['_LISTLEDGERSREQUEST']._serialized_end=3656
+  _globals['_LISTLEDGERSRESPONSE']._serialized_start=3658
+  _globals['_LISTLEDGERSRESPONSE']._serialized_end=3747
+  _globals['_POSTINGSERVICE']._serialized_start=3750
+  _globals['_POSTINGSERVICE']._serialized_end=5708
 # @@protoc_insertion_point(module_scope)

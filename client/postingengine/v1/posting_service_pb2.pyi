@@ -1,5 +1,6 @@
 from google.rpc import status_pb2 as _status_pb2
 from postingengine.v1 import account_pb2 as _account_pb2
+from postingengine.v1 import annotation_pb2 as _annotation_pb2
 from postingengine.v1 import event_pb2 as _event_pb2
 from postingengine.v1 import fault_pb2 as _fault_pb2
 from postingengine.v1 import finding_pb2 as _finding_pb2

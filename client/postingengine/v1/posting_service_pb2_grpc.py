@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from postingengine.v1 import annotation_pb2 as postingengine_dot_v1_dot_annotation__pb2
 from postingengine.v1 import event_pb2 as postingengine_dot_v1_dot_event__pb2
 from postingengine.v1 import finding_pb2 as postingengine_dot_v1_dot_finding__pb2
 from postingengine.v1 import history_pb2 as postingengine_dot_v1_dot_history__pb2
@@ -68,6 +69,11 @@ class PostingServiceStub:
                 '/postingengine.v1.PostingService/StreamTransfers',
                 request_serializer=postingengine_dot_v1_dot_posting__service__pb2.StreamTransfersRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_posting__service__pb2.StreamTransfersResponse.FromString,
+                _registered_method=True)
+        self.AnnotateTransfers = channel.unary_unary(
+                '/postingengine.v1.PostingService/AnnotateTransfers',
+                request_serializer=postingengine_dot_v1_dot_annotation__pb2.AnnotateTransfersRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_annotation__pb2.AnnotateTransfersResponse.FromString,
                 _registered_method=True)
         self.GetAccounts = channel.unary_unary(
                 '/postingengine.v1.PostingService/GetAccounts',
@@ -194,6 +200,16 @@ class PostingServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AnnotateTransfers(self, request, context):
+        """Changes the annotations of stored transfers, or redacts them, and returns one result per change, in order. No money
+        moves. The call has no faults of single items: if a change is invalid, its transfer is unknown (NOT_FOUND) or the
+        caller may not change that transfer, the whole call fails before any change is applied, and `item` names the
+        change. After any other failure, retry all changes with the same ids. It needs format level 10.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetAccounts(self, request, context):
         """Reads accounts with their balances, and returns one result per id, in order.
         """
@@ -255,7 +271,7 @@ class PostingServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListTransfers(self, request, context):
-        """Finds transfers by account, by reference, by metadata, or by code, flag, caller and time.
+        """Finds transfers by account, by reference, by metadata, by annotations, or by code, flag, caller and time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -332,6 +348,11 @@ def add_PostingServiceServicer_to_server(servicer, server):
                     servicer.StreamTransfers,
                     request_deserializer=postingengine_dot_v1_dot_posting__service__pb2.StreamTransfersRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_posting__service__pb2.StreamTransfersResponse.SerializeToString,
+            ),
+            'AnnotateTransfers': grpc.unary_unary_rpc_method_handler(
+                    servicer.AnnotateTransfers,
+                    request_deserializer=postingengine_dot_v1_dot_annotation__pb2.AnnotateTransfersRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_annotation__pb2.AnnotateTransfersResponse.SerializeToString,
             ),
             'GetAccounts': grpc.unary_unary_rpc_method_handler(
                     servicer.GetAccounts,
@@ -528,6 +549,33 @@ class PostingService:
             '/postingengine.v1.PostingService/StreamTransfers',
             postingengine_dot_v1_dot_posting__service__pb2.StreamTransfersRequest.SerializeToString,
             postingengine_dot_v1_dot_posting__service__pb2.StreamTransfersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AnnotateTransfers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.PostingService/AnnotateTransfers',
+            postingengine_dot_v1_dot_annotation__pb2.AnnotateTransfersRequest.SerializeToString,
+            postingengine_dot_v1_dot_annotation__pb2.AnnotateTransfersResponse.FromString,
             options,
             channel_credentials,
             insecure,

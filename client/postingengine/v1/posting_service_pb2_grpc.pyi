@@ -16,6 +16,7 @@ class PostingServiceStub:
     UpdateAccounts: grpc.UnaryUnaryMultiCallable[messages.UpdateAccountsRequest, messages.UpdateAccountsResponse]
     PostTransfers: grpc.UnaryUnaryMultiCallable[messages.PostTransfersRequest, messages.PostTransfersResponse]
     StreamTransfers: grpc.StreamStreamMultiCallable[messages.StreamTransfersRequest, messages.StreamTransfersResponse]
+    AnnotateTransfers: grpc.UnaryUnaryMultiCallable[messages.AnnotateTransfersRequest, messages.AnnotateTransfersResponse]
     GetAccounts: grpc.UnaryUnaryMultiCallable[messages.GetAccountsRequest, messages.GetAccountsResponse]
     GetTransfers: grpc.UnaryUnaryMultiCallable[messages.GetTransfersRequest, messages.GetTransfersResponse]
     GetTransferHistory: grpc.UnaryUnaryMultiCallable[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
@@ -38,6 +39,7 @@ class PostingServiceAsyncStub:
     UpdateAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.UpdateAccountsRequest, messages.UpdateAccountsResponse]
     PostTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.PostTransfersRequest, messages.PostTransfersResponse]
     StreamTransfers: grpc.aio.StreamStreamMultiCallable[messages.StreamTransfersRequest, messages.StreamTransfersResponse]
+    AnnotateTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.AnnotateTransfersRequest, messages.AnnotateTransfersResponse]
     GetAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.GetAccountsRequest, messages.GetAccountsResponse]
     GetTransfers: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransfersRequest, messages.GetTransfersResponse]
     GetTransferHistory: grpc.aio.UnaryUnaryMultiCallable[messages.GetTransferHistoryRequest, messages.GetTransferHistoryResponse]
@@ -67,6 +69,9 @@ class PostingServiceServicer:
     def StreamTransfers(
         self, request_iterator: AsyncIterator[messages.StreamTransfersRequest], context: grpc.aio.ServicerContext[messages.StreamTransfersRequest, messages.StreamTransfersResponse]
     ) -> AsyncIterator[messages.StreamTransfersResponse]: ...
+    def AnnotateTransfers(
+        self, request: messages.AnnotateTransfersRequest, context: grpc.aio.ServicerContext[messages.AnnotateTransfersRequest, messages.AnnotateTransfersResponse]
+    ) -> Awaitable[messages.AnnotateTransfersResponse]: ...
     def GetAccounts(
         self, request: messages.GetAccountsRequest, context: grpc.aio.ServicerContext[messages.GetAccountsRequest, messages.GetAccountsResponse]
     ) -> Awaitable[messages.GetAccountsResponse]: ...

@@ -224,9 +224,13 @@ def advance_time(ledger_state: LedgerState, timestamp_ns: int) -> BatchResult:
     """Advance the group's clock for a log record that changes no other ledger state, such as one that only stores
     transfer descriptions.
     """
-    time_ns = clamp_record_time(ledger_state, timestamp_ns)
-    advance_position(ledger_state, _NO_ROWS, time_ns, FORMAT_VERSION)
-    return _build_empty_result(_NO_ROWS, time_ns)
+    return append_marker_rows(ledger_state, _NO_ROWS, clamp_record_time(ledger_state, timestamp_ns))
+
+
+def append_marker_rows(ledger_state: LedgerState, rows: Words, time_ns: int) -> BatchResult:
+    """Advance the group's clock and journal position past rows that change no ledger state, shape (n, 16)."""
+    advance_position(ledger_state, rows, time_ns, FORMAT_VERSION)
+    return _build_empty_result(rows, time_ns)
 
 
 def _adopt_settings(ledger_state: LedgerState, settings: Settings, time_ns: int) -> BatchResult:
@@ -237,8 +241,7 @@ def _adopt_settings(ledger_state: LedgerState, settings: Settings, time_ns: int)
     ledger_state.adopt_settings(record_change_position(old_settings, settings, ledger_state.next_position))
     if old_settings is None or old_settings.days.calendar != settings.days.calendar:
         ledger_state.realign_velocity_periods(time_ns)
-    advance_position(ledger_state, rows, time_ns, FORMAT_VERSION)
-    return _build_empty_result(rows, time_ns)
+    return append_marker_rows(ledger_state, rows, time_ns)
 
 
 def _build_empty_result(rows: Words, time_ns: int) -> BatchResult:

@@ -12,8 +12,8 @@ Layout, little-endian::
     extra    a payload that depends on the `RecordKind`
 
 The payload is msgpack for SETTINGS (`engine.core.settings`) and CHANGE (`engine.core.settings_change`).
-`engine.core.cross_group.step_record` defines it for STEPS, `engine.core.formats.texts` for TEXTS, and
-`engine.core.cross_group.id_claims` for CLAIMS.
+`engine.core.cross_group.step_record` defines it for STEPS, `engine.core.formats.texts` for TEXTS,
+`engine.core.cross_group.id_claims` for CLAIMS, and `engine.core.annotations` for ANNOTATIONS.
 
 The caller table is the only source for these parts of a transfer's history: the caller, the time at which the leader
 first saw the request, and the attempt number. The checksum covers all bytes after it.
@@ -78,7 +78,7 @@ The format version also selects the rules, so that a record has the same outcome
     unless it is on the request's route (`engine.core.kernel.routes`). A BUCKET row can give a bucket its rank.
     A cutover that pins split accounts has this version too (`engine.core.pinned_accounts`). So do all
     records of ordinary steps, because controls wait for prepared legs
-    (`engine.core.cross_group.kernel.prepared_legs`).
+    (`engine.core.cross_group.kernel.prepared_legs`). ANNOTATIONS records have this version in every group.
 """
 
 import struct
@@ -180,6 +180,8 @@ class RecordKind(IntEnum):
     """
     COLD = 7
     """Records that history is in cold storage, or brings a part of it back. Older engines stop at this kind."""
+    ANNOTATIONS = 8
+    """Annotates or redacts stored transfers (`engine.core.annotations`). Older engines stop at this kind."""
 
 
 _EVENTS: Final = int(RecordKind.EVENTS)

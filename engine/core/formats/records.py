@@ -92,10 +92,15 @@ class Kind(IntEnum):
     """A journal row that the engine writes when a reservation reaches its deadline."""
     SETTINGS = 129
     """A journal row that marks a settings change. The block's extra payload holds the settings."""
+    ANNOTATE = 130
+    """A journal row that marks a change of a transfer's annotations (`engine.core.annotations`)."""
+    REDACT = 131
+    """A journal row that marks the redaction of a transfer."""
 
 
 DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE, Kind.ADJUST})
 CALLER_TRANSFER_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, *DEPENDENT_KINDS})
+ANNOTATION_KINDS: Final = frozenset({Kind.ANNOTATE, Kind.REDACT})
 
 
 class Flag(IntFlag):

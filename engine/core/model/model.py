@@ -212,6 +212,12 @@ class Model(RouteRules):
         self._start_batch(timestamp_ns)
         return self._finish_batch([])
 
+    def append_marker_rows(self, rows: list[bytes], timestamp_ns: int) -> ModelBatchResult:
+        """Advance the group's clock and journal position past packed rows that change no ledger state."""
+        self._start_batch(timestamp_ns)
+        self._rows += rows
+        return self._finish_batch([])
+
     def _adopt_settings(self, settings: Settings) -> ModelBatchResult:
         old_settings, self.settings = self.settings, record_change_position(self.settings, settings, self.next_position)
         if old_settings is not None and old_settings.days.calendar != settings.days.calendar:

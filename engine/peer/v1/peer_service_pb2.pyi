@@ -437,6 +437,26 @@ class KeepTextsResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class LogAnnotationsRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "placement_epoch", "entries")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    placement_epoch: int
+    entries: bytes
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., placement_epoch: _Optional[int] = ..., entries: _Optional[bytes] = ...) -> None: ...
+
+class LogAnnotationsResponse(_message.Message):
+    __slots__ = ("conflicts", "log_index")
+    CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    conflicts: _containers.RepeatedScalarFieldContainer[int]
+    log_index: int
+    def __init__(self, conflicts: _Optional[_Iterable[int]] = ..., log_index: _Optional[int] = ...) -> None: ...
+
 class ChangeLedgersRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]

@@ -86,6 +86,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsResponse.FromString,
                 _registered_method=True)
+        self.LogAnnotations = channel.unary_unary(
+                '/engine.peer.v1.PeerService/LogAnnotations',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsResponse.FromString,
+                _registered_method=True)
         self.ChangeLedgers = channel.unary_unary(
                 '/engine.peer.v1.PeerService/ChangeLedgers',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ChangeLedgersRequest.SerializeToString,
@@ -188,6 +193,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LogAnnotations(self, request, context):
+        """Logs the ids of annotation changes, or copies of the annotations that another group has decided. A retry is safe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ChangeLedgers(self, request, context):
         """Applies an optional change of the settings, such as ledgers or roles, and returns the group's settings. A retry is
         safe.
@@ -269,6 +281,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.KeepTexts,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsResponse.SerializeToString,
+            ),
+            'LogAnnotations': grpc.unary_unary_rpc_method_handler(
+                    servicer.LogAnnotations,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsResponse.SerializeToString,
             ),
             'ChangeLedgers': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeLedgers,
@@ -563,6 +580,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/KeepTexts',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.KeepTextsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LogAnnotations(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/LogAnnotations',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.LogAnnotationsResponse.FromString,
             options,
             channel_credentials,
             insecure,

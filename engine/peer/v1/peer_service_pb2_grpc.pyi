@@ -22,6 +22,7 @@ class PeerServiceStub:
     ReadFingerprints: grpc.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     ClaimIds: grpc.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
+    LogAnnotations: grpc.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
@@ -39,6 +40,7 @@ class PeerServiceAsyncStub:
     ReadFingerprints: grpc.aio.UnaryUnaryMultiCallable[messages.ReadFingerprintsRequest, messages.ReadFingerprintsResponse]
     ClaimIds: grpc.aio.UnaryUnaryMultiCallable[messages.ClaimIdsRequest, messages.ClaimIdsResponse]
     KeepTexts: grpc.aio.UnaryUnaryMultiCallable[messages.KeepTextsRequest, messages.KeepTextsResponse]
+    LogAnnotations: grpc.aio.UnaryUnaryMultiCallable[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
@@ -75,6 +77,9 @@ class PeerServiceServicer:
     def KeepTexts(
         self, request: messages.KeepTextsRequest, context: grpc.aio.ServicerContext[messages.KeepTextsRequest, messages.KeepTextsResponse]
     ) -> Awaitable[messages.KeepTextsResponse]: ...
+    def LogAnnotations(
+        self, request: messages.LogAnnotationsRequest, context: grpc.aio.ServicerContext[messages.LogAnnotationsRequest, messages.LogAnnotationsResponse]
+    ) -> Awaitable[messages.LogAnnotationsResponse]: ...
     def ChangeLedgers(
         self, request: messages.ChangeLedgersRequest, context: grpc.aio.ServicerContext[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ) -> Awaitable[messages.ChangeLedgersResponse]: ...

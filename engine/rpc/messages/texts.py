@@ -256,10 +256,10 @@ def resolve_search_reference(request: ReferenceSearch) -> tuple[bytes, ...]:
     return tuple(reference_of(variant) for variant in forms if variant != text)
 
 
-def parse_metadata_filter(metadata: Mapping[str, str]) -> frozenset[bytes]:
+def parse_metadata_filter(metadata: Mapping[str, str], field: str = "metadata") -> frozenset[bytes]:
     """Return the pairs of a search request in their stored form. Raises `CallFailed` (INVALID_ARGUMENT)."""
-    if (fault := metadata_fault(metadata)) is not None:
-        raise CallFailed(invalid(Reason.TEXT_INVALID, fault, field="metadata"))
+    if (fault := metadata_fault(metadata, field)) is not None:
+        raise CallFailed(invalid(Reason.TEXT_INVALID, fault, field=field))
     return frozenset(pair.encode() for pair in encode_pairs(metadata))
 
 

@@ -115,7 +115,7 @@ def build_home_request(query: ListTransfersRequest, request: bytes) -> bytes | N
         return None
     if query.return_partial_success or query.only_refusals or (query.open_holds and (query.from_time or query.to_time)):
         return None
-    if query.flags or query.caller:  # The router must check that the group has applied these filters.
+    if query.flags or query.caller or query.annotations:  # The router must check that these filters were applied.
         return None
     if not query.page_token:
         return request

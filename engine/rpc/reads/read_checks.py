@@ -24,6 +24,7 @@ def require_search_filter(request: ListTransfersRequest) -> None:
         request.account
         or request.reference
         or request.metadata
+        or request.annotations
         or request.codes
         or request.flags
         or request.caller

@@ -48,6 +48,7 @@ from postingengine.v1.finding_pb2 import (
 )
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, ListAccountChangesRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
+from postingengine.v1.transfer_pb2 import Transfer
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -272,6 +273,17 @@ class AccessControl:
         if self.policy is Policy.OFF or _has_role_in_ledger(self._get_grants(name), Role.READ, ledger):
             return None
         return self._record_denial(name, Role.READ, UNSPECIFIED_LEDGER)
+
+    def require_annotatable(self, name: str, transfers: Iterable[Transfer]) -> None:
+        """Raise `CallFailed`, with the index of the transfer, unless the caller may annotate all stored `transfers`."""
+        grants = self._get_grants(name)
+        if self.policy is Policy.OFF or Role.ANNOTATE not in grants:  # `LedgerScope` has counted a missing role.
+            return
+        for item, transfer in enumerate(transfers):
+            if not _has_role_in_ledger(grants, Role.ANNOTATE, transfer.ledger):
+                if (fault := self._record_denial(name, Role.ANNOTATE, UNSPECIFIED_LEDGER)) is not None:
+                    raise CallFailed(with_item_index(fault, item))
+                return
 
     # -- internals
 
@@ -569,6 +581,8 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
     ),
     POSTING_PREFIX + "PostTransfers": RoleRequirement((Role.POST,)),
     POSTING_PREFIX + "StreamTransfers": RoleRequirement((Role.POST,)),
+    # The handler checks each transfer (`AccessControl.require_annotatable`).
+    POSTING_PREFIX + "AnnotateTransfers": RoleRequirement((Role.ANNOTATE,)),
     POSTING_PREFIX + "GetAccounts": RoleRequirement((Role.READ,), response_ledgers=_get_accounts_ledgers),
     POSTING_PREFIX + "GetTransfers": RoleRequirement(
         (Role.READ,),

@@ -30,6 +30,7 @@ from engine.rpc.short_calls import Reply, ShortCall, ShortHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.read_frames import STREAM_READS
 from postingengine.tracing import TRACEPARENT
+from postingengine.v1.transfer_pb2 import Transfer
 
 # Authentication by certificate, or by token for callers that cannot obtain a certificate.
 
@@ -159,7 +160,8 @@ def encode_caller_name(name: str, *, is_uri: bool) -> str:
 
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
-_GET_TRANSFER_BALANCES: Final = f"/{POSTING_SERVICE}/GetTransferBalances"
+_CHECKED_BY_HANDLERS: Final = (f"/{POSTING_SERVICE}/GetTransferBalances", f"/{POSTING_SERVICE}/AnnotateTransfers")
+"""The RPCs whose handlers check the ledger of each transfer."""
 CALLER_METADATA_KEYS: Final = frozenset({AUTHORIZATION, TRACEPARENT})
 """The only metadata keys that handlers receive from a caller that is not a node or router.
 
@@ -249,6 +251,12 @@ def get_owner_scope(context: object, role: Role, until_s: float) -> OwnerScope |
 def denied_read(context: object, ledger: int) -> Fault | None:
     """Return the fault for a caller who may not read the ledger, or None if the caller may."""
     return context.denied_read(ledger) if isinstance(context, _AuthenticatedContext) else None
+
+
+def require_annotatable(context: object, transfers: Iterable[Transfer]) -> None:
+    """Raise `CallFailed` unless the caller may annotate and redact all of these stored transfers."""
+    if isinstance(context, _AuthenticatedContext):
+        context.require_annotatable(transfers)
 
 
 def may_read_all_ledgers(context: object) -> bool:
@@ -382,6 +390,10 @@ class _AuthenticatedContext:
         )
         return OwnerScope(access, self._owners, name, role, until_s) if is_limited else None
 
+    def require_annotatable(self, transfers: Iterable[Transfer]) -> None:
+        if not (self.identity.is_member or self.is_read_checked):
+            self._access.require_annotatable(self.identity.name, transfers)
+
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
@@ -473,7 +485,7 @@ class _SecuredMethod:
             return await self._behaviour(request, trusted_context)
         if (check := self._start_owner_check(requirement, request, trusted_context)) is not None:
             request = await check.check_request()
-            trusted_context.is_read_checked = self._path == _GET_TRANSFER_BALANCES
+            trusted_context.is_read_checked = self._path in _CHECKED_BY_HANDLERS
             return await check.check_response(await self._behaviour(request, trusted_context))
         request = scope.check_request(request)
         if (lookup := scope.check_account(request)) is not None:

@@ -22,6 +22,7 @@ from engine.rpc.faults import (
     unreadable,
     with_item_index,
 )
+from engine.rpc.messages.annotations import require_valid_changes
 from engine.rpc.security.access import ADMIN_PREFIX, POSTING_PREFIX
 from engine.rpc.security.ledger_filters import retain
 from engine.rpc.security.owner_scope import HIDDEN_CONFLICT, OwnerScope
@@ -29,6 +30,7 @@ from postingengine.read_frames import STREAM_READS
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import AccountResult
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.history_pb2 import (
@@ -269,6 +271,17 @@ async def _check_balances(scope: OwnerScope, request: posting.GetTransferBalance
     _require(scope, await scope.covers_accounts(accounts), "both accounts of each transfer: read one balance instead")
 
 
+async def _check_annotations(scope: OwnerScope, request: AnnotateTransfersRequest) -> None:
+    """Require one account of an annotated transfer, and both of a redacted one, because both owners lose its texts."""
+    require_valid_changes(request)
+    records = await _require_transfers(scope, [change.transfer for change in request.changes])
+    redacted = (same_id for change, same_id in zip(request.changes, records, strict=True) if change.redact)
+    transfers = [stored.transfer for same_id in redacted for stored in same_id]
+    transfers = [transfer for transfer in transfers if not scope.rights.covers_ledger(transfer.ledger)]
+    accounts = [account for transfer in transfers for account in (transfer.debit_account, transfer.credit_account)]
+    _require(scope, await scope.covers_accounts(accounts), "both accounts of a transfer, which a redaction needs")
+
+
 async def hide_balances(scope: OwnerScope, request: bytes, response: bytes) -> bytes:
     """Replace the balances in a response of PostTransfers with a denial, unless the role covers both accounts."""
     transfers = posting.PostTransfersRequest.FromString(request).transfers
@@ -344,6 +357,7 @@ OWNER_RULES: Final[dict[str, OwnerRule]] = {
     POSTING_PREFIX + "PostTransfers": _CHECKED_PER_ITEM,
     POSTING_PREFIX + "StreamTransfers": _CHECKED_PER_ITEM,
     STREAM_READS: _CHECKED_PER_ITEM,
+    POSTING_PREFIX + "AnnotateTransfers": OwnerRule(AnnotateTransfersRequest, _check_annotations),
     POSTING_PREFIX + "GetAccounts": OwnerRule(
         posting.GetAccountsRequest, None, posting.GetAccountsResponse, _filter_accounts
     ),

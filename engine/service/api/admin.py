@@ -216,8 +216,8 @@ class AdminServicer:
             has_certificates=isinstance(config.security, SecurityConfig),
         )
         if settings is not None and principal is not None and principal.is_member:
-            description.roles = encode_roles(settings.roles.with_owner_grants(()))
-            description.roles_with_owners = encode_roles(settings.roles) if settings.roles.owner_grants else b""
+            description.roles = encode_roles(settings.roles.without_new_features())
+            description.roles_with_owners = encode_roles(settings.roles) if settings.roles.new_feature else b""
         if settings is not None:
             add_pinned_accounts(description, request, settings, is_trusted=principal is None or principal.is_member)
         return description

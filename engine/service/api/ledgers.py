@@ -57,10 +57,10 @@ async def change_ledgers(
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
         version = FORMAT_VERSION
-        if isinstance(change, SetRoles) and change.roles.owner_grants:
+        if isinstance(change, SetRoles) and change.roles.new_feature:
             version = ROUTE_RULES
-            if not settings.roles.owner_grants:  # Otherwise the log needs this level already.
-                replica.gate.require("grants for owners", LEVEL_10)
+            if not settings.roles.new_feature:  # Otherwise the log needs this level already.
+                replica.gate.require(change.roles.new_feature, LEVEL_10)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
             async with asyncio.timeout_at(deadline_s):

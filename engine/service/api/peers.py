@@ -18,6 +18,8 @@ from engine.peer.v1.peer_service_pb2 import (
     FindIdsResponse,
     KeepTextsRequest,
     KeepTextsResponse,
+    LogAnnotationsRequest,
+    LogAnnotationsResponse,
     MakeBucketsRequest,
     MakeBucketsResponse,
     MergeBucketsRequest,
@@ -63,6 +65,7 @@ _Request: TypeAlias = (
     | ReadFingerprintsRequest
     | ReadSnapshotRequest
     | KeepTextsRequest
+    | LogAnnotationsRequest
     | ClaimIdsRequest
     | ChangeLedgersRequest
     | SumAccountsRequest
@@ -160,6 +163,11 @@ class PeerServicer:
         deadline = deadline_s(context, self._default_timeout_s)
         await self._replica.log_texts(read_texts(request.texts), deadline, frees=request.frees)
         return KeepTextsResponse()
+
+    async def LogAnnotations(self, request: LogAnnotationsRequest, context: Context) -> LogAnnotationsResponse:  # noqa: N802
+        """Log the ids of annotation changes, or copies of annotations, for the coordinator of their transfers."""
+        self._require_same_cluster(request)
+        return await self._replica.annotations.serve_peer(request, deadline_s(context, self._default_timeout_s))
 
     async def ChangeLedgers(self, request: ChangeLedgersRequest, context: Context) -> ChangeLedgersResponse:  # noqa: N802
         """Log a change to the group's settings, such as ledgers, roles, business days or a cutover."""

@@ -35,6 +35,7 @@ from engine.rpc.reads.internal_reads import InternalContext, Response
 from engine.rpc.reads.queue import LOOKUPS, Read, ReadQueue
 from engine.rpc.security.callers import apply_caller_limits, denied_read, limit_short_calls
 from engine.rpc.streams import NumberedBatch, Streams
+from engine.service.api.annotations import annotate_transfers
 from engine.service.api.callers import (
     bind_to_placement,
     caller_identity,
@@ -65,6 +66,7 @@ from engine.service.writing.write_scope import WriteScope
 from engine.settings.ledgers import list_ledgers
 from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.account_pb2 import AccountResult
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse
 from postingengine.v1.event_pb2 import KeepPlaceRequest, KeepPlaceResponse
 from postingengine.v1.posting_service_pb2 import (
     CreateAccountsRequest,
@@ -274,6 +276,10 @@ class PostingServicer:
         zones = await resolve_zone_numbers(self._replica, request.updates, caller_identity(context), deadline)
         results, indexes = await self._post_accounts(encode_updates(request.updates, zones), request.attempt, context)
         return UpdateAccountsResponse(results=results, log_indexes=indexes)
+
+    async def AnnotateTransfers(self, request: AnnotateTransfersRequest, context: Context) -> AnnotateTransfersResponse:  # noqa: N802
+        """Annotate or redact transfers that this group coordinates."""
+        return await annotate_transfers(self._replica, request, context, deadline_s(context, self._post_timeout_s))
 
     async def _serve_receipts(self, reads: list[Read]) -> None:
         """Read the balances right after transfers, if this is the cluster's only group."""

@@ -31,6 +31,7 @@ from engine.core.outcomes import Outcome, took_effect
 from engine.rpc.faults import CallFailed, fault_from_status
 from engine.rpc.messages.message_codec import ID_BYTES, ids_to_words
 from engine.rpc.reads.read_checks import require_transfer_id
+from engine.service.reading.annotations import list_revisions
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.reading.search import still_indexing_error
 from engine.service.reading.statements import StatementReader
@@ -138,8 +139,12 @@ async def get_history(
         events += await read_views(partial(_read_retries, replica=replica, events=events))
     await _fill_in_released_amounts(replica, events, deadline_s)
     events.sort(key=lambda event: event.position)
+    stored, changes = lookup_response.transfers[0].stored, []
+    if stored.annotations_version and stored.coordinator == stored.group:
+        changes = await read_views(lambda *_: list_revisions(stored, replica.machine.store.annotations))
     return GetTransferHistoryResponse(
-        transfer=lookup_response.transfers[0].stored,
+        transfer=stored,
+        annotation_changes=changes,
         events=events[:EVENTS_MAX],
         waits_for=sorted(step_positions.waits_for),
         read_at=lookup_response.read_at,
@@ -238,7 +243,8 @@ def _read_events(
         row = None if block is None else _find_row(block, transfer, position - block.header.first_position)
         if block is not None and row is not None:
             events.append(_build_event(views, block, row, replica.identity.group, final_ns))
-            for texts in replica.machine.store.texts.read_row_texts(block.rows[row : row + 1]).values():
+            stored_texts = replica.machine.store.texts
+            for texts in stored_texts.read_row_texts(stored_texts.hide_redacted(block.rows[row : row + 1])).values():
                 events[-1].description = texts.description
     return events
 

@@ -78,6 +78,7 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
     def _parse(self, request: ListTransfersRequest, snapshot_ns: int) -> _ListQuery:
         account, terms = request.account, _NO_TERMS
         is_search = request.reference or request.reference_text or request.metadata or request.in_place_of
+        is_search = is_search or request.annotations
         if is_search or len(account) != ID_BYTES or account == NO_ID or request.ByteSize() > FILTER_BYTES_MAX:
             account, terms, criteria = _parse_filter(request)
             del request.in_place_of[:]  # Other groups may be unavailable when the next page is requested.
@@ -95,7 +96,7 @@ class ListBatchReader(ViewBatchReader[ListTransfersRequest, _ListQuery]):
             account,
             (request.to_time or TIME_MAX) - 1,
             find_awaited=find_chains_with_own_originals if terms.references and account == NO_ID else None,
-            is_slow=is_slow or bool(criteria.substituted_groups) or criteria.is_audit,
+            is_slow=is_slow or bool(criteria.substituted_groups or criteria.annotations) or criteria.is_audit,
             visible_ledgers=criteria.visible_ledgers,
             from_ns=request.from_time,
             terms=terms,
@@ -242,7 +243,8 @@ def _parse_filter(request: ListTransfersRequest) -> tuple[bytes, SearchTerms, Tr
     """Return the `account`, `terms` and `criteria` of a request's query. Raises `CallFailed`."""
     forms = resolve_search_reference(request)
     criteria = parse_transfer_criteria(request)
-    account, other_account = (None, criteria.account) if criteria.is_by_reference else (criteria.account, None)
+    is_by_term = criteria.is_by_reference or criteria.annotations
+    account, other_account = (None, criteria.account) if is_by_term else (criteria.account, None)
     shared = criteria._replace(account=other_account, reference=None, metadata=frozenset(), from_ns=0, to_ns=TIME_MAX)
     return account or NO_ID, SearchTerms((*criteria.references, *forms), criteria.metadata), shared
 

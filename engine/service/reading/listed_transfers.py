@@ -26,6 +26,7 @@ from engine.storage.views.queries.entry_ranges import SortKey
 from engine.storage.views.queries.query_types import ViewsProgress
 from engine.storage.views.queries.transfer_search import AMOUNT_MAX, TransferSearchQuery
 from postingengine.amounts import unsigned
+from postingengine.metadata import encode_pairs
 from postingengine.v1.posting_service_pb2 import TransferAnswer
 from postingengine.v1.transfer_pb2 import RESERVATION_STATE_OPEN, StoredTransfer
 
@@ -135,7 +136,11 @@ async def _select_messages(
         )
         for index in np.flatnonzero(is_refusal & (positions.astype(np.int64) > encoded.positions)).tolist():
             messages[index] = b""
-    if criteria.only_open_reservations or (criteria.amount_min, criteria.amount_max) != (0, AMOUNT_MAX):
+    if (
+        criteria.only_open_reservations
+        or criteria.annotations
+        or (criteria.amount_min, criteria.amount_max) != (0, AMOUNT_MAX)
+    ):
         return [
             message if _matches(TransferAnswer.FromString(message).stored, criteria) else b"" for message in messages
         ]
@@ -144,6 +149,8 @@ async def _select_messages(
 
 def _matches(transfer: StoredTransfer, criteria: TransferSearchQuery) -> bool:
     """Apply the filters that a journal row cannot decide (`match_rows`)."""
+    if not criteria.annotations.issubset(pair.encode() for pair in encode_pairs(transfer.annotations)):
+        return False  # The annotations have changed since the index was read.
     is_within = criteria.amount_min <= unsigned(transfer.moved) <= criteria.amount_max
     if criteria.only_open_reservations:
         return is_within and transfer.reservation_state == RESERVATION_STATE_OPEN

@@ -80,6 +80,7 @@ def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuer
         only_refusals=request.only_refusals,
         flags=sum(set(request.flags)),
         caller=request.caller,
+        annotations=parse_metadata_filter(request.annotations, "annotations"),
     )
 
 
@@ -154,7 +155,7 @@ def find_transfer_page(
     """Find one page of transfers by a deadline on the monotonic clock. Runs on a reader thread. Raises `CallFailed`."""
     find_page = partial(views.find_transfers, criteria)
     try:
-        if criteria.visible_ledgers and (criteria.is_by_reference or criteria.metadata):
+        if criteria.visible_ledgers and (criteria.is_by_reference or criteria.metadata or criteria.annotations):
             matches = _find_full_page(find_page, page_range, (time.monotonic() + until_s) / 2)
         else:
             matches = find_page(page_range)

@@ -18,7 +18,7 @@ import numpy as np
 
 from engine.core.cross_group.states import Step
 from engine.core.formats.record_objects import Event, unpack
-from engine.core.formats.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind, to_signed
+from engine.core.formats.records import CREDIT, DEBIT, KIND_BYTE, TIMESTAMP, Flag, Kind, to_signed
 from engine.core.formats.status_columns import ADJUSTED_DEADLINE_NS
 from engine.core.outcomes import took_effect
 from engine.core.split.pools import AccountCounters
@@ -306,7 +306,8 @@ def _scan_changes(
     loader, positions = machine.loader, np.arange(first, end, dtype=np.uint64)
     rows, id_low_words = loader.stored_rows_at(positions).rows, ids_to_words([*accounts])[:, 0]
     is_later = rows[:, TIMESTAMP] > np.uint64(moment_ns)
-    matches = np.flatnonzero(is_later & np.isin(rows[:, [DEBIT, CREDIT]], id_low_words).any(axis=1))
+    may_change_account = is_later & (rows.view(np.uint8)[:, KIND_BYTE] < Kind.ANNOTATE)
+    matches = np.flatnonzero(may_change_account & np.isin(rows[:, [DEBIT, CREDIT]], id_low_words).any(axis=1))
     changes = list[tuple[bytes, AccountChange]]()
     if len(matches):
         steps = loader.transaction_states.read_step_details(rows[matches], positions[matches])

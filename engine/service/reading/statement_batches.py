@@ -191,6 +191,7 @@ class StatementBatchReader(ViewBatchReader[ListEntriesRequest, _StatementQuery])
 
     def _encode(self, query: _StatementQuery, lines: StatementPage, pages: _Pages) -> _StatementPages:
         group_at = self._replica.machine.ledger_state.group_at
+        lines = lines._replace(rows=self._replica.machine.store.texts.hide_redacted(lines.rows))
         if query.is_packed:
             return _StatementPages(lines, pages, None)
         entries = encode_entries(lines.rows, lines.positions, lines.debited, lines.posted, group_at)

@@ -39,6 +39,7 @@ from engine.rpc.messages.message_codec import ids_to_words
 from engine.rpc.reads.queue import BatchHandler, DivideBatch, Read
 from engine.rpc.wire.transfers import TransferColumns, encode_records, encode_result_header
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, SHORT_IDS_MAX, require_ids
+from engine.service.reading.annotations import add_annotations
 from engine.service.reading.atomic_reads import CURRENT_STATE, relax_after_barrier, wait_for_expiry
 from engine.service.reading.batches import parse_batches, run_shared_job
 from engine.service.replica import Replica
@@ -146,10 +147,12 @@ def encode_transfers_at(
 
 def _encode(replica: Replica, records: TransferRecords, item_count: int) -> EncodedTransfers:
     items, positions, rows, requested, is_last_leg, details, statuses = records
+    texts = replica.machine.store.texts
+    rows = texts.hide_redacted(rows)
     columns = TransferColumns(items, positions, rows, requested, is_last_leg, details[:, COORDINATOR].copy(), statuses)
-    messages = encode_records(
-        columns, item_count, replica.identity.group, replica.machine.store.texts.read_stored_values
-    )
+    messages = encode_records(columns, item_count, replica.identity.group, texts.read_stored_values)
+    if texts.annotations.has_states:
+        add_annotations(messages, items, rows, texts.annotations)
     ledger_state = replica.machine.ledger_state
     overdue = _find_overdue(replica, records) if ledger_state.tables.counters[REMOTE_DEADLINE_COUNT] else _NO_REFERENCES
     locks = _find_locks(replica, records) if ledger_state.open_transaction_count else {}

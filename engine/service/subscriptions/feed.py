@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.formats.records import Kind, as_words
 from engine.exit_codes import JournalDamaged
 from engine.host import threads
 from engine.rpc.faults import CallFailed, Reason, cold_history_unavailable, unavailable
@@ -178,6 +179,8 @@ class JournalFeed:
 
     def _add_details(self, events: JournalEvents, journal: Journal) -> JournalEvents:
         machine = self._replica.machine
+        if Kind.ANNOTATE in events.kinds:
+            events = events._replace(annotations=machine.store.annotations.read_row_revisions(as_words(events.packed)))
         events = describe_limit_updates(attach_texts(events, machine.store.texts), machine.ledger_state.settings)
         return self._settings.add_descriptions(events, journal, machine.ledger_state.settings)
 

@@ -26,6 +26,7 @@ from engine.rpc.messages.message_codec import ID_BYTES
 from engine.rpc.messages.redacted_texts import hide_account_texts
 from engine.rpc.subscriptions import PROGRESS_MARK_INTERVAL_S
 from engine.rpc.wire.journal import encode_events
+from engine.service.reading.annotations import build_revision
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.subscriptions.feed import RESERVATION_LOOKUP_TIMEOUT_S, JournalFeed
@@ -34,6 +35,7 @@ from engine.storage.reading.entries import ENTRY_KINDS, EntryReader, find_expiry
 from engine.storage.reading.event_origins import ClusterOrigin
 from engine.storage.reading.events import (
     EVENT_KINDS,
+    PUBLISHED_KINDS,
     EventReader,
     JournalEventCursor,
     JournalEventFilter,
@@ -43,6 +45,7 @@ from postingengine.amounts import int128
 from postingengine.v1.event_pb2 import (
     AdjustedAmount,
     BookingTime,
+    EventAnnotation,
     EventControls,
     EventLimits,
     EventOrigin,
@@ -361,6 +364,9 @@ class EventPublisher:
             texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],
             limits=limits,
             controls=controls,
+            annotations=[
+                EventAnnotation(event=index, change=build_revision(revision)) for index, revision in events.annotations
+            ],
             entries=sides is not None,
             sides=sides,
             origins=[EventOrigin(position=position, cluster_id=cluster_id) for position, cluster_id in origins],
@@ -484,7 +490,7 @@ def _find_filter_fault(request: SubscribeRequest) -> Fault | None:
             f"an account id must be {ID_BYTES} bytes: correct the event filter",
             field="accounts",
         )
-    if any(int(kind) not in EVENT_KINDS for kind in request.kinds):
+    if any(int(kind) not in PUBLISHED_KINDS for kind in request.kinds):
         return invalid(
             Reason.VALUE_OUT_OF_RANGE,
             "the event filter has a kind that this release does not know: remove it, or upgrade the engine",

@@ -23,7 +23,7 @@ from engine.config import LimitsConfig
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.id_claims import CLAIM_WORDS
 from engine.core.formats.combined_record import can_combine, join_runs
-from engine.core.formats.log_record import FORMAT_VERSION, RecordKind, encode_log_record
+from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES, RecordKind, encode_log_record
 from engine.core.formats.log_record import Caller as LoggedCaller
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.exit_codes import EngineStopped, ExitCode
@@ -71,6 +71,8 @@ LOG: Final = logging.getLogger(__name__)
 AnyStepSubmission = TypeVar("AnyStepSubmission", StepSubmission, RunSubmission, MarkedSubmission)
 
 _RESULT_BYTES: Final = RESULT_DTYPE.itemsize
+STORED_BYTES_PER_PAYLOAD_BYTE: Final = 8
+"""The approximate growth of the store per byte of an ANNOTATIONS record, whose pairs are also indexed."""
 APPLY_CHECK_RETRY_S: Final = 0.1
 """Delay before checking again whether a record with an unknown outcome has been applied."""
 
@@ -494,13 +496,30 @@ class Batcher:
             finally:
                 self.map_budget.finish(size_bytes)
 
-    async def _propose_and_wait(self, record: bytes) -> None:
-        """Propose a log record that holds no transfers, and return after it is applied. Raises `CallFailed`."""
-        applied_future: asyncio.Future[None] = self._loop.create_future()
+    async def log_annotations(self, payload: bytes, caller: Caller, not_before_ns: int) -> tuple[int, Results]:
+        """Log and apply an ANNOTATIONS record, and return its log index and results. Raises `CallFailed`."""
+        if self.refusal is not None:
+            raise CallFailed(self.refusal)
+        self._require_current_placement(caller)
+        self.map_budget.require_room(size_bytes := STORED_BYTES_PER_PAYLOAD_BYTE * len(payload))
+        now_ns = self._clock_ns(not_before_ns)
+        callers = [LoggedCaller(0, 0, caller.identity, now_ns)]
+        record = encode_log_record(
+            RecordKind.ANNOTATIONS, b"", timestamp_ns=now_ns, callers=callers, extra=payload, version=ROUTE_RULES
+        )
+        self.map_budget.begin(size_bytes)
+        try:
+            return await self._propose_and_wait(record)
+        finally:
+            self.map_budget.finish(size_bytes)
 
-        def answered(*_: object) -> None:
+    async def _propose_and_wait(self, record: bytes) -> tuple[int, Results]:
+        """Propose a log record without transfers, and return its log index and results. Raises `CallFailed`."""
+        applied_future: asyncio.Future[tuple[int, Results]] = self._loop.create_future()
+
+        def answered(log_index: int, results: Results) -> None:
             if not applied_future.done():
-                applied_future.set_result(None)
+                applied_future.set_result((log_index, results))
 
         def failed(fault: Fault) -> None:
             if not applied_future.done():
@@ -510,7 +529,7 @@ class Batcher:
             self._proposals.propose(Proposal(record, answered, failed))
         except NotProposed as error:
             raise CallFailed(self._to_fault(error)) from error
-        await applied_future
+        return await applied_future
 
     def propose_without_rows(self, kind: RecordKind, extra: bytes = b"", version: int = FORMAT_VERSION) -> bool:
         """Propose a log record that only advances the time or holds the initial settings.

@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.annotations import AnnotationResults
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.cross_group.id_claims import ClaimResults
@@ -466,7 +467,9 @@ OUTCOME_UNKNOWN_MESSAGE: Final = (
     "money, so retry the same ids"
 )
 
-Results: TypeAlias = "npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults"
+Results: TypeAlias = (
+    "npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults | AnnotationResults"
+)
 """The results of applying a log record: one `RESULT_DTYPE` per transfer or account command, one response per
 two-phase commit step, or the results of runs or of id claims.
 """

@@ -1,7 +1,8 @@
 """Repeats the recorded effects of journal blocks on the ledger state, without validating anything.
 
 One call of the kernel replays the rows of many blocks. Python acts between two calls only if the later rows depend on
-it: after a change of the settings, after an amount in tagged settings, and at the end of a velocity limit's day.
+it: after a change of the settings, after an amount in tagged settings, and at the end of a velocity limit's day. Python
+also steps over the rows of annotations, which the kernel does not know.
 """
 
 from collections.abc import Iterator
@@ -10,7 +11,7 @@ import numpy as np
 
 from engine.core.accounts.amounts import has_amounts, write_tagged_amounts
 from engine.core.accounts.metadata import SetAccountMetadata
-from engine.core.apply.batch import advance_position, apply_change, apply_settings
+from engine.core.apply.batch import advance_position, append_marker_rows, apply_change, apply_settings
 from engine.core.apply.replay import enter_limit_day, replay_rows, replay_steps
 from engine.core.formats.log_record import (
     IN_DOUBT_RULES,
@@ -48,6 +49,8 @@ def replay_span(ledger_state: LedgerState, span: BlockSpan) -> None:
         first = index + 1
         if change is not None:
             apply_change(ledger_state, change, block.header.timestamp_ns)
+        elif kind == RecordKind.ANNOTATIONS:
+            append_marker_rows(ledger_state, block.rows, block.header.timestamp_ns)
         elif kind == RecordKind.EVENTS:
             write_tagged_amounts(ledger_state, block.rows, decode_settings_payload(block.extra).by_row)
         else:
@@ -68,6 +71,7 @@ def _find_python_blocks(span: BlockSpan) -> Iterator[int]:
     """Yield the indexes of the blocks that may have an effect that the kernel does not replay."""
     yield from find_payloads(span, RecordKind.SETTINGS).tolist()
     yield from find_payloads(span, RecordKind.CHANGE).tolist()
+    yield from np.flatnonzero((span.kinds == int(RecordKind.ANNOTATIONS)) & (span.row_counts != 0)).tolist()
     indexes = find_payloads(span, RecordKind.EVENTS)
     for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
         if any(map(has_amounts, map(decode_tagged_settings, decode_settings_payload(payload).by_row.values()))):

@@ -7,12 +7,15 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.annotations import AnnotationResults
 from engine.core.apply.batch import (
     NO_RESULTS,
     advance_time,
+    append_marker_rows,
     apply_change,
     apply_settings,
     apply_staged_batch,
+    clamp_record_time,
     execute_staged_batch,
 )
 from engine.core.apply.batch_io import BatchResult, StepBatchResult
@@ -62,7 +65,9 @@ from engine.storage.cross_group.stored_responses import StoredStateResponder
 from engine.storage.ids.index import BatchLookup, is_entire_batch, select_later_steps
 from engine.storage.journal.block import BlockBuffer
 
-Results: TypeAlias = npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults
+Results: TypeAlias = (
+    npt.NDArray[np.void] | StepResponses | RunResults | CombinedResults | ClaimResults | AnnotationResults
+)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
 RetryObserver: TypeAlias = Callable[[npt.NDArray[np.uint64], int], None]
 _OPENING_STEPS: Final = (int(Step.RESERVE), int(Step.DECIDE))
@@ -131,8 +136,17 @@ class RecordApplier:
             indexes = indexes[self._ids.find_ids(copy_word_pairs(claims[indexes], 0)).key_indexes]
         return ClaimResults(conflicts, indexes, is_first)
 
+    def _apply_annotations(self, log_index: int, term: int, record: LogRecord) -> AnnotationResults:
+        time_ns = clamp_record_time(self._ledger_state, record.timestamp_ns)
+        rows, results = self._store.annotations.apply(record.extra, time_ns)
+        applied = append_marker_rows(self._ledger_state, rows, time_ns)
+        self._writer.append(PendingBlock(log_index, term, record.preamble, record.extra, applied))
+        return results
+
     def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
-        """Apply a log record without transfers: settings, a change of them, a change of cold history, or texts."""
+        """Apply a log record without transfers: settings, a change of them, cold history, annotations or texts."""
+        if record.kind == RecordKind.ANNOTATIONS:
+            return self._apply_annotations(log_index, term, record)
         if record.kind == RecordKind.SETTINGS:
             result = apply_settings(self._ledger_state, decode_settings(record.extra), record.timestamp_ns)
         elif record.kind == RecordKind.CHANGE:

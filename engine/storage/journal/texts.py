@@ -25,6 +25,7 @@ from engine.core.formats.texts import (
     resolve_reference,
 )
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.annotations.annotation_store import AnnotationStore
 from engine.storage.environment import RecordPayloadStore
 
 DATABASE: Final = b"texts"
@@ -35,6 +36,8 @@ class StoredTexts(RecordPayloadStore[bytes]):
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
         super().__init__(environment, DATABASE, folder)
+        self.annotations = AnnotationStore(environment, folder)
+        """The later changes of transfers, which say whose texts are redacted."""
 
     def add_payload(self, payload: bytes) -> None:
         """Keep a log record's descriptions and text references in memory until they are saved.
@@ -82,6 +85,21 @@ class StoredTexts(RecordPayloadStore[bytes]):
         caller's value.
         """
         return restore_references(rows, self.read_row_values(rows))
+
+    def hide_redacted(self, rows: Words) -> Words:
+        """Return journal rows, shape (n, 16), in which redacted transfers lead to no description and no metadata.
+
+        Every read for a caller must pass its rows through this method before it looks up their texts. Each redacted
+        row gets the reference that its caller sent, in place of the key of its texts. The argument is not changed.
+        """
+        if not self.annotations.has_redactions:
+            return rows
+        indexes = np.flatnonzero(may_have_texts(rows[:, REFERENCE : REFERENCE + 2]))
+        if not len(indexes := indexes[self.annotations.mask_redacted(rows[indexes])]):
+            return rows
+        visible_rows = rows.copy()
+        visible_rows[indexes] = self.restore_references(rows[indexes])
+        return visible_rows
 
     def read_row_values(self, rows: Words) -> dict[int, bytes]:
         """Return the encoded text of each row that has one, by ascending row index. `rows` has shape (n, 16)."""

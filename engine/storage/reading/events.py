@@ -24,12 +24,14 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.accounts.velocity_limits import SETS_LIMITS_FLAG, find_limit_commands, without_limits
+from engine.core.annotations import Revision
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import has_resolved_legs
 from engine.core.formats.log_record import RESOLVED_PLAN_RULES
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import (
     AMOUNT,
+    ANNOTATION_KINDS,
     CREDIT,
     DEBIT,
     LAST_WORD,
@@ -80,7 +82,8 @@ EVENT_KINDS: Final = frozenset(
         *(Kind.CREATE_ACCOUNT, Kind.UPDATE_ACCOUNT, Kind.EXPIRE, Kind.SETTINGS),
     }
 )
-"""The kinds of journal row that are published as events."""
+"""The kinds of journal row that are published as events to a subscriber that names no kinds."""
+PUBLISHED_KINDS: Final = EVENT_KINDS | ANNOTATION_KINDS
 
 _EFFECT_MAX: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 ID_BYTES: Final = 16
@@ -155,6 +158,8 @@ class JournalEvents(NamedTuple):
     """(event index, signed change) for each adjustment that took effect, because `packed` holds the new total."""
     booked: tuple[tuple[int, int], ...] = ()
     """(event index, booking time in nanoseconds) for each event that was not booked at its timestamp in `packed`."""
+    annotations: tuple[tuple[int, Revision], ...] = ()
+    """(event index, change) for each ANNOTATE event."""
 
 
 class EventReader:
@@ -162,7 +167,7 @@ class EventReader:
 
     def __init__(self, group: int, event_filter: JournalEventFilter) -> None:
         self._group, self._filter, self.codes = np.uint16(group), event_filter, event_filter.codes
-        self._kinds = np.isin(np.arange(256), list(event_filter.kinds & EVENT_KINDS))
+        self._kinds = np.isin(np.arange(256), list(event_filter.kinds & PUBLISHED_KINDS))
         self._codes = np.zeros(1 << 16, np.bool_)
         self._codes[list(event_filter.codes)] = True
         self._ledgers = np.array(sorted(event_filter.ledgers), np.uint64)

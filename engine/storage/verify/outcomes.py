@@ -301,6 +301,9 @@ class OutcomeChecker:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.COLD:
             return self._model.advance_time(time_ns), block.extra
+        if read_record_kind(block.preamble) == RecordKind.ANNOTATIONS:
+            rows = [row.tobytes() for row in block.rows]  # `AnnotationChecker` checks them.
+            return self._model.append_marker_rows(rows, time_ns), block.extra
         if read_record_kind(block.preamble) == RecordKind.CLAIMS:
             return self._model.advance_time(time_ns), self._model.apply_claims(block.extra)[0]
         return self._model.apply_chains([], time_ns), block.extra

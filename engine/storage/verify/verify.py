@@ -34,6 +34,7 @@ from engine.storage.journal.journal import JournalHead
 from engine.storage.journal.span_sections import find_payloads, read_span_texts
 from engine.storage.store import Store
 from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
+from engine.storage.verify.annotations import AnnotationChecker
 from engine.storage.verify.derived import check_checkpoint, check_views
 from engine.storage.verify.id_index import IdIndexChecker
 from engine.storage.verify.replay import replay_and_check
@@ -111,7 +112,7 @@ def verify(
     - the page structure of LMDB's files;
     - the hash chain from the first block, which must contain `audited_head`;
     - if `outcomes` is true, that the reference model reproduces every row, balance and reservation;
-    - that the id index, the checkpoint and the views match the journal;
+    - that the id index, the annotations, the checkpoint and the views match the journal;
     - that every ledger balances, and that open reservations and transactions account for all reserved amounts.
 
     Raises `EngineStopped` with a one-sentence message that names the location: DATA_DAMAGED for corruption, and
@@ -170,10 +171,11 @@ def _verify_store(
         open_scratch() as scratch,
         closing(replay_and_check(ledger_state, role, read_spans, head.next_position, outcomes, show_progress)) as spans,
     ):
-        id_checker = IdIndexChecker(ids, store.journal, scratch)
+        id_checker, annotations = IdIndexChecker(ids, store.journal, scratch), AnnotationChecker(scratch)
         for span in spans:
             block_count += len(span)
             id_checker.check(span)
+            annotations.check(span)
             _apply_metadata_changes(metadata, span)
             if store.texts.has_any:
                 account_texts.update(compute_account_texts(span.rows, store.texts, lambda _: account_texts))
@@ -185,6 +187,7 @@ def _verify_store(
                 )
                 check_checkpoint(checkpoints, group, ledger_state)
         id_checker.finish()
+        annotations.compare(store.annotations)
         reader = TransactionStateReader(ledger_state, ids, store.journal)
         open_transactions = list_open_transactions(ledger_state, reader, -1, ledger_state.open_transaction_count)
     expect(

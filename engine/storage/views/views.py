@@ -32,6 +32,7 @@ from engine.storage.views.queries.account_pages import (
     RowSource,
     have_plain_history,
 )
+from engine.storage.views.queries.annotation_search import AnnotationSearcher
 from engine.storage.views.queries.journal_scan import scan_journal
 from engine.storage.views.queries.past_reservations import compute_reserved_at
 from engine.storage.views.queries.past_totals import (
@@ -213,6 +214,9 @@ class Views:
 
         Raises `SearchIndexNotReady`.
         """
+        if query.annotations:
+            by_annotations = AnnotationSearcher(self._journal, self._texts, self._ledger_state.group, query)
+            return by_annotations.search_page(page_request, self.indexer.covered)
         if query.account is None and query.reference is None and not query.metadata:
             self.indexer.raise_if_failed()
             return scan_journal(

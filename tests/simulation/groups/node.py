@@ -48,6 +48,7 @@ from engine.storage.journal.pages import open_page
 from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 from router.admin.administration import AdminHandlers
+from router.annotations import AnnotationRouter
 from router.directory import ClusterDirectory
 from router.post_handlers import PostHandlers
 from router.reading.reads import ReadHandlers
@@ -238,6 +239,7 @@ class RouterNode:
         finding = SearchHandlers(directory, self.config.limits, reading).handlers()
         served = AdminHandlers(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
         served |= build_handlers({"KeepPlace": partial(keep_place, directory, reading)}, self.config.limits, directory)
+        served["AnnotateTransfers"] = AnnotationRouter(directory, self.config.limits, reading).serve
         derived_reads = DerivedReads(served, directory, self.config.limits)
         served |= derived_reads.handlers()
         posting.add_balances = derived_reads.add_balances

@@ -7,6 +7,7 @@ from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotationChange
 from postingengine.v1.transfer_pb2 import TransferFlag
 from tests.support.clusters.running_node import identity, transfer
 from tests.support.security.roles import NODES_ONLY
@@ -30,6 +31,10 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     ),
     "PostingService/PostTransfers": (PAYMENT, {Role.POST}),
     "PostingService/StreamTransfers": (posting.StreamTransfersRequest(batch_number=1, batch=PAYMENT), {Role.POST}),
+    "PostingService/AnnotateTransfers": (
+        AnnotateTransfersRequest(changes=[AnnotationChange(id=identity(9), transfer=identity(99), set={"case": "7"})]),
+        {Role.ANNOTATE},
+    ),
     "PostingService/GetAccounts": (posting.GetAccountsRequest(ids=[ALICE]), {Role.READ}),
     "PostingService/GetTransfers": (posting.GetTransfersRequest(ids=[identity(99)], account=ALICE), {Role.READ}),
     "PostingService/GetTransferHistory": (history_pb2.GetTransferHistoryRequest(id=identity(99)), {Role.READ}),

@@ -56,6 +56,7 @@ class PeerGroupClients:
         self._clients: dict[int, GroupClient] = {}
         self._refresh_task: asyncio.Task[None] | None = None
         replica.clock_exchange.connect(self.client)
+        replica.annotations.connect(self.client)
 
     def create_step_sender(self) -> RecoveryStepSender:
         """Return a sender that reaches this replica directly, and other groups through these clients."""

@@ -87,6 +87,7 @@ class TermSearcher:
             first_parent, is_parent = len(found), (extract_kinds(added_rows[:, LAST_WORD]) == Kind.COMMIT).tolist()
             found, stored_rows = found + added, np.concatenate((stored_rows, added_rows))
         positions = np.array([entry.position for _, entry in found], np.uint64)
+        stored_rows = self._texts.hide_redacted(stored_rows)
         texts = self._texts.read_row_values(stored_rows)
         rows = restore_references(stored_rows, texts)
         is_match = match_rows(rows, criteria)

@@ -137,6 +137,8 @@ class TransferSearchQuery(NamedTuple):
     """The ledgers that the caller may read, or empty for all."""
     only_refusals: bool = False
     """If true, match only refused transfers. It requires `with_refusals`."""
+    annotations: frozenset[bytes] = frozenset()
+    """The pairs that a transfer's current annotations must contain. They have their own index (`annotation_search`)."""
     flags: int = 0
     """The flag bits of which a transfer must have at least one, or 0 for any transfer."""
     caller: str = ""
@@ -512,14 +514,14 @@ class _PageCollector:
                 if self._newest_first
                 else candidates.sublist(examined_count, examined_count + size)
             )
-            stored_rows = self._journal.rows_at(batch.positions)
+            stored_rows = self._texts.hide_redacted(self._journal.rows_at(batch.positions))
             if batch.times is not None:
                 stored_rows[:, TIMESTAMP] = batch.times
             texts = self._texts.read_row_values(stored_rows)
             rows = restore_references(stored_rows, texts)
             matches = match_rows(rows, self._query) if select is None else select(rows, batch.positions)
             if self._query.metadata:
-                matches &= _match_metadata(texts, len(rows), self._query.metadata)
+                matches &= match_metadata(texts, len(rows), self._query.metadata)
             selected_indexes = np.flatnonzero(matches)
             self._rows = np.concatenate((self._rows, rows[selected_indexes]))
             self._positions = np.concatenate((self._positions, batch.positions[selected_indexes]))
@@ -625,7 +627,7 @@ def match_rows(rows: Words, query: TransferSearchQuery, accounts: Words | None =
     return matches
 
 
-def _match_metadata(texts: Mapping[int, bytes], row_count: int, pairs: frozenset[bytes]) -> npt.NDArray[np.bool_]:
+def match_metadata(texts: Mapping[int, bytes], row_count: int, pairs: frozenset[bytes]) -> npt.NDArray[np.bool_]:
     """Return which rows have all `pairs` in their metadata, given the rows' encoded texts by row index."""
     matches = np.zeros(row_count, np.bool_)
     matches[[row for row, value in texts.items() if pairs.issubset(extract_encoded_pairs(value))]] = True

@@ -123,6 +123,7 @@ POSTING = "/postingengine.v1.PostingService/"
 PEER_METHODS = (
     *("Step", "MakeBuckets", "ReadBuckets", "MergeBuckets", "FindIds", "ReadReusedIds", "AnnounceIds"),
     *("ReadFingerprints", "ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
+    "LogAnnotations",
 )
 GRPC_METHODS = {
     **{f"/postingengine.v1.{name}": describe_public_method(name) for name in CALLS},

@@ -1,0 +1,172 @@
+"""AnnotateTransfers on the coordinator of the transfers. `engine.core.annotations` describes the protocol."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple, cast
+
+import msgspec
+import numpy as np
+from blake3 import blake3
+
+from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.formats.status_columns import OUTCOME
+from engine.core.outcomes import took_effect
+from engine.core.settings import list_slot_owners, owns_all_slots
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
+from engine.rpc.grpc.server import Context
+from engine.rpc.messages.annotations import build_unknown_transfer_fault, require_valid_changes
+from engine.rpc.messages.message_codec import ids_to_words
+from engine.rpc.messages.responses import log_indexes
+from engine.rpc.security.callers import require_annotatable
+from engine.service.annotations.copier import list_copy_groups
+from engine.service.api.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
+from engine.service.reading.accounts import SHORT_IDS_MAX
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers
+from engine.service.replica import Replica
+from engine.service.writing.submission import Caller
+from engine.storage.journal.row_reader import SIDES
+from postingengine.metadata import encode_pairs
+from postingengine.v1.annotation_pb2 import (
+    AnnotateTransfersRequest,
+    AnnotateTransfersResponse,
+    AnnotationChange,
+    AnnotationOutcome,
+    AnnotationResult,
+)
+from postingengine.v1.transfer_pb2 import Transfer
+from postingengine.v1.types_pb2 import Consistency
+
+DIGEST_BYTES: Final = 16
+_LINEARIZABLE: Final = Consistency()
+_UNDECIDED: Final = unavailable(Reason.NOT_READY, "the transfer's coordinator has no outcome for it yet; retry shortly")
+
+
+class _PlannedChange(NamedTuple):
+    """A change of a transfer that this group has decided, with the other groups that it needs."""
+
+    change: Change
+    transfer: Transfer
+    id_group: int
+    """The group that owns the slot of the change's id."""
+    copy_groups: set[int]
+
+
+async def annotate_transfers(
+    replica: Replica, request: AnnotateTransfersRequest, context: Context, deadline_s: float
+) -> AnnotateTransfersResponse:
+    """Decide the changes, and respond after every group shows those that took effect. Raises `CallFailed`."""
+    require_valid_changes(request)
+    await replica.annotations.require_ready(deadline_s)
+    epoch = replica.placement_epoch  # It is read before the plans, so that a cutover between them rejects the record.
+    plans = await _plan_changes(replica, request.changes[:], context, deadline_s)
+    require_annotatable(context, (plan.transfer for plan in plans))
+    await replica.annotations.require_upgraded(
+        {group for plan in plans for group in plan.copy_groups}, epoch, deadline_s
+    )
+    conflicts = await _bind_ids(replica, plans, epoch, deadline_s)
+    changes = {item: plan.change for item, plan in enumerate(plans) if item not in conflicts}
+    caller = Caller(caller_identity(context), 1, epoch=epoch)
+    log_index, receipts = await replica.annotations.log(list(changes.values()), caller, deadline_s)
+    results = dict(zip(changes, receipts, strict=True))
+    shared_keys = {
+        change.target.key: None
+        for item, change in changes.items()
+        if change.needs_copies and results[item][0].outcome is not ChangeOutcome.ID_CONFLICT
+    }
+    indexes = {replica.identity.group: log_index} | await _deliver(replica, list(shared_keys), deadline_s)
+    return AnnotateTransfersResponse(
+        results=[_build_result(*results.get(item, (CONFLICT, False))) for item in range(len(plans))],
+        log_indexes=log_indexes(tuple(indexes.items())),
+    )
+
+
+async def _plan_changes(
+    replica: Replica, changes: Sequence[AnnotationChange], context: Context, deadline_s: float
+) -> list[_PlannedChange]:
+    """Look up the transfers of all changes. Raises `CallFailed` unless this group has decided each of them."""
+    plans = list[_PlannedChange]()
+    for start in range(0, len(changes), BATCH_IDS_MAX):
+        part, consistency = changes[start : start + BATCH_IDS_MAX], CURRENT_STATE if start else _LINEARIZABLE
+        job = partial(_plan_part, replica, part)
+        for plan in await replica.read(consistency, deadline_s, job, is_short=len(part) <= SHORT_IDS_MAX):
+            if plan is not None:
+                plans.append(plan)
+            elif owns_all_slots(replica.settings(), replica.identity.group):
+                raise CallFailed(build_unknown_transfer_fault(changes[len(plans)].transfer, len(plans)))
+            elif is_forwarded(parse_request_metadata(context), context):
+                raise CallFailed(_UNDECIDED)
+            else:
+                raise CallFailed(build_router_fault(replica))
+    return plans
+
+
+def _plan_part(replica: Replica, changes: Sequence[AnnotationChange]) -> list[_PlannedChange | None]:
+    """Return each change's plan, or None unless this group has decided its transfer. Runs on the apply thread."""
+    ledger_state, plans = replica.machine.ledger_state, list[_PlannedChange | None]([None] * len(changes))
+    encoded = encode_transfers(replica, ids_to_words([change.transfer for change in changes]))
+    transfers, records = encoded.parse(), encoded.records
+    slots = ledger_state.compute_slots(ids_to_words([change.id for change in changes]).copy())
+    id_groups = np.array(list_slot_owners(replica.settings()))[slots].tolist()
+    columns = records.items, records.statuses[:, OUTCOME], records.details[:, SIDES : SIDES + 2]
+    for item, outcome, sides in zip(*(column.tolist() for column in columns), strict=True):
+        stored = transfers[item]
+        if stored is None or not outcome or stored.coordinator != stored.group:
+            continue
+        transfer = stored.transfer
+        key = transfer.id + transfer.debit_account + transfer.credit_account
+        location = stored.group, stored.position, stored.timestamp, tuple(sides) if took_effect(outcome) else ()
+        target = Target(key, transfer.ledger, transfer.code, *location)
+        groups = list_copy_groups(ledger_state, target, is_redacted=changes[item].redact)
+        plans[item] = _PlannedChange(
+            _build_change(changes[item], target, bool(groups)), transfer, id_groups[item], groups
+        )
+    return plans
+
+
+def _build_change(request: AnnotationChange, target: Target, needs_copies: bool) -> Change:
+    pairs = tuple(pair.encode() for pair in encode_pairs(request.set))
+    removed_keys = tuple(sorted({key.encode() for key in request.remove}))
+    contents = pairs, removed_keys, request.expected_version if request.HasField("expected_version") else None
+    digest = blake3(msgspec.msgpack.encode((request.transfer, *contents, request.redact))).digest(DIGEST_BYTES)
+    return Change(request.id, digest, target, *contents, request.redact, needs_copies)
+
+
+async def _bind_ids(replica: Replica, plans: Sequence[_PlannedChange], epoch: int, deadline_s: float) -> set[int]:
+    """Bind the ids that belong to other groups, and return the indexes of the changes whose id is taken."""
+    items_by_group = defaultdict[int, list[int]](list)
+    for item, plan in enumerate(plans):
+        if plan.id_group != replica.identity.group:
+            items_by_group[plan.id_group].append(item)
+    bindings = {
+        group: [IdBinding(plans[item].change.id, plans[item].change.digest) for item in items]
+        for group, items in items_by_group.items()
+    }
+    conflicts = set[int]()
+    for group, response in (await replica.annotations.send(bindings, epoch, deadline_s)).items():
+        if isinstance(response, Fault):
+            raise CallFailed(response._replace(logged=Logged.NO))
+        conflicts.update(items_by_group[group][index] for index in response.conflicts)
+    return conflicts
+
+
+async def _deliver(replica: Replica, transfer_keys: list[bytes], deadline_s: float) -> dict[int, int]:
+    """Copy the current states of transfers to their other groups, and return those groups' log indexes."""
+    if not transfer_keys:
+        return {}
+    try:
+        states = await replica.applier.run(lambda: replica.machine.store.annotations.read_states(transfer_keys))
+        results = await replica.annotation_copier.deliver(states.values(), deadline_s)
+        for result in results.values():
+            if isinstance(result, Fault):
+                raise CallFailed(result)
+    except CallFailed as error:
+        message = f"the change is decided, but {error.fault.message}; retry with the same ids"
+        raise CallFailed(outcome_unknown(message)._replace(group=error.fault.group)) from error
+    return cast(dict[int, int], results)
+
+
+def _build_result(receipt: Receipt, is_replay: bool) -> AnnotationResult:
+    outcome = cast(AnnotationOutcome, receipt.outcome)
+    return AnnotationResult(outcome=outcome, replayed=is_replay, version=receipt.version, timestamp=receipt.time_ns)

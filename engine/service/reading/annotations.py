@@ -1,0 +1,67 @@
+"""Shows annotations and redactions in the responses of reads."""
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from engine.core import annotations
+from engine.core.formats.records import Words
+from engine.core.formats.texts import decode_pairs
+from engine.rpc.wire.fields import encode_field_header
+from engine.storage.annotations.annotation_store import AnnotationStore, list_transfer_keys
+from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
+from postingengine.v1.annotation_pb2 import AnnotationRevision
+from postingengine.v1.transfer_pb2 import StoredTransfer
+
+REVISIONS_MAX: Final = 1000
+_MESSAGE_HEADER_BYTES: Final = 3
+"""The size of the tag and the padded length with which `encode_records` starts each message."""
+
+
+def add_annotations(messages: list[bytes], items: npt.NDArray[np.int64], rows: Words, store: AnnotationStore) -> None:
+    """Extend the results of `encode_records` in place, given the index in `messages` of each row, shape (m, 16)."""
+    keys = list_transfer_keys(rows)
+    if not (states := store.read_states(keys)):
+        return
+    for item, key in zip(items.tolist(), keys, strict=True):
+        if (state := states.get(key)) is not None and messages[item]:
+            fields = StoredTransfer(
+                annotations=dict(decode_pairs(state.pairs)),
+                annotations_version=state.version,
+                redacted=state.is_redacted,
+            )
+            body = messages[item][_MESSAGE_HEADER_BYTES:] + fields.SerializeToString()
+            messages[item] = encode_field_header(1, len(body)) + body
+
+
+def clear_redacted(items: Sequence[OpenReservation | OpenLeg], store: AnnotationStore) -> None:
+    """Remove the description and the metadata of the redacted transfers among open items, in place."""
+    keys = [item.id + item.debit_account + item.credit_account for item in items]
+    states = store.read_states(keys)
+    for item, key in zip(items, keys, strict=True):
+        if key in states and states[key].is_redacted:
+            item.ClearField("description")
+            item.ClearField("metadata")
+
+
+def list_revisions(stored: StoredTransfer, store: AnnotationStore) -> list[AnnotationRevision]:
+    """Return the latest changes up to the version of a transfer that this group coordinates, oldest first."""
+    transfer, last_version = stored.transfer, stored.annotations_version
+    key = transfer.id + transfer.debit_account + transfer.credit_account
+    versions = range(max(0, last_version - REVISIONS_MAX) + 1, last_version + 1)
+    return [build_revision(revision) for revision in store.read_revisions([(key, version) for version in versions])]
+
+
+def build_revision(revision: annotations.Revision) -> AnnotationRevision:
+    """Convert a stored change to its message."""
+    return AnnotationRevision(
+        id=revision.id,
+        version=revision.version,
+        timestamp=revision.time_ns,
+        asked_by=revision.caller,
+        set=dict(decode_pairs(revision.pairs)),
+        remove=[key.decode() for key in revision.removed_keys],
+        redact=revision.redacts,
+    )

@@ -1,0 +1,1 @@
+"""Stores the annotations and redactions of transfers (`engine.core.annotations`)."""

@@ -1,0 +1,160 @@
+"""Stores and reads the tables of annotations (`engine.storage.annotations.tables`).
+
+The tables are written in the transaction that appends the records' journal blocks, and are in memory until then. They
+never refer to those blocks, so they stay complete after the blocks have moved to cold storage. Any thread may read.
+"""
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from itertools import islice, takewhile
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from engine.core.annotations import TRANSFER_KEY_BYTES, AnnotationResults, AnnotationState, Revision
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import KIND_BYTE, Kind, Words
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.annotations import tables
+from engine.storage.environment import RecordPayloadStore, read_prefixed_items
+
+DATABASE: Final = b"annotations"
+_KEY_DTYPE: Final = np.dtype(f"V{TRANSFER_KEY_BYTES}")
+
+
+def list_transfer_keys(rows: Words) -> list[bytes]:
+    """Return the transfer key of each journal row, shape (n, 16)."""
+    keys: list[bytes] = np.ascontiguousarray(rows[:, : TRANSFER_KEY_BYTES // 8]).view(_KEY_DTYPE).ravel().tolist()
+    return keys
+
+
+class AnnotationStore(RecordPayloadStore[bytes | None]):
+    """Holds the annotations and redactions of the transfers that one group stores."""
+
+    def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
+        super().__init__(environment, DATABASE, folder)
+        self.has_states = self._has_saved(tables.STATES)
+        """Whether any transfer was annotated or redacted. Until then, reads skip all lookups."""
+        self.has_redactions = self._has_saved(tables.REDACTED)
+        self.may_have_undelivered = self._has_saved(tables.UNDELIVERED)
+        """False if `list_undelivered` would certainly find nothing."""
+
+    def apply(self, payload: bytes, time_ns: int) -> tuple[Words, AnnotationResults]:
+        """Apply an ANNOTATIONS record in memory, and return its journal rows and results. Raises `EngineStopped`."""
+        with self._translate_decode_errors():
+            writes, rows, results = tables.compute_effects(payload, time_ns, lambda key: self._read([key]).get(key))
+        prefixes = {key[:1] for key, value in writes.items() if value is not None}
+        self.has_states |= tables.STATES in prefixes
+        self.has_redactions |= tables.REDACTED in prefixes
+        self.may_have_undelivered |= tables.UNDELIVERED in prefixes
+        self._unsaved.update(writes)
+        return rows, results
+
+    def save(self, transaction: lmdb.Transaction) -> None:
+        """Write the changes up to the last `begin_save`, within the caller's LMDB transaction."""
+        for key in sorted(self._saving):
+            if (value := self._saving[key]) is None:
+                transaction.delete(key, db=self._database)
+            else:
+                transaction.put(key, value, db=self._database)
+
+    def mask_redacted(self, rows: Words) -> npt.NDArray[np.bool_]:
+        """Return which journal rows or packed events, shape (n, 16), belong to a redacted transfer. Shape (n,)."""
+        if not self.has_redactions:
+            return np.zeros(len(rows), np.bool_)
+        keys = list_transfer_keys(rows)
+        redacted_keys = self._read(keys, tables.REDACTED)
+        return np.fromiter(map(redacted_keys.__contains__, keys), np.bool_, len(keys))
+
+    def read_states(self, transfer_keys: Collection[bytes]) -> dict[bytes, AnnotationState]:
+        """Return the states of transfers by key. Transfers that were never changed are omitted."""
+        if not (values := self._read(transfer_keys, tables.STATES)):
+            return {}
+        with self._translate_decode_errors():
+            return {key: tables.decode_state(value) for key, value in values.items()}
+
+    def read_revisions(self, versions: Collection[tuple[bytes, int]]) -> list[Revision]:
+        """Return the change for each transfer key and version. The changes of a redacted transfer have no pairs.
+
+        This group must have decided those changes.
+        """
+        keys = [tables.build_history_key(*version) for version in versions]
+        values, redacted_keys = self._read(keys), self._read({key for key, _ in versions}, tables.REDACTED)
+        with self._translate_decode_errors():
+            revisions = [tables.decode_revision(values.get(key, b"")) for key in keys]
+        return [
+            msgspec.structs.replace(revision, pairs=(), removed_keys=()) if key in redacted_keys else revision
+            for (key, _), revision in zip(versions, revisions, strict=True)
+        ]
+
+    def read_row_revisions(self, rows: Words) -> tuple[tuple[int, Revision], ...]:
+        """Return the index and the change of each ANNOTATE row among journal rows, shape (n, 16)."""
+        indexes = np.flatnonzero(rows.view(np.uint8)[:, KIND_BYTE] == Kind.ANNOTATE)
+        versions = [(row.followed + row.debit + row.credit, row.timeout_s) for row in unpack(rows[indexes].tobytes())]
+        return tuple(zip(indexes.tolist(), self.read_revisions(versions), strict=True))
+
+    def list_undelivered(self, after_key: bytes, count: int) -> list[AnnotationState]:
+        """Return up to `count` undelivered states after a transfer key, in key order. Runs on the apply thread."""
+        keys = self.scan(tables.UNDELIVERED, after_key + b"\0", b"\xff" * (TRANSFER_KEY_BYTES + 1), count)
+        self.may_have_undelivered = bool(keys or after_key)
+        states = self.read_states(keys)
+        return [states[key] for key in keys]
+
+    def select_existing(self, prefix: bytes, suffixes: list[bytes]) -> list[bytes]:
+        """Return the `suffixes` that form a stored key with `prefix`, in the same order."""
+        values = self._read(suffixes, prefix)
+        return [suffix for suffix in suffixes if suffix in values]
+
+    def scan(self, prefix: bytes, start: bytes, end: bytes, count: int, *, backwards: bool = False) -> list[bytes]:
+        """Return the first or last `count` keys under `prefix` from `start` up to `end`, without that prefix."""
+        start, end = prefix + start, prefix + end
+        # Copy the newer changes first, because a value moves from them to the older changes, and then to the database.
+        newer = self._unsaved.copy()
+        changes = {key: value for key, value in (self._saving | newer).items() if start <= key < end}
+        saved_keys = self._scan_saved(start, end, count + len(changes), backwards=backwards)
+        keys = [key for key in saved_keys if key not in changes]
+        keys += [key for key, value in changes.items() if value is not None]
+        return [key[len(prefix) :] for key in sorted(keys, reverse=backwards)[:count]]
+
+    def read_saved_items(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield every saved key and value, in key order."""
+        if self._database is not None:
+            with self._environment.begin(db=self._database) as transaction:
+                yield from read_prefixed_items(transaction, b"")
+
+    def _scan_saved(self, start: bytes, end: bytes, count: int, *, backwards: bool) -> list[bytes]:
+        if self._database is None:
+            return []
+        with self._environment.begin(db=self._database) as transaction, transaction.cursor() as cursor:
+            if backwards:
+                has_key = cursor.prev() if cursor.set_range(end) else cursor.last()
+            else:
+                has_key = cursor.set_range(start)
+            if not has_key:
+                return []
+            keys = (cursor.iterprev if backwards else cursor.iternext)(values=False)
+            return list(takewhile(lambda key: start <= key < end, islice(keys, count)))
+
+    def _has_saved(self, prefix: bytes) -> bool:
+        return self.has_any and bool(self._scan_saved(prefix, bytes([prefix[0] + 1]), 1, backwards=False))
+
+    def _read(self, suffixes: Collection[bytes], prefix: bytes = b"") -> dict[bytes, bytes]:
+        """Return the stored values under `prefix`, by the rest of their keys."""
+        in_memory, saved_items = self._look_up([prefix + suffix for suffix in suffixes])
+        items = (*saved_items, *in_memory.items())
+        return {key[len(prefix) :]: value for key, value in items if value is not None}
+
+    @contextmanager
+    def _translate_decode_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except msgspec.MsgspecError as error:
+            raise EngineStopped(
+                ExitCode.DATA_DAMAGED,
+                f"{self._folder} has annotations that this release cannot decode ({error}): if a newer release wrote "
+                "them, upgrade this server; otherwise restore or replace this replica",
+            ) from error

@@ -1,0 +1,161 @@
+"""Computes the keys and values that an ANNOTATIONS log record writes. Applying, copying and verifying share this code.
+
+=================================  ===================================================================================
+key                                value
+=================================  ===================================================================================
+`s` transfer key                   `AnnotationState`
+`r` transfer key                   empty: the transfer is redacted
+`c` change id                      `Receipt`
+`h` transfer key, version          `Revision`, only in the coordinator
+`p` group, digest, time, position  empty: the transfer that this group coordinates now has the pair with this digest
+`u` transfer key                   the version that other groups may still be missing, only in the coordinator
+=================================  ===================================================================================
+
+Values are msgpack, and numbers in keys are big-endian. The index of pairs is sorted by booking time and journal
+position, as every search for transfers is. It names the group, because a new group inherits its source's entries.
+"""
+
+import struct
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+import msgspec
+import xxhash
+
+from engine.core.annotations import (
+    CONFLICT,
+    AnnotationPayload,
+    AnnotationResults,
+    AnnotationState,
+    Change,
+    ChangeOutcome,
+    Delivery,
+    IdBinding,
+    Receipt,
+    Revision,
+    StateCopy,
+    decide_change,
+    pack_marker_row,
+)
+from engine.core.formats.records import Words, as_words
+
+STATES: Final = b"s"
+REDACTED: Final = b"r"
+RECEIPTS: Final = b"c"
+HISTORY: Final = b"h"
+PAIRS: Final = b"p"
+UNDELIVERED: Final = b"u"
+SORT_KEY: Final = struct.Struct(">QQ")
+"""The end of a key in the index of pairs: the transfer's booking time and journal position."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_payload: Final = msgspec.msgpack.Decoder(AnnotationPayload).decode
+_decode_receipt: Final = msgspec.msgpack.Decoder(Receipt).decode
+decode_state: Final = msgspec.msgpack.Decoder(AnnotationState).decode
+decode_revision: Final = msgspec.msgpack.Decoder(Revision).decode
+
+
+class RecordEffects(NamedTuple):
+    """The effects of one ANNOTATIONS record."""
+
+    writes: dict[bytes, bytes | None]
+    """The new value of each changed key, or None if the key is deleted."""
+    rows: Words
+    """The journal rows, shape (n, 16)."""
+    results: AnnotationResults
+
+
+def build_pair_prefix(group: int, pair: bytes) -> bytes:
+    """Return the start of the keys that list the transfers of a coordinator with one `key=value`."""
+    return PAIRS + group.to_bytes(2, "big") + xxhash.xxh3_128_digest(pair)
+
+
+def build_history_key(transfer_key: bytes, version: int) -> bytes:
+    """Return the key of the change that gave a transfer this version."""
+    return HISTORY + transfer_key + version.to_bytes(4, "big")
+
+
+def compute_effects(payload: bytes, time_ns: int, read: Callable[[bytes], bytes | None]) -> RecordEffects:
+    """Return the effects of a record that is applied at `time_ns`. `read` returns a key's value before the record.
+
+    Raises `msgspec.MsgspecError` if the payload or a stored value cannot be decoded.
+    """
+    decoded = _decode_payload(payload)
+    record = _RecordWriter(decoded.caller, time_ns, read)
+    for entry in decoded.entries:
+        match entry:
+            case Change() | IdBinding():
+                record.results.receipts.append(record.use_id(entry))
+            case StateCopy():
+                record.adopt_copy(entry.state)
+            case Delivery():
+                if record.read(UNDELIVERED + entry.key) == _encode(entry.version):
+                    record.writes[UNDELIVERED + entry.key] = None
+    return RecordEffects(record.writes, as_words(bytearray().join(record.rows)), record.results)
+
+
+class _RecordWriter:
+    """Collects the effects of a record's entries, so that each entry sees those of the earlier entries."""
+
+    def __init__(self, caller: str, time_ns: int, read: Callable[[bytes], bytes | None]) -> None:
+        self._caller, self._first_ns, self._read_stored = caller, time_ns, read
+        self.writes: dict[bytes, bytes | None] = {}
+        self.rows: list[bytes] = []
+        self.results = AnnotationResults([])
+
+    @property
+    def _time_ns(self) -> int:
+        """The time of the next journal row."""
+        return self._first_ns + len(self.rows)
+
+    def read(self, key: bytes) -> bytes | None:
+        return self.writes[key] if key in self.writes else self._read_stored(key)
+
+    def use_id(self, entry: Change | IdBinding) -> tuple[Receipt, bool]:
+        """Bind an id or decide a change, and return the receipt and whether it was already stored."""
+        if (value := self.read(RECEIPTS + entry.id)) is not None:
+            receipt = _decode_receipt(value)
+            if receipt.digest != entry.digest:
+                return CONFLICT, False
+            if receipt.outcome or isinstance(entry, IdBinding):
+                return receipt, True
+        receipt = self._decide(entry) if isinstance(entry, Change) else Receipt(entry.digest)
+        self.writes[RECEIPTS + entry.id] = _encode(receipt)
+        return receipt, False
+
+    def adopt_copy(self, state: AnnotationState) -> None:
+        """Store another group's state of a transfer, unless this group has a later one. A redaction is never undone."""
+        before = self._read_state(state.target.key) or AnnotationState(state.target)
+        if (state.is_redacted, state.changed_ns) > (before.is_redacted, before.changed_ns):
+            self._write_state(state)
+            if state.is_redacted:
+                self.rows.append(pack_marker_row(state, self._time_ns))
+
+    def _decide(self, change: Change) -> Receipt:
+        target, time_ns = change.target, self._time_ns
+        before = self._read_state(target.key) or AnnotationState(target)
+        outcome, after = decide_change(before, change, time_ns)
+        if outcome is ChangeOutcome.APPLIED:
+            self._write_state(after)
+            self.rows.append(pack_marker_row(after, time_ns))
+            self.writes[build_history_key(target.key, after.version)] = _encode(
+                Revision(
+                    change.id, after.version, time_ns, self._caller, change.pairs, change.removed_keys, change.redacts
+                )
+            )
+            sort_key = SORT_KEY.pack(target.booked_ns, target.position)
+            for pairs, other_pairs, value in ((before.pairs, after.pairs, None), (after.pairs, before.pairs, b"")):
+                for pair in pairs:
+                    if pair not in other_pairs:
+                        self.writes[build_pair_prefix(target.coordinator, pair) + sort_key] = value
+            if change.needs_copies:
+                self.writes[UNDELIVERED + target.key] = _encode(after.version)
+        return Receipt(change.digest, outcome, after.version, time_ns)
+
+    def _read_state(self, transfer_key: bytes) -> AnnotationState | None:
+        return None if (value := self.read(STATES + transfer_key)) is None else decode_state(value)
+
+    def _write_state(self, state: AnnotationState) -> None:
+        self.writes[STATES + state.target.key] = _encode(state)
+        if state.is_redacted:
+            self.writes[REDACTED + state.target.key] = b""
