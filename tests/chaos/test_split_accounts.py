@@ -11,22 +11,15 @@ from bench.contention.accounts import BANK, DRAINED_ACCOUNT
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
-from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage
+from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage, spend_to_zero
 
 pytestmark = pytest.mark.long
 
 KILL_AFTER_S = 0.7
 
 
-def test_account_split_over_16_groups_is_spent_to_exactly_zero_by_64_concurrent_callers(tmp_path: Path) -> None:
-    async def act(stage: Stage) -> None:
-        drained = await stage.drained(300)
-        assert (drained.posted, drained.false_refusals, drained.overdrafts, drained.left) == (300, 0, 0, 0)
-        balances = (await stage.read()).state.balances
-        assert balances.debits_posted == balances.credits_posted and balances.credits_posted.low == 300
-        await stage.check()
-
-    on_stage(tmp_path, act, groups=16)
+def test_account_split_over_four_groups_is_spent_to_exactly_zero_by_64_concurrent_callers(tmp_path: Path) -> None:
+    on_stage(tmp_path, spend_to_zero, groups=4)
 
 
 def test_split_account_drains_to_exactly_zero_when_a_leader_is_killed(tmp_path: Path) -> None:

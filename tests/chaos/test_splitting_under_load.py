@@ -12,7 +12,7 @@ import pytest
 from bench.contention.accounts import BANK
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
-from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage
+from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage, spend_to_zero
 
 pytestmark = pytest.mark.long
 
@@ -125,3 +125,7 @@ async def _served(call: Callable[..., Awaitable[Any]], request: object) -> bool:
             await asyncio.sleep(PAUSE_S)
         else:
             return True
+
+
+def test_account_split_over_16_groups_is_spent_to_exactly_zero_by_64_concurrent_callers(tmp_path: Path) -> None:
+    on_stage(tmp_path, spend_to_zero, groups=16)

@@ -16,10 +16,19 @@ FINDINGS = {
 }
 """For each planted fault, a mode, the first seed to try, and a regular expression for the violation."""
 TRIED_SEEDS_MAX = 60
+GATE_MODES_WITH_GENERATED_IDS = ("tiny-generated-contention", "tiny-generated-lifecycle")
+TINY_MODES = [
+    pytest.param(name, marks=[pytest.mark.long, pytest.mark.extra_seed])
+    if name.startswith("tiny-generated-") and name not in GATE_MODES_WITH_GENERATED_IDS
+    else name
+    for name in MODES
+    if name.startswith("tiny-")
+]
+"""The other modes with generated ids repeat a scenario that the gate has, so only the search runs them."""
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("mode", [name for name in MODES if name.startswith("tiny-")])
+@pytest.mark.parametrize("mode", TINY_MODES)
 @pytest.mark.parametrize("seed", seeds(1, 5, first=1))
 def test_full_groups_give_the_outcomes_of_one_unlimited_group(mode: str, seed: int) -> None:
     earlier_count = Operator.refusal_count

@@ -117,3 +117,12 @@ def on_stage(
         return asyncio.run(play())
     finally:
         cluster.close()
+
+
+async def spend_to_zero(stage: Stage) -> None:
+    """Drain the split account, and check that every unit was spent once and that no payment was refused early."""
+    drained = await stage.drained(300)
+    assert (drained.posted, drained.false_refusals, drained.overdrafts, drained.left) == (300, 0, 0, 0)
+    balances = (await stage.read()).state.balances
+    assert balances.debits_posted == balances.credits_posted and balances.credits_posted.low == 300
+    await stage.check()

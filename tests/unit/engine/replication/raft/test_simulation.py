@@ -48,7 +48,7 @@ def test_raft_invariants_hold_for_every_seed(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("last", [4, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("last", [12, pytest.param(50, marks=pytest.mark.extra_seed)])
 def test_raft_invariants_hold_during_membership_changes(last):
     assert sum(run_seed(seed, focus=VOTERS).changes for seed in range(1, last + 1)) > last
 
