@@ -2,6 +2,8 @@
 # The labels cluster, group, replica, router and gateway come from the file that `posting-engine targets` writes. Targets of
 # a standby cluster also have the label standby. Some rules exclude them, because a standby has no leaders or backups.
 # alerts_test.yml tests the rules against simulated outages, and business_alerts_test.yml against changes in traffic.
+# A counter that a rule selects must start at zero, because `rate` and `increase` miss a series' first value.
+# tests/project/test_alert_counters.py checks that for every rule.
 groups:
   - name: posting-engine
     rules:
@@ -206,11 +208,11 @@ groups:
         annotations:
           summary: No HTTP gateway is responding
 
-      # The operation `other` includes the probes, which would hide the failures of a quiet gateway.
+      # The counter leaves out the probes, which would hide the failures of a quiet gateway.
       - alert: PostingEngineGatewayErrors
         expr: |
-          sum by (cluster, gateway) (rate(posting_engine_gateway_request_seconds_count{operation!="other", status=~"429|5.."}[2m]))
-          / sum by (cluster, gateway) (rate(posting_engine_gateway_request_seconds_count{operation!="other"}[2m])) > 0.01
+          sum by (cluster, gateway) (rate(posting_engine_gateway_responses_total{status=~"429|5.."}[2m]))
+          / sum by (cluster, gateway) (rate(posting_engine_gateway_responses_total[2m])) > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -227,7 +229,7 @@ groups:
   - name: posting-engine-business
     interval: 1m
     rules:
-      # The current share counts refusals, because a restarted router that posts nothing has no series for `posted`.
+      # The current share counts refusals, because a router of 0.2.2 has no series for `posted` until it posts.
       - alert: PostingEngineApprovalRateDropped
         expr: |
           1 - sum by (cluster) (increase(posting_engine_router_transfers_total{outcome!="posted"}[15m]))
@@ -240,7 +242,7 @@ groups:
           summary: Only {{ $value | humanizePercentage }} of transfers are approved, over 10 points fewer than in the last day
 
       # Every replica counts each row, and a cross-group transfer has at most one `decide` row. A cluster that
-      # has run for two hours without a reversal has no such series, and gets a usual share of 0.
+      # has run for two hours without a payment gets a usual share of 0.
       - alert: PostingEngineReversalsHigh
         expr: |
           (
@@ -251,9 +253,9 @@ groups:
           > 0.01 + 2 * (
             sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
               kind="reverse", outcome="posted", step=~"local|decide", standby=""}[1d] offset 1h)))
-            / sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
-              kind=~"post|commit", outcome="posted", step=~"local|decide", standby=""}[1d] offset 1h)))
-            or 0 * count by (cluster) (posting_engine_journal_rows_total offset 2h)
+            / (sum by (cluster) (max by (cluster, group, kind, step) (increase(posting_engine_journal_rows_total{
+              kind=~"post|commit", outcome="posted", step=~"local|decide", standby=""}[1d] offset 1h))) > 0)
+            or 0 * count by (cluster) (posting_engine_journal_rows_total{kind="post", outcome="posted", step="local"} offset 2h)
           )
         for: 15m
         labels: {severity: warning}

@@ -254,11 +254,10 @@ tests:
       - {series: 'up{job="posting-engine", cluster="d", gateway="a"}', values: 0x20}
       - {series: 'process_cpu_seconds_total{job="posting-engine", cluster="c", gateway="a"}', values: 0+58x20}
       - {series: 'process_cpu_seconds_total{job="posting-engine", cluster="c", gateway="b"}', values: 0+30x20}
-      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="a", operation="create_transfer", status="201"}', values: 0+90x20}
-      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="a", operation="create_transfer", status="503"}', values: 0+10x20}
-      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="a", operation="other", status="200"}', values: 0+9000x20}
-      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="b", operation="create_transfer", status="422"}', values: 0+90x20}
-      - {series: 'posting_engine_gateway_request_seconds_count{cluster="c", gateway="b", operation="create_transfer", status="503"}', values: 0x15 50x4}
+      - {series: 'posting_engine_gateway_responses_total{cluster="c", gateway="a", status="201"}', values: 0+90x20}
+      - {series: 'posting_engine_gateway_responses_total{cluster="c", gateway="a", status="503"}', values: 0+10x20}
+      - {series: 'posting_engine_gateway_responses_total{cluster="c", gateway="b", status="422"}', values: 0+90x20}
+      - {series: 'posting_engine_gateway_responses_total{cluster="c", gateway="b", status="503"}', values: 0x15 50x4}
     alert_rule_test:
       - eval_time: 19m
         alertname: PostingEngineGatewaysDown

@@ -46,6 +46,19 @@ tests:
           - exp_labels: {severity: warning, cluster: begin}
             exp_annotations: {summary: "Reversals are 5% of payments, over twice their share in the last day"}
 
+  - name: one batch of reversals follows a day without payments
+    interval: 1m
+    input_series:
+      - {series: 'posting_engine_journal_rows_total{cluster="idle", group="0", replica="a", kind="post", step="local", outcome="posted"}', values: 0x130 100x30}
+      - {series: 'posting_engine_journal_rows_total{cluster="idle", group="0", replica="a", kind="reverse", step="local", outcome="posted"}', values: 0x130 50x30}
+    alert_rule_test:
+      - {eval_time: 125m, alertname: PostingEngineReversalsHigh}
+      - eval_time: 155m
+        alertname: PostingEngineReversalsHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: idle}
+            exp_annotations: {summary: "Reversals are 50% of payments, over twice their share in the last day"}
+
   - name: reservations are forgotten in one group, and expire just after a week in another
     interval: 1m
     input_series:

@@ -11,7 +11,7 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.value_counts import count_distinct_values
 from engine.rpc.cross_group.background import BackgroundCommits
-from engine.rpc.faults import INTERNAL_ERROR, Fault, fault_from_status
+from engine.rpc.faults import INTERNAL_ERROR, Fault, Reason, fault_from_status
 from engine.rpc.grpc.server import CallLimiter
 from engine.rpc.messages.responses import Results, empty_results
 from engine.rpc.process.metrics import PREFIX, counter, gauge
@@ -28,11 +28,14 @@ _LISTED_RESULTS_MAX: Final = 8
 
 
 class TransferCounters:
-    """Counts transfers by outcome since the process started."""
+    """Counts transfers by outcome since the process started.
+
+    Every outcome and every fault reason starts at zero, because Prometheus sees no increase in a series' first value.
+    """
 
     def __init__(self) -> None:
-        self._outcomes: Counter[int] = Counter()
-        self._without_outcome: Counter[str] = Counter()
+        self._outcomes: Counter[int] = Counter({int(outcome): 0 for outcome in Outcome if outcome})
+        self._without_outcome: Counter[str] = Counter(dict.fromkeys(Reason, 0))
         """The number of transfers that got no outcome, by fault reason."""
         self._duplicates = 0
 

@@ -18,7 +18,7 @@ from apps.gateway.browser_guard import BrowserGuard
 from apps.gateway.decoding import JSON_MEDIA_TYPE, decode_query, read_body
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.inputs import DependentTransfer, Input
-from apps.gateway.monitoring import GatewayMetrics, Readiness
+from apps.gateway.monitoring import OTHER_OPERATION, GatewayMetrics, Readiness
 from apps.gateway.null_fields import reject_nulls
 from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, Call, Operation
@@ -111,7 +111,7 @@ class Gateway:
     async def serve(self, methods: Mapping[str, Operation | Endpoint], request: IncomingRequest, send: Send) -> None:
         """Serve a request with the operation or page that `methods` has for its method."""
         started_s, target = time.perf_counter(), methods.get(request.scope["method"])
-        name = target.handler.__name__ if isinstance(target, Operation) else "other"
+        name = target.handler.__name__ if isinstance(target, Operation) else OTHER_OPERATION
         session = None
         try:
             if self._guard is not None:

@@ -6,12 +6,16 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import grpc
-from prometheus_client import CollectorRegistry, Gauge, Histogram, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector, generate_latest
 
+from apps.gateway.problems import PROBLEM_TYPES
 from operations.common.connection import check_health
 
 PREFIX: Final = "posting_engine_gateway"
 BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+OTHER_OPERATION: Final = "other"
+"""The label of probes, pages and unknown paths."""
+STATUSES: Final = (200, 201, *PROBLEM_TYPES)
 READINESS_AGE_S_MAX: Final = 1.0
 """How long a readiness result is reused, so that probes without a token cannot load the routers."""
 
@@ -30,6 +34,12 @@ class GatewayMetrics:
             buckets=BUCKETS_S,
         )
         self._series: dict[tuple[str, int], Histogram] = {}
+        # Alerts use this counter, because Prometheus sees no increase in a series' first value. Starting the histogram
+        # at zero for every operation and status would take about ten thousand series.
+        self._responses = Counter(
+            f"{PREFIX}_responses", "Responses to API operations, by HTTP status.", ("status",), registry=registry
+        )
+        self._responses_by_status = {status: self._responses.labels(status) for status in STATUSES}
         self.streams = Gauge(f"{PREFIX}_event_streams", "Open event streams.", registry=registry)
         sessions = Gauge(f"{PREFIX}_sessions", "Tokens with a connection to the engine.", registry=registry)
         sessions.set_function(count_sessions)
@@ -40,6 +50,8 @@ class GatewayMetrics:
         if series is None:
             series = self._series[operation, status] = self._durations.labels(operation, status)
         series.observe(duration_s)
+        if operation != OTHER_OPERATION:
+            (self._responses_by_status.get(status) or self._responses.labels(status)).inc()
 
     def render(self) -> bytes:
         """Return all metrics in the Prometheus text format."""

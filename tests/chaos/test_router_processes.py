@@ -85,7 +85,7 @@ def is_running(pid: int) -> bool:
 
 
 async def scrape(cluster: Cluster, name: str, router: int = 0) -> list[float]:
-    """Return the values of all series of a router's metric."""
+    """Return the values of all series of a router's metric, except those of outcomes that have not occurred."""
     tls = None
     if "security" in cluster.config:
         credentials = connect(cluster)._credentials
@@ -97,6 +97,7 @@ async def scrape(cluster: Cluster, name: str, router: int = 0) -> list[float]:
     body = (await reader.read()).decode().partition("\r\n\r\n")[2]
     writer.close()
     samples = (sample for family in text_string_to_metric_families(body) for sample in family.samples)
+    samples = (sample for sample in samples if sample.value or "outcome" not in sample.labels)
     return [sample.value for sample in samples if sample.name.removeprefix("posting_engine_") == name]
 
 

@@ -39,6 +39,17 @@ class JournalRowLabels(NamedTuple):
     outcome: str
 
 
+INITIAL_ROW_COUNTS: Final = {
+    JournalRowLabels(kind, step, "posted"): 0
+    for kind in ("post", "reserve", "commit", "release", "reverse", "adjust")
+    for step in ("local", "decide")
+}
+"""The series of posted transfers, which start at zero because Prometheus sees no increase in a series' first value.
+
+The other combinations of labels appear with their first row, because there are thousands of them.
+"""
+
+
 class ApplyCounters:
     """Counters of the rows, replays and conflicts that this replica has applied since the process started."""
 
@@ -78,7 +89,7 @@ class ApplyCounters:
     def row_counts(self) -> dict[JournalRowLabels, int]:
         """Return the number of journal rows for each combination of labels."""
         self._count_buffered()
-        return {_decode_labels(meta): count for meta, count in sorted(self._rows.items())}
+        return INITIAL_ROW_COUNTS | {_decode_labels(meta): count for meta, count in sorted(self._rows.items())}
 
     def _count_buffered(self) -> None:
         if self._buffered_results:

@@ -697,6 +697,7 @@ def test_gateway_serves_a_readiness_probe_and_request_metrics(books: Books) -> N
     assert books.get("/readyz") == {"status": "ready"}
     metrics = books.http.get("/metrics").text
     assert 'posting_engine_gateway_request_seconds_count{operation="create_transfer",status="201"}' in metrics
+    assert 'posting_engine_gateway_responses_total{status="201"} 0.0' not in metrics
 
 
 def test_gateway_alert_runbook_commands_show_the_leaders_and_list_the_gateway_scrape_target(

@@ -62,7 +62,7 @@ async def test_each_request_and_transfer_is_counted_once_by_result(tmp_path: Pat
     assert found[REQUESTS, "StreamTransfers", "answered"] == 3
     assert found["posting_engine_router_request_seconds_bucket", "+Inf", "PostTransfers"] == 2
     assert found["posting_engine_router_request_seconds_sum", "PostTransfers"] > 0
-    assert {name[1]: count for name, count in found.items() if name[0] == TRANSFERS} == {
+    assert {name[1]: count for name, count in found.items() if name[0] == TRANSFERS and count} == {
         "posted": 5,
         "insufficient_funds": 1,
     }
@@ -80,7 +80,7 @@ async def test_single_group_pass_through_responses_are_counted_by_outcome(tmp_pa
         async with AsyncClient(config.routers[0].grpc) as client:
             await client.post_batch([Transfer(BANK, SHOP, 1, 1) for _ in range(5)])
         found = await told(config)
-    assert {name[1]: count for name, count in found.items() if name[0] == TRANSFERS} == {
+    assert {name[1]: count for name, count in found.items() if name[0] == TRANSFERS and count} == {
         "posted": 6,
         "credit_account_unknown": 1,
     }

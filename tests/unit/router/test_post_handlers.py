@@ -195,7 +195,7 @@ async def test_transfer_deferred_from_a_multi_caller_batch_posts_on_retry_and_is
     assert np.frombuffer(answer.packed_results, RESULT_DTYPE)["outcome"].tolist() == [1, 1]
     assert not told
     missing = next(one for one in posting.transfer_counters.metrics() if one.name.endswith("unanswered"))
-    assert not missing.samples
+    assert not any(sample.value for sample in missing.samples)
 
 
 async def test_a_router_with_an_old_placement_refreshes_it_and_posts_again() -> None:

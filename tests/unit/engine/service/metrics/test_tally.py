@@ -25,5 +25,5 @@ def test_tally_counts_rows_by_kind_and_outcome_plus_conflicts_and_replays() -> N
     for kind, outcome in zip(kinds.tolist(), outcomes.tolist(), strict=True):
         sort = JournalRowLabels(Kind(kind).name.lower(), "local", Outcome(outcome).name.lower())
         expected[sort] = expected.get(sort, 0) + 4
-    assert tally.row_counts() == expected
+    assert {labels: count for labels, count in tally.row_counts().items() if count} == expected
     assert (tally.conflicts, tally.replays) == (28, 60)
