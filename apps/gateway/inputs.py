@@ -10,6 +10,7 @@ from apps.gateway.schema_types import (
     BalanceLimit,
     BasisName,
     BlockReason,
+    CalendarName,
     Code,
     Date,
     EventKindName,
@@ -26,6 +27,7 @@ from apps.gateway.schema_types import (
     StatusName,
     Text,
     Time,
+    TimeOrDate,
     Unsigned32,
 )
 
@@ -408,10 +410,12 @@ class AccountHistoryQuery(PageQuery, kw_only=True):
 class PeriodQuery(PageQuery, kw_only=True):
     """The parameters of a list that covers a period."""
 
-    from_time: Time | None = field(default=None, name="from")
+    from_time: TimeOrDate | None = field(default=None, name="from")
     """Start of the period, inclusive."""
-    to_time: Time | None = field(default=None, name="to")
+    to_time: TimeOrDate | None = field(default=None, name="to")
     """End of the period, exclusive."""
+    calendar: CalendarName | None = None
+    """Allows dates in `from` and `to`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
 
 
 class StatementQuery(PeriodQuery, kw_only=True):
@@ -474,8 +478,10 @@ class TransferLookup(ReadQuery, kw_only=True):
 class BalanceQuery(ReadQuery, kw_only=True):
     """Selects a point in an account's history."""
 
-    at: Time
+    at: TimeOrDate
     """The time of the balance, inclusive."""
+    calendar: CalendarName | None = None
+    """Allows dates in `at`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
     basis: BasisName = "booked"
     """Whether `at` refers to the booking time or the value date."""
 
@@ -491,10 +497,12 @@ class TotalsQuery(Input):
     """Only accounts of this ledger."""
     owner: list[Owner] = []
     """Only accounts with one of these owners. If your `read` role is limited to owners, the default is those."""
-    at: Time | None = None
+    at: TimeOrDate | None = None
     """The time of the totals, inclusive. The default is now."""
-    from_time: Time | None = field(default=None, name="from")
+    from_time: TimeOrDate | None = field(default=None, name="from")
     """Start of a period, inclusive. Earlier entries form the opening balance."""
+    calendar: CalendarName | None = None
+    """Allows dates in `at` and `from`. A date starts at midnight (`utc`) or the previous cutoff (`business`)."""
     basis: BasisName = "booked"
     """Whether the times refer to the booking time or the value date."""
     by: Literal["ledger", "code"] = "ledger"

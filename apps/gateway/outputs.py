@@ -251,6 +251,17 @@ class AccountRevision(Struct):
     """When the change took effect."""
 
 
+class ResolvedDate(Struct):
+    """The time that a date in a request stood for."""
+
+    date: Date
+    """The date."""
+    calendar: str
+    """The calendar that was used: `utc` or `business`."""
+    starts_at: Time
+    """The date's first nanosecond. In the business calendar, it follows the previous business day's cutoff."""
+
+
 class PastBalance(Struct):
     """The posted totals of an account at a point in time."""
 
@@ -260,6 +271,8 @@ class PastBalance(Struct):
     """Total of all posted debits."""
     credits_posted: Amount
     """Total of all posted credits."""
+    dates: list[ResolvedDate] | None
+    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
 
 
 class LedgerTotal(Struct):
@@ -299,6 +312,8 @@ class Totals(Struct):
     """One total for each ledger that has selected accounts."""
     codes: list[CodeTotal] | None
     """With `by=code`, one total for each ledger and account code, in ascending order of both. Otherwise null."""
+    dates: list[ResolvedDate] | None
+    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
 
 
 class Day(Struct):
@@ -668,6 +683,8 @@ class TransferList(Page):
 
     data: list[Transfer]
     """The transfers."""
+    dates: list[ResolvedDate] | None
+    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
 
 
 class EntryList(Page):
@@ -675,6 +692,8 @@ class EntryList(Page):
 
     data: list[Entry]
     """The entries, oldest first unless the request has `newest_first`."""
+    dates: list[ResolvedDate] | None
+    """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
 
 
 class LedgerList(Page):

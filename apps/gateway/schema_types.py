@@ -29,6 +29,8 @@ AmountSum: TypeAlias = Annotated[str, _string(r"-?[0-9]+(\.[0-9]+)?", "12.50")]
 """A sum over accounts, which can have more digits than any one amount."""
 Time: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date-time"}, examples=["2026-01-31T12:00:00Z"])]
 Date: TypeAlias = Annotated[str, Meta(extra_json_schema={"format": "date"}, examples=["2026-01-30"])]
+TimeOrDate: TypeAlias = Annotated[str, Meta(examples=["2026-01-31T12:00:00Z"])]
+"""An RFC 3339 time, or a date if the request names a calendar."""
 LedgerCode: TypeAlias = Annotated[str, Meta(min_length=1, max_length=32, examples=["EUR"])]
 Code: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF)]
 Unsigned32: TypeAlias = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF, extra_json_schema={"format": "int64"})]
@@ -54,6 +56,7 @@ EventKindName: TypeAlias = Literal[
 FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt"]
 SideName: TypeAlias = Literal["debit", "credit"]
 BasisName: TypeAlias = Literal["booked", "value"]
+CalendarName: TypeAlias = Literal["utc", "business"]
 StatusName: TypeAlias = Literal["active", "frozen", "closed", "debits_blocked", "credits_blocked"]
 RemovableSetting: TypeAlias = Literal[
     "debit_block",

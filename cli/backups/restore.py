@@ -1,5 +1,6 @@
 """The `restore` command, which creates a new cluster from a backup archive."""
 
+from datetime import date
 from functools import partial
 from pathlib import Path
 
@@ -8,10 +9,10 @@ import click
 from cli.security.certs import print_start_instructions
 from operations.common.cluster_file import ClusterShape
 from operations.common.output import print_line
+from operations.common.report_calendar import CalendarName
 from operations.common.values import PointInTime, describe_restored_data
 from operations.local_cluster.kernels import compile_with_progress
 from operations.options.common import (
-    POINT_IN_TIME,
     archive_argument,
     new_folder_option,
     plain_option,
@@ -19,18 +20,31 @@ from operations.options.common import (
     replicas_option,
     routers_option,
 )
+from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option
 
 
 @click.command()
 @archive_argument
 @new_folder_option
-@click.option("--at", type=POINT_IN_TIME, help="Restore as of this time (UTC). Defaults to the end of the archive.")
+@click.option(
+    "--at",
+    type=POINT_IN_TIME,
+    help="Restore as of this time in UTC, or the start of this date. Defaults to the end of the archive.",
+)
+@calendar_option
 @replicas_option
 @routers_option
 @port_option
 @plain_option
 def restore(
-    archive: Path, folder: Path, at: PointInTime | None, replicas: int, routers: int, port: int | None, plain: bool
+    archive: Path,
+    folder: Path,
+    at: date | PointInTime | None,
+    calendar: CalendarName | None,
+    replicas: int,
+    routers: int,
+    port: int | None,
+    plain: bool,
 ) -> None:
     """Create a new cluster from a backup archive.
 
@@ -47,12 +61,17 @@ def restore(
     folder = folder.resolve()
     compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
-    from operations.backups.new_cluster import restore_cluster
+    from operations.backups.new_cluster import read_archived_days, restore_cluster
 
     shape, report = ClusterShape(0, replicas, routers, port), partial(click.echo, err=True)
-    at_ns = max(at.written_ns, at.last_ns) if at else None  # Value dates do not matter, so a date stays midnight.
+    dates, at_ns = DateOptions(calendar, partial(read_archived_days, archive)), None
+    if at is not None:
+        point = dates.resolve_point(at)
+        # A UTC date includes its midnight, because commands print that time as the date.
+        at_ns = point.last_ns if dates.used == "business" else max(point)
     until_ns, beyond, secure = restore_cluster(archive, folder, at_ns, shape, report, plain=plain)
     print_line(f"Restored a new cluster in {folder}, with {describe_restored_data(until_ns, beyond=beyond)}.")
+    dates.print_calendar()
     print_line(
         "Later writes may be missing, even if they were acknowledged: callers must resend them with the same ids."
     )

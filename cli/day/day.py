@@ -22,6 +22,7 @@ from operations.common.connection import (
     unreachable_group_json,
 )
 from operations.common.output import json_option, print_json, print_line, print_table
+from operations.common.report_calendar import format_instant
 from operations.common.settings_changes import build_incomplete_error, get_operator_name
 from operations.common.target import ClusterTarget
 from operations.common.values import NS_PER_S, format_timestamp
@@ -271,13 +272,7 @@ def _print_closed_day(closed: BusinessDay, days: BusinessDays, *, as_json: bool)
         missing_groups = [unreachable_group_json(unreachable) for unreachable in days.unreachable]
         print_json({"day": closed.date, "until": format_timestamp(closed.cut + 1), "missing": missing_groups})
     else:
-        print_line(f"{closed.date} is closed (cutoff {_format_cutoff_time(closed.cut + 1)})")
-
-
-def _format_cutoff_time(time_ns: int) -> str:
-    """Format a cutoff with its time of day even at midnight, because a bare date would look like an included day."""
-    text = format_timestamp(time_ns)
-    return text if "T" in text else f"{text}T00:00:00Z"
+        print_line(f"{closed.date} is closed (cutoff {format_instant(closed.cut + 1)})")
 
 
 def _format_next_cutoff(days: BusinessDays) -> str | None:

@@ -4,6 +4,7 @@ import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import date
 from typing import Any, Final
 
 import click
@@ -42,18 +43,19 @@ from operations.common.connection import (
 )
 from operations.common.output import json_option, print_json, print_json_list, print_line, print_table
 from operations.common.references import Reference, format_reference
+from operations.common.report_calendar import CalendarName
 from operations.common.values import PointInTime, format_amount, format_timestamp, id_text, parse_amount, parse_balance
 from operations.options.common import (
     BASIS_BY_NAME,
     CODE_MAX,
     ID,
-    POINT_IN_TIME,
     basis_option,
     build_account_refusal,
     stale_option,
     with_server,
     with_server_to_read,
 )
+from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option
 from operations.options.owners import OWNER, owners_option
 from operations.options.texts import (
     DESCRIPTION,
@@ -799,8 +801,9 @@ def _report_outcome(
 @click.option(
     "--at",
     type=POINT_IN_TIME,
-    help="Show balances as of this time, or the start of this date (UTC). Defaults to now.",
+    help="Show balances as of this time in UTC, or the start of this date. Defaults to now.",
 )
+@calendar_option
 @basis_option
 @stale_option
 @click.option("--buckets", is_flag=True, help="Also show the buckets of split accounts.")
@@ -809,7 +812,8 @@ def _report_outcome(
 def balance(
     server: Server,
     accounts: tuple[bytes, ...],
-    at: PointInTime | None,
+    at: date | PointInTime | None,
+    calendar: CalendarName | None,
     basis: str,
     consistency: Consistency | None,
     buckets: bool,
@@ -831,18 +835,22 @@ def balance(
             server, accounts, read_accounts(server, accounts, consistency=consistency, buckets=buckets), as_json=as_json
         )
         return
-    time_ns = at.written_ns
+    dates = DateOptions.from_server(calendar, server, basis)
+    time_ns, last_ns = dates.resolve_point(at)
     rows = [
         (
             account,
             fetch_account_ledger(server, account),
-            _fetch_balance_at(server, account, at.last_ns, basis, consistency),
+            _fetch_balance_at(server, account, last_ns, basis, consistency),
         )
         for account in accounts
     ]
     if as_json:
         print_json(
-            [_past_balance_to_json(account, ledger, response, time_ns, basis) for account, ledger, response in rows]
+            [
+                _past_balance_to_json(account, ledger, response, time_ns, basis) | {"calendar": dates.used}
+                for account, ledger, response in rows
+            ]
         )
         return
     print_table(
@@ -865,6 +873,7 @@ def balance(
         numbers=["balance", "debits", "credits", *RESERVED_COLUMNS],
     )
     print_staleness(response.read_at for _, _, response in rows)
+    dates.print_calendar()
     if time_ns > time.time_ns():
         click.echo("so far: that time is yet to come")
 

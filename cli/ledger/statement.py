@@ -1,6 +1,7 @@
 """The `statement` command, which lists an account's entries with the running balance."""
 
 from collections.abc import Iterator
+from datetime import date
 from typing import Final
 
 import click
@@ -19,8 +20,10 @@ from operations.common.connection import (
 )
 from operations.common.output import json_option, print_json_list, print_table
 from operations.common.references import format_reference
+from operations.common.report_calendar import CalendarName
 from operations.common.values import format_amount, format_timestamp, id_text
-from operations.options.common import BASIS_BY_NAME, ID, TIME, basis_option, stale_option, with_server_to_read
+from operations.options.common import BASIS_BY_NAME, ID, basis_option, stale_option, with_server_to_read
+from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import add_description_column, text_fields_to_json
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
@@ -35,9 +38,12 @@ COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transf
 @click.argument("account", type=ID)
 @basis_option
 @click.option(
-    "--from", "from_ns", type=TIME, default=0, help="Start of the period (inclusive), as a date or time in UTC."
+    "--from", "start", type=PERIOD_BOUND, default=0, help="Start of the period (inclusive), as a date or a time in UTC."
 )
-@click.option("--to", "to_ns", type=TIME, default=0, help="End of the period (exclusive), as a date or time in UTC.")
+@click.option(
+    "--to", "end", type=PERIOD_BOUND, default=0, help="End of the period (exclusive), as a date or a time in UTC."
+)
+@calendar_option
 @click.option("--newest", is_flag=True, help="List the newest entries first.")
 @click.option(
     "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
@@ -49,8 +55,9 @@ def statement(
     server: Server,
     account: bytes,
     basis: str,
-    from_ns: int,
-    to_ns: int,
+    start: date | int,
+    end: date | int,
+    calendar: CalendarName | None,
     newest: bool,
     limit: int,
     consistency: Consistency | None,
@@ -62,6 +69,8 @@ def statement(
 
     Example: `posting-engine statement name:alice --from 2026-12-01`
     """
+    dates = DateOptions.from_server(calendar, server, basis)
+    from_ns, to_ns = dates.resolve_bound(start), dates.resolve_bound(end)
     request = ListEntriesRequest(
         account=account,
         basis=BASIS_BY_NAME[basis],
@@ -93,6 +102,7 @@ def statement(
             )
             print_table(*table, numbers=["debit", "credit", "balance"], previous_widths=widths)
         print_staleness(read_at.values())
+    dates.print_calendar(is_for_programs=as_json)
     if listing.more_follow:
         warn_truncated(limit)
 

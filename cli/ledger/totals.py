@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from datetime import date
 from functools import partial
 from pathlib import Path
 from typing import get_args
@@ -12,6 +13,7 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import CODE_MAX, load_chart
 from operations.common.output import json_option, print_json, print_line, print_table
+from operations.common.report_calendar import CalendarName
 from operations.common.target import ClusterTarget
 from operations.common.totals_report import (
     BALANCE_COLUMNS,
@@ -28,7 +30,8 @@ from operations.common.totals_report import (
     reporting_faults,
 )
 from operations.common.values import PointInTime, format_timestamp, id_text
-from operations.options.common import POINT_IN_TIME, TIME, basis_option, chart_option, server_options
+from operations.options.common import basis_option, chart_option, server_options
+from operations.options.dates import PERIOD_BOUND, POINT_IN_TIME, DateOptions, calendar_option
 from operations.options.owners import owners_option
 from postingengine import AsyncClient, Basis, Totals
 from postingengine.total_lines import LEVELS_MAX, Grouping
@@ -42,14 +45,15 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
 )
 @click.option("--ledger", help="Only this ledger, by code or number.")
 @owners_option
-@click.option("--at", type=POINT_IN_TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
+@click.option("--at", "end", type=POINT_IN_TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
 @click.option(
     "--from",
-    "from_ns",
-    type=TIME,
+    "start",
+    type=PERIOD_BOUND,
     default=0,
     help="Also show the opening balance at this time, and the movements since.",
 )
+@calendar_option
 @basis_option
 @click.option(
     "--by",
@@ -76,8 +80,9 @@ def totals(
     codes: tuple[int, ...],
     ledger: str | None,
     owners: tuple[str, ...],
-    at: PointInTime | None,
-    from_ns: int,
+    end: date | PointInTime | None,
+    start: date | int,
+    calendar: CalendarName | None,
     basis: str,
     grouping: Grouping,
     accounts_max: int,
@@ -102,6 +107,8 @@ def totals(
     with target.connect() as server:
         server.verify_cluster()
         ledger_number = 0 if ledger is None else server.ledger(ledger).number
+        dates = DateOptions.from_server(calendar, server, basis)
+        from_ns, at = dates.resolve_bound(start), None if end is None else dates.resolve_point(end)
 
     async def read() -> Totals:
         async with AsyncClient(server.address, credentials=server.identity, timeout_s=target.deadline) as client:
@@ -127,13 +134,16 @@ def totals(
         click.echo(f"no such account existed at that time{advice}", err=True)
     at_ns = at.written_ns if at and result.at == at.last_ns else result.at
     if as_csv:
-        click.echo(render_totals_csv(reports, grouping, from_ns, at_ns, basis), nl=False)
+        click.echo(render_totals_csv(reports, grouping, from_ns, at_ns, basis, calendar), nl=False)
     elif as_json:
         period = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(at_ns)}
-        print_json(period | {"basis": basis, "ledgers": [_report_to_json(report, grouping) for report in reports]})
+        ledgers = [_report_to_json(report, grouping) for report in reports]
+        print_json(period | {"basis": basis, "calendar": dates.used, "ledgers": ledgers})
     elif reports:
         _print_reports(reports, grouping, has_period=bool(from_ns))
         print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(at_ns)}")
+    if not (as_csv or as_json):
+        dates.print_calendar()
 
 
 def _require_all_lines(result: Totals, accounts_max: int) -> None:

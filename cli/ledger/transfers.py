@@ -1,6 +1,7 @@
 """The `transfers` command, and the transfer search and formatting that other commands share."""
 
 from collections.abc import Iterator, Sequence
+from datetime import date
 from typing import NamedTuple
 
 import click
@@ -24,6 +25,7 @@ from operations.common.connection import (
 )
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.references import Reference, format_reference
+from operations.common.report_calendar import CalendarName
 from operations.common.transfer_display import (
     chain_state_name,
     display_amount,
@@ -34,7 +36,8 @@ from operations.common.transfer_display import (
     reservation_state_name,
 )
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import ID, TIME, ParsedParamType, stale_option, with_server_to_read
+from operations.options.common import ID, ParsedParamType, stale_option, with_server_to_read
+from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import (
     add_description_column,
     build_metadata_option,
@@ -317,8 +320,11 @@ def _parse_caller(text: str) -> str:
     help="Show only transfers that this caller sent, such as client/shop.",
 )
 @click.option("--ledger", help="Show only transfers in this ledger (code or number).")
-@click.option("--from", "from_ns", type=TIME, default=0, help="Earliest booking date or time (inclusive), in UTC.")
-@click.option("--to", "to_ns", type=TIME, default=0, help="Latest booking date or time (exclusive), in UTC.")
+@click.option(
+    "--from", "start", type=PERIOD_BOUND, default=0, help="Earliest booking date, or time in UTC (inclusive)."
+)
+@click.option("--to", "end", type=PERIOD_BOUND, default=0, help="Latest booking date, or time in UTC (exclusive).")
+@calendar_option
 @click.option("--min", "least", help="Minimum amount, in major units.")
 @click.option("--max", "most", help="Maximum amount, in major units.")
 @click.option("--refusals", is_flag=True, help="Include refused transfers.")
@@ -341,8 +347,9 @@ def transfers(
     flags: tuple[str, ...],
     caller: str | None,
     ledger: str | None,
-    from_ns: int,
-    to_ns: int,
+    start: date | int,
+    end: date | int,
+    calendar: CalendarName | None,
     least: str | None,
     most: str | None,
     refusals: bool,
@@ -363,6 +370,8 @@ def transfers(
 
     Example: `posting-engine transfers --account name:alice --newest`
     """
+    dates = DateOptions.from_server(calendar, server)
+    from_ns, to_ns = dates.resolve_bound(start), dates.resolve_bound(end)
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
     if account is None and not (any(references[0]) or metadata or codes or flags or caller or from_ns or to_ns):
@@ -417,6 +426,7 @@ def transfers(
         )
     if not as_json:
         print_staleness(read_at)
+    dates.print_calendar(is_for_programs=as_json)
     if in_transit_error:
         click.echo(f"open cross-group transfers are not shown: {in_transit_error}", err=True)
     if missing_groups:

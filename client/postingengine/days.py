@@ -9,6 +9,7 @@ from postingengine.accounts import Ledger
 from postingengine.amounts import signed, unsigned
 from postingengine.faults import wrong_type
 from postingengine.ids import IdBytes
+from postingengine.shared import Extended
 from postingengine.transfers import Kind
 from postingengine.v1 import admin_service_pb2, day_report_pb2
 from postingengine.v1.outcomes import Outcome
@@ -33,8 +34,8 @@ class BusinessDay(NamedTuple):
     """
 
 
-class BusinessDays(NamedTuple):
-    """The closed business days of a cluster, and the next day to close."""
+class _BusinessDays(NamedTuple):
+    """The tuple fields of `BusinessDays`."""
 
     closed: tuple[BusinessDay, ...]
     """The closed days, oldest first."""
@@ -44,6 +45,17 @@ class BusinessDays(NamedTuple):
     """The time zone of the business calendar."""
     missing: tuple[int, ...]
     """The groups that are unavailable, or that have not closed all of these days yet."""
+
+
+class BusinessDays(Extended, _BusinessDays):
+    """The closed business days of a cluster, the next day to close, and the current business calendar."""
+
+    cutoff_minutes: int = 24 * 60
+    """The time at which a business day ends, in minutes after local midnight."""
+    weekend: tuple[int, ...] = ()
+    """The ISO weekdays that are not business days. Saturday is 6."""
+    holidays: tuple[str, ...] = ()
+    """The dates that are not business days, such as "2026-12-25"."""
 
 
 class TrialBalanceLine(NamedTuple):
@@ -158,7 +170,11 @@ def decode_days(days: admin_service_pb2.BusinessDays) -> BusinessDays:
     """Decode the business days of a response."""
     *closed, next_day = (BusinessDay(day.date, day.cut + 1 if day.cut else None) for day in (*days.closed, days.next))
     missing = tuple(unreachable.group for unreachable in days.unreachable)
-    return BusinessDays(tuple(closed), next_day, days.calendar.time_zone, missing)
+    calendar = days.calendar
+    decoded = BusinessDays(tuple(closed), next_day, calendar.time_zone, missing)
+    decoded.cutoff_minutes = calendar.ends
+    decoded.weekend, decoded.holidays = tuple(calendar.weekend), tuple(calendar.holidays)
+    return decoded
 
 
 def build_day_report(

@@ -8,12 +8,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.config import ClusterConfig
+from engine.core.business_days import CalendarState, CloseDay, CloseDays, SetCalendar, apply_days_change
 from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.service.backups import restore
+from engine.settings.days import calendar_message, day_message
 from engine.storage.archive.manifest import ArchiveManifest, is_secure, newest_archive, read_manifest
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.tail import extend_with_tails, read_tails
+from engine.storage.archive.writer import list_settings_changes
 from engine.storage.files import write_durably
 from operations.backups.staging import staged_cluster
 from operations.common.cluster_file import (
@@ -27,7 +31,8 @@ from operations.common.cluster_file import (
 )
 from operations.common.group_sections import write_group
 from operations.common.output import report_progress
-from operations.common.values import NS_PER_US, format_timestamp
+from operations.common.values import NS_PER_US, TIME_NS_MAX, format_timestamp
+from postingengine.v1.admin_service_pb2 import BusinessDays
 
 STANDBY_CONFIG_TEMPLATE: Final = """
 # This cluster follows the archive of another one, until `posting-engine promote` takes this key away.
@@ -74,6 +79,20 @@ def restore_cluster(
         text = _format_config(cluster_id, settings, layout, shape, secure=secure and not plain)
         write_durably(staging_folder / FILE_NAME, text.encode())
     return RecoveredCluster(until_ns, beyond, secure)
+
+
+def read_archived_days(archive_root: Path) -> BusinessDays:
+    """Return the calendar and the closed days at the end of an archive. Raises `EngineStopped`.
+
+    This reads the entire journal of the first group, which coordinates their changes.
+    """
+    archive, days = newest_archive(archive_root), CalendarState()
+    for group in sorted(read_manifest(archive).groups, key=lambda group: group.group)[:1]:
+        for span in read_spans(archive, group):
+            for _, change in list_settings_changes(span):
+                if isinstance(change, CloseDay | CloseDays | SetCalendar):
+                    days = apply_days_change(days, change, TIME_NS_MAX)
+    return BusinessDays(calendar=calendar_message(days.calendar), closed=map(day_message, days.closed))
 
 
 def _choose_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int | None) -> int:

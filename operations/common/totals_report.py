@@ -155,17 +155,28 @@ def format_cells(line: ReportLine) -> dict[str, str]:
     }
 
 
-def render_totals_csv(reports: Iterable[LedgerReport], grouping: Grouping, from_ns: int, at_ns: int, basis: str) -> str:
-    """Render the lines as CSV. There are no rows for totals, so that the sum of a column is correct."""
+def render_totals_csv(
+    reports: Iterable[LedgerReport],
+    grouping: Grouping,
+    from_ns: int,
+    at_ns: int,
+    basis: str,
+    calendar: str | None = None,
+) -> str:
+    """Render the lines as CSV. There are no rows for totals, so that the sum of a column is correct.
+
+    A last column names the calendar only if the user chose one, because older programs expect the other columns.
+    """
     columns = ("ledger", *LABEL_COLUMNS[grouping], "accounts", *PERIOD_COLUMNS, *BALANCE_COLUMNS, "side")
-    period = (format_timestamp(from_ns) if from_ns else "", format_timestamp(at_ns), basis)
+    period = {"from": format_timestamp(from_ns), "at": format_timestamp(at_ns), "basis": basis}
+    period |= {"calendar": calendar} if calendar else {}
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)
-    writer.writerow((*columns, "from", "at", "basis"))
+    writer.writerow((*columns, *period))
     for line in (line for report in reports for line in report.lines):
         cells = format_cells(line)
         cells |= {column: escape_cell(cells[column]) for column in ("ledger", "name")}
-        writer.writerow((*(cells[column] for column in columns), *period))
+        writer.writerow((*(cells[column] for column in columns), *period.values()))
     return buffer.getvalue()
 
 

@@ -182,19 +182,25 @@ class PointInTime(NamedTuple):
     """The latest time that counts."""
 
 
-def parse_point_in_time(text: str) -> PointInTime:
-    """Parse the time up to which transfers count. Raises ValueError if the text is invalid.
-
-    A date means the start of its day, before the transfers with that value date. A time is inclusive. Without digits
-    for nanoseconds it covers its entire microsecond, because commands print booking times without those digits.
-    """
+def parse_date_or_time(text: str) -> date | int:
+    """Parse a date, which a `ReportCalendar` must resolve, or a time in nanoseconds. Raises ValueError."""
     time_ns = parse_time(text)
     try:
-        date.fromisoformat(text)
+        return date.fromisoformat(text)
     except ValueError:
-        is_exact = time_ns <= EARLY_DATE_ORDINAL_MAX or _NANOSECOND_DIGITS.search(text)
-        return PointInTime(time_ns, time_ns if is_exact else min(time_ns + NS_PER_US - 1, TIME_NS_MAX))
-    return PointInTime(time_ns, time_ns - 1)
+        return time_ns
+
+
+def parse_point_in_time(text: str) -> date | PointInTime:
+    """Parse a date, or the time up to which transfers count. Raises ValueError if the text is invalid.
+
+    A time is inclusive. Without digits for nanoseconds it covers its entire microsecond, because commands print booking
+    times without those digits.
+    """
+    if isinstance(parsed := parse_date_or_time(text), date):
+        return parsed
+    is_exact = parsed <= EARLY_DATE_ORDINAL_MAX or _NANOSECOND_DIGITS.search(text)
+    return PointInTime(parsed, parsed if is_exact else min(parsed + NS_PER_US - 1, TIME_NS_MAX))
 
 
 def describe_restored_data(until_ns: int, *, beyond: bool) -> str:

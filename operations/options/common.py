@@ -20,7 +20,7 @@ from operations.common.conflicts import format_conflict_warning
 from operations.common.connection import STALE
 from operations.common.output import explain_outcome
 from operations.common.target import ClusterTarget
-from operations.common.values import id_text, parse_id, parse_point_in_time, parse_time
+from operations.common.values import id_text, parse_id, parse_time
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
 
@@ -81,7 +81,6 @@ def _validate_ledger_spec(text: str) -> str:
 ID: Final = ParsedParamType("id", _parse_id_argument)
 TIME: Final = ParsedParamType("time", parse_time)
 """Parameter type for a date or time, which it converts to nanoseconds since the Unix epoch."""
-POINT_IN_TIME: Final = ParsedParamType("time", parse_point_in_time)
 NEW_LEDGER: Final = ParsedParamType("code:scale", _validate_ledger_spec)
 
 folder_option = click.option(

@@ -7,6 +7,7 @@ from msgspec import UNSET, UnsetType
 
 from apps.gateway import inputs, outputs
 from apps.gateway.conflicts import describe_refused_accounts, describe_refused_command
+from apps.gateway.dates import RequestDates
 from apps.gateway.null_fields import convert_removals_to_nulls
 from apps.gateway.operations import IDEMPOTENCY_KEY, Call, Operation
 from apps.gateway.paging import read_first_page
@@ -31,7 +32,6 @@ from apps.gateway.values import (
     parse_balance,
     parse_metadata_filter,
     parse_reference,
-    parse_time,
 )
 from operations.common.account_changes import list_changes, name_balance_limit
 from postingengine import (
@@ -269,12 +269,14 @@ async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> 
 
 async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
     """Read an account's balance at a point in time."""
-    time_ns, basis = parse_time(query.at, "at"), Basis[query.basis.upper()]
+    dates = await RequestDates.load(call.session, query.calendar, query.basis)
+    time_ns, basis = dates.parse_at(query.at), Basis[query.basis.upper()]
     totals = await call.session.client.balance_at(
         call.path_id, time_ns, basis=basis, consistency=Consistency(query.consistency)
     )
     amounts = (totals.posted, totals.debits_posted, totals.credits_posted)
-    return outputs.PastBalance(*(format_amount(amount, totals.scale) for amount in amounts))
+    balance, debits, credits = (format_amount(amount, totals.scale) for amount in amounts)
+    return outputs.PastBalance(balance, debits, credits, dates.render())
 
 
 async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.EntryList:
@@ -282,11 +284,12 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
 
     Each entry has the running balance. A hold appears only after it is committed.
     """
+    dates = await RequestDates.load(call.session, query.calendar, query.basis)
     pages = call.session.client.statement_pages(
         call.path_id,
         basis=Basis[query.basis.upper()],
-        from_time=parse_time(query.from_time, "from", is_lower_bound=True),
-        to_time=parse_time(query.to_time, "to"),
+        from_time=dates.parse_bound(query.from_time, "from"),
+        to_time=dates.parse_bound(query.to_time, "to"),
         newest_first=query.newest_first,
         page_entries=query.limit,
         consistency=Consistency(query.consistency),
@@ -294,7 +297,7 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
     )
     page = await read_first_page(pages)
     data = [_render_entry(entry, await call.session.ledger_by_number(entry.ledger)) for entry in page]
-    return outputs.EntryList(bool(page.next_cursor), page.next_cursor or None, data)
+    return outputs.EntryList(bool(page.next_cursor), page.next_cursor or None, data, dates.render())
 
 
 async def list_ledgers(call: Call, _: inputs.Input) -> outputs.LedgerList:

@@ -6,9 +6,10 @@ from typing import Final
 from msgspec.structs import asdict
 
 from apps.gateway import inputs, outputs
+from apps.gateway.dates import RequestDates
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import request_error
-from apps.gateway.values import format_amount, format_time, parse_time
+from apps.gateway.values import format_amount, format_time
 from postingengine import Basis, Total
 
 SINGLE_ACCOUNTS_MAX: Final = 20_000
@@ -26,8 +27,11 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
     Each transfer counts on both sides or on neither, even while payments run. The engine adds up any number of
     accounts. A past time takes longer the more transfers were booked after it.
     """
-    from_ns = parse_time(query.from_time, "from", is_lower_bound=True)
-    at_ns = None if query.at is None else parse_time(query.at, "at")
+    dates = await RequestDates.load(call.session, query.calendar, query.basis)
+    from_ns = dates.parse_bound(query.from_time, "from")
+    at_ns = None if query.at is None else dates.parse_at(query.at)
+    if at_ns is not None and query.from_time and dates.render() and from_ns == at_ns + 1:  # A weekend is empty.
+        from_ns = at_ns
     ledger = 0 if query.ledger is None else (await call.session.ledger_by_code(query.ledger)).ledger
     is_slow = at_ns is not None or from_ns or query.basis == "value" or query.name or query.owner
     if _turns.locked():
@@ -55,7 +59,7 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
         raise request_error(504, "DEADLINE_EXCEEDED", message) from None
     ledgers = [_render_total(total) for total in totals.ledgers.values()]
     codes = [outputs.CodeTotal(**asdict(_render_total(line.total)), code=line.code) for line in totals.codes]
-    return outputs.Totals(format_time(totals.at), ledgers, codes if query.by == "code" else None)
+    return outputs.Totals(format_time(totals.at), ledgers, codes if query.by == "code" else None, dates.render())
 
 
 def _render_total(total: Total) -> outputs.LedgerTotal:

@@ -3,6 +3,7 @@
 from typing import Final, Literal, cast
 
 from apps.gateway import inputs, outputs
+from apps.gateway.dates import RequestDates
 from apps.gateway.operations import Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import invalid_field, request_error
@@ -21,7 +22,6 @@ from apps.gateway.values import (
     parse_id,
     parse_metadata_filter,
     parse_reference,
-    parse_time,
 )
 from postingengine import (
     AMOUNT_ALL,
@@ -111,11 +111,12 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
     if not (query.account or query.reference or query.metadata or is_scan):
         message = "or reference, metadata, code, flag, caller, from or to is required"
         raise invalid_field("account", message, "FIELD_MISSING")
+    dates = await RequestDates.load(call.session, query.calendar)
     search: Search = {
         "kinds": [Kind[kind.upper()] for kind in query.kind],
         "codes": query.code,
-        "from_time": parse_time(query.from_time, "from", is_lower_bound=True),
-        "to_time": parse_time(query.to_time, "to"),
+        "from_time": dates.parse_bound(query.from_time, "from"),
+        "to_time": dates.parse_bound(query.to_time, "to"),
         "refusals": query.refusals,
         "only_refusals": query.only_refusals,
         "newest_first": query.newest_first,
@@ -141,7 +142,7 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
             search["amount_max"] = parse_amount(query.amount_max, ledger, "amount_max")
     if ledger is not None:
         search["ledger"] = ledger.ledger
-    return await _read_page(call.session, search, query)
+    return await _read_page(call.session, search, query, dates.render())
 
 
 async def list_holds(call: Call, query: inputs.HoldQuery) -> outputs.TransferList:
@@ -176,11 +177,13 @@ async def _ledger_of(session: Session, stored: StoredTransfer) -> Ledger:
     return await session.ledger_by_number(int(stored.transfer.ledger), may_exist=may_exist)
 
 
-async def _read_page(session: Session, search: Search, query: inputs.PageQuery) -> outputs.TransferList:
+async def _read_page(
+    session: Session, search: Search, query: inputs.PageQuery, dates: list[outputs.ResolvedDate] | None = None
+) -> outputs.TransferList:
     search["page_transfers"], search["consistency"] = query.limit, Consistency(query.consistency)
     page = await read_first_page(session.client.transfer_pages(cursor=query.cursor, **search))
     transfers = [await _render_transfer(session, stored) for stored in page]
-    return outputs.TransferList(bool(page.next_cursor), page.next_cursor or None, transfers)
+    return outputs.TransferList(bool(page.next_cursor), page.next_cursor or None, transfers, dates)
 
 
 async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.Transfer:

@@ -11,6 +11,7 @@ from apps.jobs.statements.monthly_statement import MonthType
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.connection import Server
 from operations.common.output import json_option, print_json, print_line, print_table
+from operations.common.values import format_timestamp
 from operations.local_cluster.kernels import count_usable_cpus
 from operations.options.common import CODE_MAX, ID, with_router
 
@@ -61,14 +62,17 @@ def command(
     if accounts and (ledger or codes):
         raise click.UsageError("--account cannot be used with --ledger or --code: select the accounts in only one way")
     selection = AccountSelection(accounts, server.ledger(ledger).number if ledger else 0, codes)
-    results = write_statements(
+    period, results = write_statements(
         server, month, selection, to, form, has_names=not no_names, pdf_processes=count_usable_cpus()
     )
     if as_json:
-        print_json({"month": f"{month:%Y-%m}", "folder": str(to), **results._asdict()})
+        start = format_timestamp(period.after_ns + 1) if period.after_ns else None
+        cutoffs = {"calendar": "business", "from": start, "until": format_timestamp(period.until_ns + 1)}
+        print_json({"month": f"{month:%Y-%m}", "folder": str(to), **results._asdict(), **cutoffs})
     else:
         empty_note = f"; {results.empty} accounts had nothing and moved nothing" if results.empty else ""
         print_line(f"{results.written} statements of {month:%Y-%m} are in {to}{empty_note}")
+        print_line(f"they cover {period.describe_cutoffs()}")
         if results.failed:
             print_table(["account", "reason"], list(results.failed.items())[:UNSERVED_SHOWN_MAX])
     if results.failed:

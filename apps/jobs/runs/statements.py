@@ -81,7 +81,7 @@ def write_statements(
     *,
     has_names: bool,
     pdf_processes: int,
-) -> StatementResults:
+) -> tuple[StatementPeriod, StatementResults]:
     """Write the selected accounts' statements for a closed month. `form` is a key of `EXTENSION_BY_FORMAT`."""
     days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
     period = build_closed_period(month, days)
@@ -100,7 +100,7 @@ def write_statements(
             ExitCode.USAGE,
             f"{folder} cannot be written: {error.strerror}; check the folder's permissions and free space",
         ) from error
-    return results
+    return period, results
 
 
 @contextmanager

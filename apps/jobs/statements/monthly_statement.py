@@ -16,6 +16,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH
 from engine.settings.days import business_day_at, business_day_from, day_message, days_before, parse_calendar
 from operations.common.connection import Server, is_permission_denied
+from operations.common.report_calendar import ReportCalendar, format_instant
 from operations.common.values import id_text
 from postingengine import AsyncClient, Entry, Kind, Ledger, Side, Transfer, as_id
 from postingengine.accounts import AccountState
@@ -45,6 +46,11 @@ class StatementPeriod(NamedTuple):
     def month(self) -> str:
         """The month as text, such as 2026-12."""
         return f"{self.first:%Y-%m}"
+
+    def describe_cutoffs(self) -> str:
+        """Return the booking times that the period covers, as a phrase for people."""
+        start = f"from {format_instant(self.after_ns + 1)} " if self.after_ns else ""
+        return f"business days, booked {start}until {format_instant(self.until_ns + 1)}"
 
     def find_business_day(self, booked_ns: int) -> date:
         """Return the business day that contains a posting time."""
@@ -95,7 +101,8 @@ def build_closed_period(
         raise EngineStopped(
             ExitCode.REFUSED, f"{first:%Y-%m} has no closed business day: see `posting-engine day list`"
         )
-    previous_cutoff_ns = max((cutoff_ns for day, cutoff_ns in cutoffs.items() if day < first), default=0)
+    has_earlier_days = min(cutoffs) < first
+    previous_cutoff_ns = ReportCalendar(business_days, earlier_days).resolve_date(first) - 1 if has_earlier_days else 0
     return StatementPeriod(first, last_day, previous_cutoff_ns, days_in_month, [cutoffs[day] for day in days_in_month])
 
 

@@ -75,7 +75,7 @@ COLUMNS: Final = (
     Column("balance", 28, Align.R),
 )
 TEXT_COLUMN: Final = 2
-LAYOUT_VERSION: Final = 1
+LAYOUT_VERSION: Final = 2
 """The version of the page layout.
 
 Increase it after any change to how a statement looks, so that existing files are rendered again.
@@ -261,6 +261,7 @@ class _StatementPdf(FPDF):
             (reference, ""),
             (f"account {id_text(account.id)}", ""),
             (period, ""),
+            (statement.period.describe_cutoffs(), ""),
         ):
             if text:
                 self.set_font(self.family, style, TEXT_PT + 1)
@@ -352,6 +353,7 @@ def compute_fingerprint(statement: MonthlyStatement, fonts: Iterable[Path]) -> s
         str(LAYOUT_VERSION),
         FPDF_VERSION,
         statement.period.month,
+        statement.period.describe_cutoffs(),
         account.description,
         account.reference.text,
         account.id.hex(),

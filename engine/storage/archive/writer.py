@@ -20,6 +20,7 @@ import numpy as np
 from engine.core.formats.log_record import RecordKind
 from engine.core.reshard_history import list_group_lineage
 from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots, SettingsChange, decode_change
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.host.files import set_direct_io
 from engine.host.paths import is_file
@@ -40,7 +41,7 @@ from engine.storage.archive.manifest import (
     write_manifest,
 )
 from engine.storage.archive.reader import read_held_spans, verify_next_span
-from engine.storage.archive.tail import TailRecord, decode_cutover, write_tail
+from engine.storage.archive.tail import TailRecord, write_tail
 from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 from engine.storage.journal.block import (
     HEADER_BYTES,
@@ -293,12 +294,15 @@ def build_diverged_error(problem: str) -> EngineStopped:
     return EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
 
 
+def list_settings_changes(span: BlockSpan) -> Iterator[tuple[int, SettingsChange]]:
+    """Yield the changes of the settings that took effect in these blocks, each after its block's index."""
+    indexes = np.flatnonzero((span.kinds == RecordKind.CHANGE) & (span.row_counts != 0) & (span.extra_sizes > 0))
+    return zip(indexes.tolist(), map(decode_change, span.extras(indexes)), strict=True)
+
+
 def _list_cutovers(span: BlockSpan) -> Iterator[tuple[int, SlotCutover]]:
     """Yield the resharding cutovers that these blocks record, each after its block's index."""
-    indexes = np.flatnonzero((span.kinds == RecordKind.CHANGE) & (span.row_counts == 1) & (span.extra_sizes > 0))
-    for index, payload in zip(indexes.tolist(), span.extras(indexes), strict=True):
-        if (cutover := decode_cutover(RecordKind.CHANGE, payload)) is not None:
-            yield index, cutover
+    return ((index, change.cut) for index, change in list_settings_changes(span) if isinstance(change, MoveSlots))
 
 
 class ArchiveWriter:

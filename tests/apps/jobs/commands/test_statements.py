@@ -56,7 +56,7 @@ async def statements(cluster: Running, folder: Path, form: str, *more: str) -> d
     told = ("job", "run", "statements", "--month", MONTH, "--to", str(folder), "--format", form, "--json", *more)
     said = json.loads(await cluster.command(*told))
     found = {path.name: path.read_bytes() for path in folder.iterdir()}
-    assert (said["written"], said["failed"]) == (len(found), {})
+    assert (said["written"], said["failed"], said["calendar"]) == (len(found), {}, "business")
     return {name.removeprefix(f"{MONTH}_").partition(".")[0]: data for name, data in found.items()}
 
 
@@ -313,6 +313,8 @@ def days(closed: list[str], upcoming: str) -> BusinessDays:
 def test_statement_period_covers_the_closed_business_days_of_the_month() -> None:
     found = build_closed_period(date(2026, 1, 1), days(["2025-12-31", "2026-01-02", "2026-01-30"], "2026-02-02"))
     assert (found.after_ns, found.until_ns, found.last) == (100, 300, LAST)
+    cutoffs = found._replace(after_ns=1767222000 * 10**9 - 1, cutoffs_ns=[1769814000 * 10**9 - 1]).describe_cutoffs()
+    assert cutoffs == "business days, booked from 2025-12-31T23:00:00Z until 2026-01-30T23:00:00Z"
     assert [found.find_business_day(one).day for one in (101, 200, 201, 300)] == [2, 2, 30, 30]
     assert build_closed_period(date(2026, 1, 1), days(["2026-01-30"], "2026-02-02")).after_ns == 0
 

@@ -20,7 +20,7 @@ from click.testing import CliRunner, Result
 
 from cli.main import posting_engine
 from engine.config import load_config
-from engine.core.business_days import Calendar, CalendarState, ClosedDay
+from engine.core.business_days import Calendar, CalendarState, ClosedDay, SetCalendar
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.core.settings_change import AnnounceLedger, BecomeCluster, OpenLedger, apply_settings_change
 from engine.exit_codes import EngineStopped, ExitCode
@@ -35,7 +35,16 @@ from engine.storage.recovery import open_state_machine
 from engine.storage.verify.verify import verify
 from operations.common.values import format_timestamp
 from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
-from tests.support.storage.histories import ROOMY, SETTINGS, TINY, apply_all, make_records, opened
+from tests.support.storage.histories import (
+    GENESIS_NS,
+    ROOMY,
+    SETTINGS,
+    TINY,
+    apply_all,
+    change_record,
+    make_records,
+    opened,
+)
 
 RECORDS = 60
 MICROSECOND_NS = 1000
@@ -134,6 +143,23 @@ def test_point_in_time_restore_includes_records_logged_up_to_that_time(archive: 
         folder = tmp_path / str(header.log_index)
         assert restored(archive, folder, "--at", format_timestamp(moment_ns)).exit_code == 0
         assert verify(folder / "group-0" / "b", outcomes=False).head.log_index == header.log_index + 1
+
+
+@pytest.mark.long
+def test_restore_to_a_business_date_ends_at_the_cutoff_of_the_archived_calendar(tmp_path: Path) -> None:
+    hour_ns = 3600 * 10**9
+    with opened(tmp_path / "machine", ROOMY) as machine:
+        # The history starts on 2023-11-14 at 22:13 UTC, and the day ends in Berlin at 23:00 UTC.
+        calendar = change_record(SetCalendar(Calendar(1, "Europe/Berlin")), GENESIS_NS + hour_ns // 2)
+        later = [change_record(AnnounceLedger(7 + n, f"X{n}", 2), GENESIS_NS + n * hour_ns) for n in (1, 2)]
+        apply_all(machine, [*make_records(3, 0), calendar, *later])
+        machine.save()
+        back_up(tmp_path / "archive", {0: machine})
+    for name, has_later_record in (("business", False), ("utc", True)):
+        result = restored(tmp_path / "archive", tmp_path / name, "--at", "2023-11-15", "--calendar", name)
+        assert result.exit_code == 0, result.output
+        assert ("2023-11-15 starts at 2023-11-14T23:00:00Z" in result.output) == (name == "business")
+        assert ("X1" in (tmp_path / name / "cluster.yml").read_text()) == has_later_record
 
 
 def test_restore_from_a_corrupt_archive_fails_and_leaves_no_folder(archive: Path, tmp_path: Path) -> None:

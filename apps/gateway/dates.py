@@ -1,0 +1,60 @@
+"""Resolves the parameters `at`, `from` and `to`, which take a date if the request names a calendar."""
+
+import re
+from datetime import date
+from typing import Final, Self
+
+from apps.gateway import outputs
+from apps.gateway.problems import invalid_field, quote_value
+from apps.gateway.schema_types import DATE_PATTERN, CalendarName
+from apps.gateway.sessions import Session
+from apps.gateway.values import format_time, parse_date, parse_time
+from operations.common.report_calendar import ReportCalendar
+
+DATE_MIN: Final = date(1970, 1, 3)
+DATE_MAX: Final = date(2261, 12, 31)
+_DATE: Final = re.compile(DATE_PATTERN)
+
+
+class RequestDates:
+    """Converts the times and dates of one request to nanoseconds. Its methods raise `ProblemError`."""
+
+    def __init__(self, calendar: ReportCalendar | None, basis: str) -> None:
+        self._calendar, self._basis = calendar, basis
+
+    @classmethod
+    async def load(cls, session: Session, name: CalendarName | None, basis: str = "booked") -> Self:
+        """Prepare the calendar that a request names. Only the business calendar needs a read. Raises `Fault`."""
+        if name == "business":
+            return cls(ReportCalendar.from_client_days(await session.client.days()), basis)
+        return cls(ReportCalendar() if name else None, basis)
+
+    def parse_bound(self, text: str | None, field: str) -> int:
+        """Parse `from` or `to`, or return 0 for None. A date means its start."""
+        if text is None or not _DATE.fullmatch(text):
+            return parse_time(text, field, is_lower_bound=field == "from")
+        if self._calendar is None:
+            advice = "To send a date, add calendar=business or calendar=utc"
+            raise invalid_field(
+                field, f'must be an RFC 3339 time such as "2026-01-31T12:00:00Z"; got {quote_value(text)}. {advice}'
+            )
+        day = date.fromisoformat(parse_date(text, field))
+        if day < DATE_MIN and field == "from":
+            return 0
+        if not DATE_MIN <= day <= DATE_MAX:
+            raise invalid_field(field, f"must be between {DATE_MIN} and {DATE_MAX}; got {quote_value(text)}")
+        try:
+            return self._calendar.resolve_date(day, self._basis)
+        except ValueError as error:
+            raise invalid_field("calendar", f"cannot be used: {error}") from None
+
+    def parse_at(self, text: str) -> int:
+        """Return the last nanosecond that `at` includes. A date includes nothing of its own day."""
+        return self.parse_bound(text, "at") - bool(_DATE.fullmatch(text))
+
+    def render(self) -> list[outputs.ResolvedDate] | None:
+        """Return the dates that were resolved, or None if the request names no calendar."""
+        if self._calendar is None:
+            return None
+        name, starts = self._calendar.name, sorted(self._calendar.starts_ns.items())
+        return [outputs.ResolvedDate(day.isoformat(), name, format_time(start_ns)) for day, start_ns in starts]
