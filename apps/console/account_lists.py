@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
-from apps.console.reports import parse_choice, parse_number
+from apps.console.forms import parse_choice, parse_number
 from operations.common.chart import CODE_MAX
 from operations.common.values import parse_balance
 from postingengine.amounts import int128

@@ -5,6 +5,7 @@ import json
 import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import date
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, cast
@@ -26,10 +27,10 @@ from starlette.staticfiles import StaticFiles
 
 from apps.console.account_lists import STATUS_CHOICES, AccountListQuery
 from apps.console.live import LiveFeed, PollResult, ServerPool
+from apps.console.periods import PeriodQuery
 from apps.console.queries import (
     PAIR_SEPARATOR,
     SEARCH_RESULTS_MAX,
-    AccountDetails,
     AuditReport,
     NothingFound,
     PageQueries,
@@ -267,16 +268,25 @@ class Console:
 
     async def _report_download(self, page: ReportPage, request: Request) -> Response:
         query = ReportQuery.from_parameters(page, request.query_params)
-        report = await self._read_report(page, query, request)
+        # Links of earlier releases name no calendar, and programs that keep such a link must get the same figures.
+        report = await self._read_report(page, query._replace(calendar=query.calendar or "utc"), request)
         if report.has_more_lines:  # The sum of a column would be wrong.
             raise ValueError(
                 f"the report by level has more than {LEVELS_MAX:,} lines, which is too many for a CSV file: select "
                 "fewer accounts"
             )
         text = await asyncio.to_thread(
-            render_totals_csv, report.ledgers, report.grouping, report.from_ns, report.at_ns, report.basis
+            render_totals_csv,
+            report.ledgers,
+            report.grouping,
+            report.period.from_ns,
+            report.at_ns,
+            report.basis,
+            query.calendar,
         )
-        name = f'attachment; filename="{page.name}-{format_timestamp(report.at_ns)[:10]}.csv"'
+        is_complete = report.at_ns + 1 == report.period.to_ns
+        last_day = date.fromisoformat(query.end) if is_complete else format_timestamp(report.at_ns)[:10]
+        name = f'attachment; filename="{page.name}-{last_day}.csv"'
         # The byte-order mark makes spreadsheets read the names as UTF-8.
         return Response(text.encode("utf-8-sig"), headers={"Content-Disposition": name}, media_type="text/csv")
 
@@ -293,9 +303,8 @@ class Console:
         query = PAIR_SEPARATOR.join(pairs) or request.query_params.get("q", "").strip()
         search = SearchQuery.from_pairs(pairs) if pairs else SearchQuery.parse(query)
         result = await self._live.latest_result()
-        snapshot = result and result.snapshot
-        server, leaders = self._servers.router(snapshot), self._servers.leaders(snapshot)
-        run_search, at_ns = partial(self._queries.search, _visitor(request), server, leaders), time.time_ns()
+        server = self._servers.router(result and result.snapshot)
+        run_search, at_ns = partial(self._queries.search, _visitor(request), server), time.time_ns()
         results = await asyncio.to_thread(run_search, search, _choose_consistency(result))
         if results.single_result_path:
             return RedirectResponse(results.single_result_path.removeprefix("/"), 303)
@@ -313,11 +322,17 @@ class Console:
         )
 
     async def _account_page(self, request: Request) -> Response:
-        at_ns = time.time_ns()
-        requested_id, until_ns, details = await self._read_requested_account(request)
+        requested_id, server, consistency = await self._resolve_request(request)
+        filters, until_ns = PeriodQuery.from_parameters(request.query_params), _parse_until(request)
+        period, at_ns = await asyncio.to_thread(filters.resolve, server), time.time_ns()
+        details = await asyncio.to_thread(
+            self._queries.read_account, _visitor(request), server, requested_id, period.end_at(until_ns), consistency
+        )
         curve, query = balance_curve(details, self._renderer.ledgers, self._chart), id_text(requested_id)
         context: dict[str, Any] = {"found": details, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
-        return await self._render_page(request, "account", wanted=requested_id, query=query, **context)
+        return await self._render_page(
+            request, "account", wanted=requested_id, query=query, filters=filters, period=period, **context
+        )
 
     async def _account_list_page(self, request: Request) -> Response:
         """List accounts by status and balance. A failure appears below the form, as on a report's page."""
@@ -356,29 +371,24 @@ class Console:
         )
 
     async def _statement_download(self, request: Request) -> Response:
-        requested_id, _, details = await self._read_requested_account(request)
+        """Return all entries of a period as CSV, or the latest entries if the request has no dates."""
+        requested_id, server, consistency = await self._resolve_request(request)
+        period = await asyncio.to_thread(PeriodQuery.from_parameters(request.query_params).resolve, server)
+        arguments = (_visitor(request), server, requested_id, period.end_at(_parse_until(request)), consistency)
+        details = await asyncio.to_thread(self._queries.read_account, *arguments)
+        entries = details.lines if details.are_lines_told else None
+        if period.calendar and details.earlier_ns:
+            entries = await asyncio.to_thread(self._queries.read_statement, *arguments)
         # An empty file would wrongly imply that there are no entries.
-        if not details.answer or not details.are_lines_told:
+        if not details.answer or entries is None:
             raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
         ledger_number = details.answer.state.account.ledger
         ledger = self._renderer.ledgers.get(ledger_number, Ledger(ledger=ledger_number, code=str(ledger_number)))
-        name = f'attachment; filename="statement-{id_text(requested_id)}.csv"'
-        return Response(
-            render_entries_csv(details.lines, ledger), headers={"Content-Disposition": name}, media_type="text/csv"
-        )
-
-    async def _read_requested_account(self, request: Request) -> tuple[bytes, int, AccountDetails]:
-        """Return the account id from the path, the statement's end time (0 means now) and the account's details."""
-        requested_id, server, consistency = await self._resolve_request(request)
-        until_text = request.query_params.get("until", "0")
-        if not until_text.isdecimal() or int(until_text) > TIME_NS_MAX:
-            raise ValueError(f"{until_text!r} is not a time in nanoseconds since 1970")
-        read_account = partial(self._queries.read_account, _visitor(request), server)
-        return (
-            requested_id,
-            int(until_text),
-            await asyncio.to_thread(read_account, requested_id, int(until_text), consistency),
-        )
+        # A file without dates keeps the columns of earlier releases.
+        text = await asyncio.to_thread(render_entries_csv, entries, ledger, names_refunds=bool(period.calendar))
+        suffix = f"-{period.calendar}-days" if period.calendar else ""
+        name = f'attachment; filename="statement-{id_text(requested_id)}{suffix}.csv"'
+        return Response(text, headers={"Content-Disposition": name}, media_type="text/csv")
 
     async def _resolve_request(self, request: Request) -> tuple[bytes, Any, Consistency | None]:
         """Return the id from the request's path, the server to query and the read consistency to use."""
@@ -396,6 +406,14 @@ def _choose_consistency(result: PollResult | None) -> Consistency | None:
     """
     is_healthy = result is not None and not any(group.fault for group in result.snapshot.groups)
     return None if is_healthy else STALE
+
+
+def _parse_until(request: Request) -> int:
+    """Return the time before which a statement's page ends, or 0 for its newest page."""
+    text = request.query_params.get("until", "0")
+    if not text.isdecimal() or int(text) > TIME_NS_MAX:
+        raise ValueError(f"{text!r} is not a time in nanoseconds since 1970")
+    return int(text)
 
 
 async def _raise_not_found(request: Request) -> Response:

@@ -170,14 +170,14 @@ def _account_ids(snapshot: ClusterSnapshot) -> Iterator[bytes]:
             yield from (leg.debit_account, leg.credit_account)
 
 
-# The console's connections to routers and group leaders.
+# The console's connections to routers.
 
 REQUEST_TIMEOUT_S: Final = 1.3
 """Timeout for one request to the cluster. It is short because a console page may make two requests in sequence."""
 
 
 class ServerPool:
-    """Opens connections to routers and leaders on first use, and reuses them."""
+    """Opens connections to routers on first use, and reuses them."""
 
     def __init__(self, fixed_address: str | None, identity: Shown | None) -> None:
         """Create an empty pool. If `fixed_address` is given, it is used instead of any router."""
@@ -202,12 +202,6 @@ class ServerPool:
             )
             raise EngineStopped(ExitCode.UNREACHABLE, message)
         return self._connect(serving_addresses[0])
-
-    def leaders(self, snapshot: ClusterSnapshot | None) -> list[Server]:
-        """Return connections to the leaders of all groups that have one."""
-        groups = snapshot.groups if snapshot else ()
-        candidates = ((group.leader_name, replica) for group in groups if group.leader for replica in group.replicas)
-        return [self._connect(replica.address) for name, replica in candidates if replica.name == name]
 
     def read_accounts(
         self, queries: PageQueries, snapshot: ClusterSnapshot, ids: Set[bytes]

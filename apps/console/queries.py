@@ -3,7 +3,7 @@
 Independent requests run concurrently. A result is marked as partial if a group does not respond.
 """
 
-import itertools
+import re
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
+from apps.console.periods import Period
 from apps.console.visitors import UNRESTRICTED_VISITOR, OwnerDenial, Visitor
 from engine.core.accounts.name_pattern import WILDCARD
 from engine.exit_codes import EngineStopped, ExitCode
@@ -37,6 +38,7 @@ from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account as AccountMessage
 from postingengine.v1.account_pb2 import AccountAnswer, AccountState
 from postingengine.v1.admin_service_pb2 import GroupAudit
+from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
     ListAccountsResponse,
@@ -68,6 +70,8 @@ from postingengine.v1.types_pb2 import Consistency
 
 STATEMENT_ENTRIES_MIN: Final = 50
 STATEMENT_PAGE_SIZE: Final = 1000
+DOWNLOADED_ENTRIES_MAX: Final = 20_000
+"""The most entries in the CSV file of a period."""
 LOOKBACK_PERIODS_S: Final = (1, 60, 3600, 86_400, 30 * 86_400)
 """Successively longer lookback periods in which to search for an account's latest statement entries, before searching
 its entire history.
@@ -91,13 +95,15 @@ class _GroupUnavailable(Exception):
 
 
 def read_latest_entries(
-    start_call: StartListEntries, account: bytes, until_ns: int, consistency: Consistency | None
+    start_call: StartListEntries, account: bytes, until_ns: int, consistency: Consistency | None, from_ns: int = 0
 ) -> tuple[list[Entry], bool]:
-    """Return an account's latest entries before `until_ns` (0 means now), and whether they are its entire history.
+    """Return an account's latest entries before `until_ns` (0 means now), and whether they are all since `from_ns`.
 
     The entries are ordered oldest first. The list is empty if the account's group does not respond.
     """
-    end_ns = until_ns or time.time_ns() + NS_PER_S  # The engine's clock may be ahead.
+    end_ns = until_ns or max(time.time_ns(), from_ns) + NS_PER_S  # The engine's clock may be ahead.
+    if end_ns <= from_ns:
+        return [], True
     fallback = ListEntriesResponse()
 
     def read(span_ns: int, token: str = "") -> ListEntriesResponse:
@@ -115,14 +121,14 @@ def read_latest_entries(
         return response
 
     try:
-        return _search_latest_entries(read, end_ns)
+        return _search_latest_entries(read, end_ns - from_ns)
     except _GroupUnavailable:
         return [], False
 
 
-def _search_latest_entries(read: Callable[..., ListEntriesResponse], end_ns: int) -> tuple[list[Entry], bool]:
+def _search_latest_entries(read: Callable[..., ListEntriesResponse], period_ns: int) -> tuple[list[Entry], bool]:
     too_short_ns = 0
-    for span_ns in (*(span_s * NS_PER_S for span_s in LOOKBACK_PERIODS_S if span_s * NS_PER_S < end_ns), end_ns):
+    for span_ns in (*(span_s * NS_PER_S for span_s in LOOKBACK_PERIODS_S if span_s * NS_PER_S < period_ns), period_ns):
         response = read(span_ns)
         if _has_enough_entries(response):
             break
@@ -140,7 +146,7 @@ def _search_latest_entries(read: Callable[..., ListEntriesResponse], end_ns: int
     while response.next_page_token:
         response = read(span_ns, response.next_page_token)
         entries += response.entries
-    return entries, span_ns == end_ns
+    return entries, span_ns == period_ns
 
 
 def _has_enough_entries(response: ListEntriesResponse) -> bool:
@@ -151,9 +157,11 @@ SEARCH_RESULTS_MAX: Final = 100
 PAIR_SEPARATOR: Final = " & "
 """Separates the pairs of a search for metadata in the search box."""
 FILTERED_SEARCH_PAGES_MAX: Final = 8
-"""The most pages that a filtered search reads, because a page can be short or empty without being the last."""
-WORD_SEARCH_PAGES_MAX: Final = 8
-"""The most pages that a search for a word of a name reads. A group examines up to 65,536 names per page."""
+"""The most pages that a filtered search reads, because a page can be short or empty without being the last.
+
+In a search for a word, a group examines up to 65,536 names per page.
+"""
+CUSTOMER_NUMBER: Final = re.compile(r"[0-9]{1,20}")
 DISPLAYED_ENTRIES: Final = 50
 DISPLAYED_REVISIONS: Final = 50
 RESERVATIONS_MAX: Final = 100
@@ -228,7 +236,7 @@ class SearchResults(NamedTuple):
     is_partial: bool
     """Whether results may be missing because a group did not respond."""
     word_matches: Sequence[AccountAnswer] = ()
-    """If nothing else matches, the accounts whose names have a word that starts with the search text."""
+    """Further accounts with the searched number in their name, or as a last resort a word that starts so."""
     more_word_matches: bool = False
     """Whether the search for a word stopped before it had examined all names."""
     with_metadata: Sequence[StoredTransfer] = ()
@@ -249,7 +257,8 @@ class SearchResults(NamedTuple):
     @property
     def single_result_path(self) -> str:
         """The path of the result's page if the search has exactly one result, and otherwise ""."""
-        if self.is_partial or self.with_reference or self.accounts_with_reference or self.has_metadata_results:
+        has_lists = self.with_reference or self.accounts_with_reference or self.word_matches
+        if self.is_partial or has_lists or self.has_metadata_results:
             return ""
         pages = [f"/transfer/{id_text(stored_transfer.transfer.id)}" for stored_transfer in self.transfers[:1]]
         pages += [f"/account/{id_text(account.state.account.id)}" for account in self.accounts]
@@ -275,7 +284,7 @@ class AccountDetails(NamedTuple):
     more_holds: bool
     """Whether the account has more open reservations than `holds`, which lists the oldest."""
     others: dict[bytes, AccountMessage]
-    """The counterparty accounts of the displayed entries that could be read, by id."""
+    """The counterparty accounts of the displayed entries and reservations that could be read, by id."""
     is_partial: bool
 
 
@@ -318,6 +327,9 @@ class TransferDetails(NamedTuple):
     """The first `SEARCH_RESULTS_MAX` legs of the transfer's chain, or none if it has no chain that could be read."""
     chain_length: int
     """The number of legs in the whole chain."""
+    refunds: list[StoredTransfer]
+    """The first `SEARCH_RESULTS_MAX` reversals of the transfer, including refused reversals."""
+    more_refunds: bool
     is_partial: bool
 
 
@@ -335,15 +347,10 @@ class PageQueries:
         self,
         visitor: Visitor,
         server: Server,
-        leaders: Sequence[Server],
         search: SearchQuery,
         consistency: Consistency | None,
     ) -> SearchResults:
-        """Find the transfers and accounts that match an id, a reference, a name or metadata.
-
-        If a group is unavailable, references are searched on `leaders` directly, because a router's search by reference
-        needs every group.
-        """
+        """Find the transfers and accounts that match an id, a reference, a name or metadata."""
         calls, ids = (
             _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None),
             [search.id] if search.id else [],
@@ -357,10 +364,7 @@ class PageQueries:
         name_request.return_partial_success = calls.is_partial
         name_responses = [calls("ListAccounts", name_request, ListAccountsResponse())] if search.name else []
         with_metadata, accounts_with_metadata, more_with_metadata = _find_by_metadata(calls, search.metadata)
-        by_reference = _find_by_reference([calls], search.references, None)
-        if calls.is_partial and visitor.owner_rights is None:
-            leader_calls = [_ConcurrentCalls(self._pool, leader, visitor) for leader in leaders]
-            by_reference = _find_by_reference(leader_calls, search.references, STALE)
+        by_reference = _find_by_reference(calls, search.references, consistency)
         stored_transfers = [record for wait in transfers for record in calls.extract_transfers(wait())]
         matches = [account for wait in accounts for account in calls.extract_accounts(wait())]
         # A group that runs a version without account names ignores the name filter.
@@ -383,10 +387,15 @@ class PageQueries:
             accounts_with_metadata=accounts_with_metadata,
             more_with_metadata=more_with_metadata,
         )
-        # A search for a word examines every name, so it runs only as a last resort.
-        if not results.is_empty or search.id or calls.is_partial or not search.name or WILDCARD in search.name:
-            return results
-        word_matches, has_more = _find_by_word(calls, search.name)
+        # A search for a word examines every name, so it runs only as a last resort. A number is the exception, because
+        # a customer's number can also be the id or the reference of something unrelated.
+        is_number, word_matches, has_more = CUSTOMER_NUMBER.fullmatch(search.name), list[AccountAnswer](), False
+        if is_number:
+            word_matches, has_more = _find_by_name(calls, WILDCARD + search.name, consistency)
+        is_word = is_number or (search.name and not search.id and WILDCARD not in search.name)
+        if is_word and results.is_empty and not (word_matches or has_more):
+            word_matches, has_more = _find_by_name(calls, WILDCARD + search.name + WILDCARD, consistency)
+        word_matches = [account for account in word_matches if account.state.account.id not in accounts_by_id]
         return results._replace(word_matches=word_matches, more_word_matches=has_more, is_partial=calls.is_partial)
 
     def read_accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
@@ -433,12 +442,15 @@ class PageQueries:
         ]
         if other_parties := _list_parties(shown_legs) - sides:
             accounts |= readable_by(visitor, self.read_accounts(server, other_parties, is_partial=calls.is_partial))
-        return TransferDetails(stored_transfers, history, funds, accounts, shown_legs, len(legs), calls.is_partial)
+        refunds, more_refunds = _read_refunds(calls, transfer_id, history, consistency)
+        return TransferDetails(
+            stored_transfers, history, funds, accounts, shown_legs, len(legs), refunds, more_refunds, calls.is_partial
+        )
 
     def read_account(
-        self, visitor: Visitor, server: Server, account_id: bytes, until_ns: int, consistency: Consistency | None
+        self, visitor: Visitor, server: Server, account_id: bytes, period: Period, consistency: Consistency | None
     ) -> AccountDetails:
-        """Read an account and one page of its statement, ending at `until_ns` (0 means now)."""
+        """Read an account, and the last page of its statement for a period."""
         calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
         account_request = GetAccountsRequest(ids=[account_id], consistency=consistency, with_buckets=True)
         reservations_request = ListTransfersRequest(
@@ -449,7 +461,11 @@ class PageQueries:
         matches = calls.extract_accounts(wait_for_account())
         if not matches and not calls.is_partial:
             raise NothingFound("there is no account with this id")
-        lines, is_complete = read_latest_entries(calls, account_id, until_ns, consistency) if matches else ([], False)
+        lines, is_complete = (
+            read_latest_entries(calls, account_id, period.to_ns, consistency, period.from_ns)
+            if matches
+            else ([], False)
+        )
         # Entries with the same timestamp stay on one page, because the next page would skip the remaining ones.
         first_ns = lines[-DISPLAYED_ENTRIES].timestamp if len(lines) > DISPLAYED_ENTRIES else 0
         displayed_lines = [entry for entry in lines if entry.timestamp >= first_ns]
@@ -458,17 +474,13 @@ class PageQueries:
             if not displayed_lines or (is_complete and len(displayed_lines) == len(lines))
             else displayed_lines[0].timestamp
         )
-        account, counterparty_ids = (
-            matches[0] if matches else None,
-            sorted({entry.counter_account for entry in displayed_lines}),
-        )
-        calls.skips_denied = True
-        counterparties = calls.read_accounts([counterparty_ids] if counterparty_ids else [])
         response = wait_for_reservations()
         reservations, more_reservations = list(response.transfers), bool(response.next_page_token)
+        other_ids = {entry.counter_account for entry in displayed_lines} | _list_parties(reservations)
+        counterparties = readable_by(visitor, self.read_accounts(server, other_ids, is_partial=calls.is_partial))
         has_entries_response = bool(lines) or is_complete
         return AccountDetails(
-            account,
+            matches[0] if matches else None,
             lines,
             has_entries_response,
             displayed_lines,
@@ -477,6 +489,32 @@ class PageQueries:
             more_reservations,
             counterparties,
             calls.is_partial,
+        )
+
+    def read_statement(
+        self, visitor: Visitor, server: Server, account_id: bytes, period: Period, consistency: Consistency | None
+    ) -> list[Entry] | None:
+        """Return all entries of a period, oldest first, or None if a group does not respond.
+
+        Raises ValueError if there are more than `DOWNLOADED_ENTRIES_MAX`.
+        """
+        calls, entries = _ConcurrentCalls(self._pool, server, visitor), list[Entry]()
+        request = ListEntriesRequest(
+            account=account_id,
+            from_time=period.from_ns,
+            to_time=period.to_ns,
+            page_size=STATEMENT_PAGE_SIZE,
+            consistency=consistency,
+        )
+        while len(entries) <= DOWNLOADED_ENTRIES_MAX:
+            page = calls("ListEntries", request, ListEntriesResponse())()
+            entries += page.entries
+            request.page_token = page.next_page_token
+            if not request.page_token and len(entries) <= DOWNLOADED_ENTRIES_MAX:
+                return None if calls.is_partial else entries
+        raise ValueError(
+            f"the period has more than {DOWNLOADED_ENTRIES_MAX:,} lines: choose a shorter period, or use "
+            "`posting-engine statement`"
         )
 
     def list_accounts(
@@ -630,16 +668,26 @@ def _read_chain(calls: _ConcurrentCalls, any_leg: bytes, consistency: Consistenc
     return list(response.legs)
 
 
-def _find_by_word(calls: _ConcurrentCalls, text: str) -> tuple[list[AccountAnswer], bool]:
-    """Return the accounts whose names have a word that starts with `text`, and whether there may be more."""
-    matches = list[AccountAnswer]()
-    request = ListAccountsRequest(name=f"{WILDCARD}{text}{WILDCARD}", page_size=SEARCH_RESULTS_MAX)
-    for _ in range(WORD_SEARCH_PAGES_MAX):
-        page = calls("ListAccounts", request, ListAccountsResponse())()
-        matches += [account for account in calls.extract_accounts(page) if account.state.account.name]
-        request.page_token = page.next_page_token
-        if not request.page_token or len(matches) >= SEARCH_RESULTS_MAX:
-            break
+def _read_refunds(
+    calls: _ConcurrentCalls, payment_id: bytes, history: GetTransferHistoryResponse, consistency: Consistency | None
+) -> tuple[list[StoredTransfer], bool]:
+    """Return the first reversals that a payment's history names, and whether it names more."""
+    reversal_ids = (event.transfer_id for event in history.events if event.kind == EventKind.EVENT_KIND_REVERSE)
+    ids = [id for id in dict.fromkeys(reversal_ids) if id != payment_id]
+    if not ids:
+        return [], False
+    request = GetTransfersRequest(ids=ids[:SEARCH_RESULTS_MAX], consistency=consistency)
+    records = calls.extract_transfers(calls("GetTransfers", request, GetTransfersResponse())())
+    return [record for record in records if record.transfer.followed == payment_id], len(ids) > SEARCH_RESULTS_MAX
+
+
+def _find_by_name(
+    calls: _ConcurrentCalls, pattern: str, consistency: Consistency | None
+) -> tuple[list[AccountAnswer], bool]:
+    """Return the accounts whose names match a pattern, and whether there may be more."""
+    request = ListAccountsRequest(name=pattern, consistency=consistency)
+    pages = _read_pages(calls, "ListAccounts", request, ListAccountsResponse())
+    matches = [account for page in pages for account in calls.extract_accounts(page) if account.state.account.name]
     return matches, bool(request.page_token)
 
 
@@ -674,30 +722,23 @@ def _read_pages(
 
 
 def _find_by_reference(
-    servers: Iterable[_ConcurrentCalls], references: Sequence[Reference], consistency: Consistency | None
+    calls: _ConcurrentCalls, references: Sequence[Reference], consistency: Consistency | None
 ) -> tuple[list[StoredTransfer], list[AccountAnswer]]:
-    """Return the transfers and accounts that have any of the references.
-
-    The transfers are ordered newest first and deduplicated, because several servers may report the same transfer.
-    """
+    """Return the newest transfers and the accounts that have any of the references."""
     pending_calls = []
-    for start_call, reference in itertools.product(servers, references):
-        transfers = ListTransfersRequest(
-            **reference._asdict(),
-            with_refusals=True,
-            newest_first=True,
-            page_size=SEARCH_RESULTS_MAX,
-            consistency=consistency,
-        )
-        accounts = ListAccountsRequest(**reference._asdict(), page_size=SEARCH_RESULTS_MAX, consistency=consistency)
-        listing = start_call("ListTransfers", transfers, ListTransfersResponse())
-        pending_calls.append((listing, start_call("ListAccounts", accounts, ListAccountsResponse())))
+    for reference in references:
+        fields = reference._asdict() | {
+            "page_size": SEARCH_RESULTS_MAX,
+            "consistency": consistency,
+            "return_partial_success": calls.is_partial,
+        }
+        transfers = ListTransfersRequest(**fields, with_refusals=True, newest_first=True)
+        listing = calls("ListTransfers", transfers, ListTransfersResponse())
+        pending_calls.append((listing, calls("ListAccounts", ListAccountsRequest(**fields), ListAccountsResponse())))
     matches = [result for wait, _ in pending_calls for result in wait().transfers]
-    matches.sort(key=lambda result: (result.outcome != 0, result.timestamp))  # Decided records win the deduplication.
-    unique = sorted({result.transfer.id: result for result in matches}.values(), key=lambda result: -result.timestamp)
-    return unique[:SEARCH_RESULTS_MAX], [
-        result for _, wait in pending_calls for result in wait().accounts if result.HasField("state")
-    ]
+    matches.sort(key=lambda result: -result.timestamp)
+    accounts = [account for _, wait in pending_calls for account in calls.extract_accounts(wait())]
+    return matches[:SEARCH_RESULTS_MAX], accounts
 
 
 # The Books page, which shows the results of `audit` and `reconcile`.

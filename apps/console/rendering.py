@@ -9,6 +9,8 @@ from typing import Any, Final
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from markupsafe import Markup
 
+from apps.console.backups import find_backup_status
+from apps.console.forms import build_link
 from engine.core.formats.records import AMOUNT_ALL
 from engine.formatting import escape_for_terminal
 from operations.common.account_changes import describe_changes
@@ -21,6 +23,7 @@ from operations.common.reconciliation import is_bucket_move
 from operations.common.references import format_reference
 from operations.common.transfer_display import (
     display_amount,
+    expiry_time_ns,
     explain_unknown_reversed_amount,
     is_refused_for_unknown_reason,
     kind_name,
@@ -35,7 +38,7 @@ from postingengine.v1 import outcome_pb2, outcomes
 from postingengine.v1.account_pb2 import AccountFlag, AccountState
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import TransferEvent, TransferStep
-from postingengine.v1.transfer_pb2 import StoredTransfer
+from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
 
 TEMPLATE_FOLDER: Final = Path(__file__).parent / "pages"
@@ -49,7 +52,7 @@ POSTED_TEXTS: Final = {
     "RESERVE": ("held", "The money is set aside, and has not moved."),
     "COMMIT": ("committed", "This part of the reserved amount has moved."),
     "RELEASE": ("released", "The reserved amount is available again."),
-    "REVERSE": ("reversed", "The money went back."),
+    "REVERSE": ("refund", "The money of an earlier payment went back to its payer."),
     "ADJUST": ("adjusted", "The reservation now has this total. No money moved."),
 }
 """The label and explanation for each kind of transfer that took effect."""
@@ -58,7 +61,15 @@ ENDED_RESERVATION_TEXTS: Final = {
     "RELEASED": ("released", "The reserved amount is available again; no money moved."),
     "EXPIRED": ("expired", "The reservation was not committed in time, so its amount is available again."),
 }
-KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "reversal", "ADJUST": "adjustment"}
+KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "refund", "ADJUST": "adjustment"}
+OVERRIDE_TEXTS: Final = {
+    TransferFlag.TRANSFER_FLAG_FORCE: ("FORCE", "The caller overrode all limits and blocks, such as a court order."),
+    TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT: (
+        "LIMIT_EXEMPT",
+        "The caller exempted this transfer from the payment, day and month limits.",
+    ),
+}
+"""The name and explanation of each flag that overrides a check."""
 STUCK_AGE_NS: Final = 5 * NS_PER_S
 """Age after which an open cross-group transaction is highlighted as stuck."""
 STEP_DESCRIPTIONS: Final = {
@@ -103,6 +114,7 @@ class Renderer:
         self._environment.globals |= shared | {
             "decisions": DECISIONS,
             "is_move": is_bucket_move,
+            "link": build_link,
             "late_ns": STUCK_AGE_NS,
         }
 
@@ -184,6 +196,14 @@ def _get_payer_and_payee(stored: StoredTransfer) -> tuple[bytes, bytes]:
     return (credit, debit) if kind_name(stored) == "REVERSE" else (debit, credit)
 
 
+def _list_overrides(transfer: Transfer) -> list[tuple[str, str]]:
+    return [texts for flag, texts in OVERRIDE_TEXTS.items() if flag in transfer.flags]
+
+
+def _format_expiry(reservation: StoredTransfer) -> str:
+    return _format_time(expiry_ns) if (expiry_ns := expiry_time_ns(reservation)) else "never"
+
+
 def _name_account_roles(event: TransferEvent) -> tuple[str, str]:
     """Return the roles of the debit account and of the credit account in a step of a transfer's history."""
     return ("payee", "payer") if event.kind == EventKind.EVENT_KIND_REVERSE else ("payer", "payee")
@@ -232,20 +252,24 @@ def _format_measurement(value: float, unit: str) -> str:
 
 
 FILTERS: Final = {
+    "backup_status": find_backup_status,
     "bytes": format_size,
     "count": lambda count, noun: f"{count:,} {noun}{'' if count == 1 else 's'}",
     "did": _describe_step,
     "ending": _describe_outcome,
+    "expiry": _format_expiry,
     "flags": lambda flags: [name.replace("-", " ") for name in flag_names(flags)],
     "has_balance_limit": lambda account: not BALANCE_LIMITS.isdisjoint(account.flags),
     "heard": lambda age: "Never heard by this console" if age is None else f"Last heard {format_duration(age)} ago",
     "id": lambda value: id_text(bytes(value)),
+    "is_refund": lambda record: record.kind == TransferKind.TRANSFER_KIND_REVERSE,
     "limits": lambda account: [(name, uint128(most)) for name, most in velocity_limits(account).items()],
     "moved": display_amount,
     "ms": lambda value: _format_measurement(value, " ms"),
     "number": format_number,
     "on_side": lambda balance, side: on_side(to_minor_units(balance), side),
     "outcome": _event_outcome_label,
+    "overrides": _list_overrides,
     "payer_and_payee": _get_payer_and_payee,
     "peer": lambda name: name.removeprefix("ipv4:"),
     "percent": lambda value: _format_measurement(value, " %"),

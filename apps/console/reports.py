@@ -2,19 +2,18 @@
 
 import asyncio
 from collections.abc import Collection, Mapping
-from datetime import date, timedelta
 from functools import partial
 from typing import Final, NamedTuple, cast
 from unicodedata import normalize
-from urllib.parse import urlencode
 
+from apps.console.forms import build_link, parse_choice, parse_number
+from apps.console.periods import Period, PeriodQuery
 from apps.console.visitors import Visitor
 from engine.core.roles import ALL_LEDGERS, Role
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import CODE_MAX, ChartOfAccounts
 from operations.common.connection import Server
 from operations.common.totals_report import LedgerReport, build_reports, read_totals, reporting_faults
-from operations.common.values import day_start_ns
 from postingengine import AsyncClient, Basis
 from postingengine.total_lines import LEVEL_SEPARATOR, Grouping
 from postingengine.totals import WILDCARD
@@ -29,7 +28,6 @@ CONCURRENT_REPORTS_MAX: Final = 2
 """Reports that are read at once, so that visitors cannot overload the cluster. Further reports wait."""
 DISPLAYED_LINES_MAX: Final = 500
 """The most lines per ledger on a page. The totals always cover all accounts."""
-DATE_MAX: Final = date(2261, 12, 31)
 
 
 class ReportPage(NamedTuple):
@@ -49,9 +47,9 @@ class ReportQuery(NamedTuple):
     """The parameters of a report, as a visitor's form sends them. An empty text selects the default."""
 
     start: str = ""
-    """The first day of the period, in UTC."""
+    """The first day of the period. `PeriodQuery` describes this field and the next two."""
     end: str = ""
-    """The last day of the period, inclusive."""
+    calendar: str = ""
     basis: str = ""
     ledger: str = ""
     by: str = ""
@@ -70,8 +68,7 @@ class ReportQuery(NamedTuple):
 
     def link(self, path: str, **changes: object) -> str:
         """Return the URL of `path` with this query and the given changes."""
-        parameters = {name: value for name, value in (self._asdict() | changes).items() if value != ""}
-        return f"{path}?{urlencode(parameters)}" if parameters else path
+        return build_link(path, self._asdict(), **changes)
 
     @property
     def branches(self) -> list[tuple[str, str]]:
@@ -85,7 +82,7 @@ class Report(NamedTuple):
 
     ledgers: list[LedgerReport]
     grouping: Grouping
-    from_ns: int
+    period: Period
     at_ns: int
     basis: str
     has_more_lines: bool
@@ -102,12 +99,13 @@ class ReportReader:
         """Read a report. Raises ValueError for an invalid query, and `EngineStopped` for any other failure."""
         grouping = cast(Grouping, parse_choice(query.by, "grouping", (page.grouping, "account")))
         basis = parse_choice(query.basis, "basis", ("booked", "value"))
-        from_ns = day_start_ns(_parse_date(query.start)) if query.start else 0
-        at_ns = day_start_ns(_parse_date(query.end) + timedelta(days=1)) - 1 if query.end else None
         codes = [parse_number(query.code, "an account code", CODE_MAX)] if query.code else []
         ledger = parse_number(query.ledger, "a ledger's number", (1 << 32) - 1) if query.ledger else 0
         # Other accounts are not read at all, because the error for too many accounts would reveal their number.
         owners_by_ledger = _select_accounts(visitor, grouping, ledger)
+        period = await asyncio.to_thread(PeriodQuery(query.start, query.end, query.calendar).resolve, server, basis)
+        at_ns = period.to_ns - 1 if period.to_ns else None
+        from_ns = min(period.from_ns, at_ns or period.from_ns)  # A weekend starts and ends at the same time.
         reports, has_more_lines = list[LedgerReport](), False
         reads_names = bool(query.prefix) or grouping == "level"
         is_slow = grouping != "account" and (reads_names or at_ns is not None or from_ns or basis == "value")
@@ -138,7 +136,7 @@ class ReportReader:
         except TimeoutError:
             message = f"the report took more than {REPORT_TIMEOUT_S:g} s: narrow it, or use `posting-engine totals`"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from None
-        return Report(reports, grouping, from_ns, totals.at, basis, has_more_lines)
+        return Report(reports, grouping, period, totals.at, basis, has_more_lines)
 
 
 def _select_accounts(visitor: Visitor, grouping: Grouping, requested: int) -> dict[int, list[str]]:
@@ -174,27 +172,3 @@ def _find_allowed_ledgers(visitor: Visitor, grouping: Grouping, requested: int) 
         message = f"this report needs the {' or '.join(roles)} role{scope}: ask an administrator to grant it"
         raise EngineStopped(ExitCode.REFUSED, message)
     return allowed
-
-
-def parse_choice(text: str, name: str, choices: tuple[str, ...]) -> str:
-    """Return the chosen text, or the first choice if the text is empty. Raises ValueError for any other text."""
-    if text not in ("", *choices):
-        raise ValueError(f"the {name} must be {' or '.join(choices)}; got {text!r}")
-    return text or choices[0]
-
-
-def parse_number(text: str, noun: str, largest: int) -> int:
-    """Parse a form's number from 0 to `largest`. Raises ValueError, which calls the expected number `noun`."""
-    if not text.isdecimal() or len(text) > len(str(largest)) or int(text) > largest:
-        raise ValueError(f"{text!r} is not {noun}: write a number up to {largest}")
-    return int(text)
-
-
-def _parse_date(text: str) -> date:
-    try:
-        day = date.fromisoformat(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a date: use the format 2026-12-17") from None
-    if day > DATE_MAX:
-        raise ValueError(f"the date {text} is after {DATE_MAX}: choose an earlier date")
-    return day

@@ -12,6 +12,7 @@ from operations.common.values import format_amount, format_timestamp, id_text
 from operations.files.formulas import escape_formulas
 from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
+from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Ledger
 
 # Text supplied by users is escaped, so that a spreadsheet never evaluates it as a formula.
@@ -30,17 +31,20 @@ COLUMNS: Final = (
 )
 
 
-def render_entries_csv(entries: Sequence[Entry], ledger: Ledger) -> str:
+def render_entries_csv(entries: Sequence[Entry], ledger: Ledger, *, names_refunds: bool = False) -> str:
     """Render entries as CSV in the given order, with amounts in the ledger's major units.
 
     If any entry has metadata, a further column holds the metadata as a JSON object. If any entry has a value date other
-    than its booking time, a last column holds the value dates.
+    than its booking time, a further column holds the value dates. `names_refunds` adds a last column with the id of
+    the payment that each reversal refunds.
     """
     has_value_dates = any(entry.effective_at not in (0, entry.timestamp) for entry in entries)
     has_metadata = any(entry.metadata for entry in entries)
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)
-    writer.writerow((*COLUMNS, *["metadata"] * has_metadata, *["value date"] * has_value_dates))
+    writer.writerow(
+        (*COLUMNS, *["metadata"] * has_metadata, *["value date"] * has_value_dates, *["refund of"] * names_refunds)
+    )
     for entry in entries:
         amount, is_debit = (
             format_amount(amounts.unsigned(entry.amount), ledger.scale),
@@ -60,9 +64,14 @@ def render_entries_csv(entries: Sequence[Entry], ledger: Ledger) -> str:
                 escape_cell(entry.description),
                 *([_format_metadata_cell(entry.metadata)] if has_metadata else []),
                 *([format_timestamp(entry.effective_at or entry.timestamp)] if has_value_dates else []),
+                *([_format_refunded_id(entry)] if names_refunds else []),
             )
         )
     return buffer.getvalue()
+
+
+def _format_refunded_id(entry: Entry) -> str:
+    return id_text(entry.followed) if entry.kind == TransferKind.TRANSFER_KIND_REVERSE else ""
 
 
 def _format_metadata_cell(metadata: Mapping[str, str]) -> str:

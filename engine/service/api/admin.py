@@ -424,6 +424,7 @@ class AdminServicer:
             clock_warning=replica.clock_monitor.warning,
             shortage=replica.space_warning,
             reused_ids=len(replica.reused_ids.report.reused_ids),
+            backup_as_of=replica.backed_up_ns,
             damage=replica.damage,
             sync_stall_ms=round(status.sync_stall_s * 1000),
             capacities=build_capacity_messages(list_capacities(replica)),

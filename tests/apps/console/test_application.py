@@ -235,7 +235,9 @@ async def test_pages_name_an_unavailable_group_and_show_the_remaining_data(tmp_p
             ):
                 page = await browser.get(path)
                 assert (page.status, "Group 1 does not answer" in page.text) == (200, True), path
-            assert ids["back"] in page.text, "group 0 decided it"
+            assert ids["back"] in page.text and ids["payment"] in page.text, "group 0 has a part of both"
+            filtered = await browser.get(f"/account/{ids['here']}?start=2020-01-01")
+            assert (filtered.status, ids["payment"] in filtered.text) == (200, True), filtered.text
             assert ids["hold"] in (await browser.get("/open")).text
             health = (await browser.get("/")).text
             assert "no data" in health

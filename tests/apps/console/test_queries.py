@@ -81,5 +81,5 @@ def test_name_search_filters_out_non_matching_accounts_from_a_group_on_an_older_
     rpcs = SimpleNamespace(ListAccounts="ListAccounts", ListTransfers="ListTransfers")
     server = cast(Any, SimpleNamespace(call=ask, posting=rpcs))
     with closing(PageQueries()) as reading:
-        found = reading.search(UNRESTRICTED_VISITOR, server, (), SearchQuery.parse("text:alice"), None)
+        found = reading.search(UNRESTRICTED_VISITOR, server, SearchQuery.parse("text:alice"), None)
     assert [one.state.account.id for one in found.accounts] == [b"hers"]

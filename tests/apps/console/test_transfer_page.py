@@ -71,7 +71,7 @@ async def test_console_shows_a_reversal_in_the_opposite_direction_and_labels_ref
         await browser.until("/find?q=order+7", "8.00 EUR")
         assert list_rows((await browser.get("/find?q=order+7")).text) == [
             "refused amount exceeds original Shop Buyer 8.00 EUR",
-            "reversed Shop Buyer 3.00 EUR",
+            "refund Shop Buyer 3.00 EUR",
             "posted Buyer Shop 10.00 EUR",
         ]
         path = f"/transfer/{id_text(refund.id)}"

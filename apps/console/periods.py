@@ -1,0 +1,88 @@
+"""Converts the dates in a visitor's form to times, for reports, statements and lists of transfers."""
+
+from collections.abc import Mapping
+from datetime import date, timedelta
+from typing import Final, NamedTuple
+
+from apps.console.forms import parse_choice
+from engine.exit_codes import EngineStopped
+from operations.common.connection import Server
+from operations.common.report_calendar import CALENDAR_NAMES, AmbiguousValueDates, ReportCalendar
+from postingengine.v1.admin_service_pb2 import ReadDaysRequest
+
+DATE_MAX: Final = date(2261, 12, 31)
+
+
+class Period(NamedTuple):
+    """The times that a visitor's dates stand for."""
+
+    from_ns: int = 0
+    """The first nanosecond of the period, or 0 if it has no start."""
+    to_ns: int = 0
+    """The first nanosecond after the period, or 0 if it has no end."""
+    calendar: str = ""
+    """The name of the calendar that was used, or "" if the visitor gave no date."""
+    description: str = ""
+    """A sentence without a period that says how the dates were read."""
+
+    def end_at(self, to_ns: int) -> "Period":
+        """Return the part of the period before `to_ns`, or the entire period for 0."""
+        return self._replace(to_ns=min(to_ns, self.to_ns or to_ns)) if to_ns else self
+
+
+class PeriodQuery(NamedTuple):
+    """The dates that a visitor's form sends. An empty text selects the default."""
+
+    start: str = ""
+    """The first day of the period."""
+    end: str = ""
+    """The last day of the period, inclusive."""
+    calendar: str = ""
+    """The name of the calendar. The default is the business calendar, unless it cannot separate value dates."""
+
+    @classmethod
+    def from_parameters(cls, parameters: Mapping[str, str]) -> "PeriodQuery":
+        """Return the dates of a URL, without validating them."""
+        return cls(*(parameters.get(name, "") for name in cls._fields))
+
+    def resolve(self, server: Server, basis: str = "booked") -> Period:
+        """Return the period. This blocks while it reads the business days.
+
+        Raises ValueError for an invalid query, and `EngineStopped` if the business days cannot be read.
+        """
+        parse_choice(self.calendar, "calendar", CALENDAR_NAMES)
+        first, last = (_parse_date(text) if text else None for text in (self.start, self.end))
+        if first and last and first > last:
+            raise ValueError(f"the period starts on {first}, after its end on {last}: swap the dates")
+        if not (first or last):
+            return Period()
+        if self.calendar == "utc":
+            return _build_period(ReportCalendar(), first, last, basis)
+        try:
+            days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
+            return _build_period(ReportCalendar(days), first, last, basis)
+        except EngineStopped as error:
+            message = f"the business calendar cannot be read ({error}): try again, or choose UTC days"
+            raise EngineStopped(error.code, message) from error
+        except AmbiguousValueDates:
+            if self.calendar:
+                raise
+        period = _build_period(ReportCalendar(), first, last, basis)
+        reason = "because the cutoffs of the business calendar do not separate value dates"
+        return period._replace(description=f"{period.description}, {reason}")
+
+
+def _build_period(calendar: ReportCalendar, first: date | None, last: date | None, basis: str) -> Period:
+    from_ns = calendar.resolve_date(first, basis) if first else 0
+    to_ns = calendar.resolve_date(last + timedelta(days=1), basis) if last else 0
+    return Period(from_ns, to_ns, calendar.name, calendar.describe())
+
+
+def _parse_date(text: str) -> date:
+    try:
+        day = date.fromisoformat(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a date: use the format 2026-12-17") from None
+    if day > DATE_MAX:
+        raise ValueError(f"the date {text} is after {DATE_MAX}: choose an earlier date")
+    return day
