@@ -54,10 +54,6 @@ class TransferCounters:
         for word, count in count_distinct_values(outcome_words, _OUTCOME_AND_FLAGS):
             self._count(word & 0xFFFF, word >> 16, count)
 
-    def count_outcome(self, outcome: int, flags: int) -> None:
-        """Count the result of one transfer."""
-        self._count(outcome, flags, 1)
-
     def count_failed_batch(self, fault: Fault, transfers: int) -> None:
         """Count the transfers of a batch that failed as a whole."""
         self._without_outcome[fault.reason] += transfers

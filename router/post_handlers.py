@@ -23,7 +23,6 @@ from engine.rpc.cross_group.sender import StepFailpoints
 from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
 from engine.rpc.groups.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
-from engine.rpc.grpc.server import Context
 from engine.rpc.messages.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.messages.checks import find_item_faults, refuse_commands
 from engine.rpc.messages.moved_amounts import mask_open_amounts, start_moved_amounts
@@ -32,17 +31,14 @@ from engine.rpc.security.callers import (
     apply_caller_limits,
     denied_transfers,
     get_owner_scope,
-    limit_short_calls,
     may_post_anything,
 )
-from engine.rpc.short_calls import ShortCall
 from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.wire.post_requests import split_direct_posts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.wire import DIRECT_POST, DIRECT_POSTS_TAG
 from router.cross_group.id_claims import IdClaimer, expects_implicit_claims
-from router.cross_group.single_calls import SingleCallHandler
 from router.directory import ClusterDirectory
 from router.metrics import TransferCounters
 from router.posting.background_work import GRACE_FACTOR, STILL_IN_PROGRESS, BackgroundWork
@@ -119,7 +115,6 @@ class PostHandlers:
         self._gatherer = CallGatherer(
             self.post, limits.live_batch_transfers_max, lambda: directory.placement.single_group is not None
         )
-        self._single_calls = SingleCallHandler(self, self.transfer_counters.count_outcome)
         self._fan_out = GroupFanOut(directory.client, directory.replicas)
 
     async def drain(self) -> None:
@@ -144,18 +139,9 @@ class PostHandlers:
             deadline_s = time.monotonic() + time_to_answer_s((numbered_batch.timeout_ms or default_ms) / 1000)
             return self.post(numbered_batch.batch, deadline_s, context, numbered_batch.tell)
 
-        post = apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
-        # A traced router does not use the short path, because the trace must see each request.
-        await streams.serve(context, post, None if self.wrap else limit_short_calls(context, self.accept_short_call))
-
-    def accept_short_call(self, request: bytes, context: Context) -> ShortCall | None:
-        """Accept a single transfer between two groups. Implements `ShortHandler`.
-
-        Announced direct posts are recorded even if the request is declined, because recording them twice is harmless.
-        """
-        if request.startswith(DIRECT_POSTS_TAG):
-            request = self._record_direct_posts(request)
-        return self._single_calls.accept(request, context, self.buckets.map)
+        await streams.serve(
+            context, apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
+        )
 
     def _record_direct_posts(self, request: bytes) -> bytes:
         """Remember the groups of the announced ids (`DIRECT_POSTS_TAG`), and return the rest of the request.

@@ -13,7 +13,7 @@ import asyncio
 import os
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from functools import cached_property, partial
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -61,20 +61,12 @@ class IdClaimRegistry:
         """The claims on transfer ids that batches have not yet released, keyed by each claim's Python `id()`."""
         self.span_claims: dict[int, IdClaim] = {}
         """Those claims of `open` whose ids are not in the hash table. No other open claim overlaps their spans."""
-        self.postponed: Callable[[], object] | None = None
-        """Makes the claim of a transfer that started while no id was claimed. It is called before the next claim.
-
-        Such a transfer cannot conflict with an earlier one, and often ends before another transfer starts.
-        """
 
     def claim(self, transfers: Words, sides: Sides) -> "tuple[IdClaim, dict[int, set[int]]]":
         """Mark the ids of these transfers, shape (n, 16), as in use in the groups in `sides`.
 
         Returns the claim, and for each index whose id could not be claimed, the groups that have or may have that id.
         """
-        if self.postponed is not None:
-            make_claim, self.postponed = self.postponed, None
-            make_claim()
         claim, refused_count = IdClaim(self, transfers, sides, _NO_HASHES), 0
         if self._can_claim_span(claim):
             self.span_claims[id(claim)] = claim

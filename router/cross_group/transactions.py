@@ -129,15 +129,11 @@ class TransactionPoster:
         if own is None or may_have_run_on_buckets(self._context, own):
             self._spawn(transaction, self._plan_and_drive(transaction))
             return
-        on_end, handed_over = partial(self._on_end, transaction), self._state.handed_over
-        if handed_over and (started := handed_over.pop((own.digest, self._context.deadline_s), None)):
-            started[1].add_done_callback(lambda ended: on_end(started[0], ended.result()))
-            return
         driver = build_driver(self._context, own)
         driver.doubts_route = len(transaction.rows) == 1
         if self._resume is not None:
             self._resume(driver, transaction.rows.start)
-        driver.start(on_end)
+        driver.start(partial(self._on_end, transaction))
 
     def _on_end(self, transaction: _Transaction, driver: TransactionDriver, ending: Ending) -> None:
         try:

@@ -62,7 +62,7 @@ groups' lanes:
   accounts runs here if its other accounts share a group, unless its originals ran elsewhere
   (`router.cross_group.original_search`).
 - Between groups (`router.cross_group.transactions`): each transfer or chain gets a plan (`router.cross_group.planning`)
-  and a driver. `router.cross_group.single_calls` starts that driver without building a batch.
+  and a driver.
 
 Many plain posts travel on both paths as arrays (`array_posts`, `array_queue`). So do many simple chains,
 reservations and dependent transfers between groups (`array_transactions`), and many replays or id conflicts

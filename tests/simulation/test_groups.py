@@ -1,12 +1,10 @@
 """Checks that the multi-group simulation passes on the real code and detects every injected bug."""
 
 import logging
-from collections import Counter
 
 import pytest
 
 from engine.service.cross_group.api.parts import StepsPart
-from router.cross_group.single_calls import SingleCall
 from tests.simulation.groups.faults import GROUP_FAULTS
 from tests.simulation.groups.scenario import Shape, run_seed
 from tests.simulation.groups.truth import RUN_EVENTS
@@ -80,21 +78,14 @@ def test_invariants_hold_while_one_group_does_not_yet_support_batched_cross_grou
 
 
 @pytest.mark.long
-def test_simulation_exercises_the_single_transfer_fast_paths_and_their_fallback(monkeypatch):
-    calls = Counter()
-
-    def count(owner, name):
-        method = getattr(owner, name)
-        monkeypatch.setattr(owner, name, lambda *arguments: (calls.update([name]), method(*arguments))[1])
-
-    stages = {"_on_end": SingleCall, "hand_over": SingleCall, "_resolve_flags": StepsPart}
-    for name, owner in stages.items():
-        count(owner, name)
+def test_simulation_exercises_the_fallback_of_step_requests_to_a_task(monkeypatch):
+    calls, resolve_flags = [], StepsPart._resolve_flags
+    monkeypatch.setattr(StepsPart, "_resolve_flags", lambda *arguments: (calls.append(1), resolve_flags(*arguments))[1])
     for seed in range(1, SEEDS_MAX):
         run_seed(seed, 1.0, Shape())
-        if calls.keys() == stages.keys():
+        if calls:
             return
-    pytest.fail(f"only {sorted(calls)} ran in {SEEDS_MAX} seeds")
+    pytest.fail(f"no step had a flag in {SEEDS_MAX} seeds")
 
 
 @pytest.mark.long

@@ -51,13 +51,6 @@ def batched_digests(
     return digests.view(np.uint8)
 
 
-def single_digest(row: bytes, debit_group: int, credit_group: int, coordinator: int) -> bytes:
-    """Return the same digest as `batched_digests` for one packed transfer, without building arrays."""
-    hasher = _EMPTY_HASH.copy()
-    hasher.update(_HEAD.pack(PLAN_VERSION, coordinator, 1, debit_group, credit_group) + row)
-    return hasher.digest()
-
-
 def compute_stored_digests(rows: Words, sides: npt.NDArray[np.uint16]) -> Words:
     """Return the digests, shape (n, 2), of plain posts that runs stored without one, given their journal rows."""
     return batched_digests(as_words(rows_as_requested(rows)), sides).view(np.uint64)

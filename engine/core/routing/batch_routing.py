@@ -3,17 +3,15 @@
 Each loop replaces a dozen NumPy calls, whose overhead would otherwise dominate the cost of a small batch.
 """
 
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit, helper
 from engine.core.cross_group.step_fields import read_kind_and_flags
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, LINKED_BIT, RECORD_WORDS, Flag, Kind, Words
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Flag, Kind, Words
 from engine.core.placement import hash_id, slot_from_hash
 
 # The traits of a batch, which are bits.
@@ -121,24 +119,6 @@ def locate_transfers(
     """
     homes = np.empty((len(rows), 2), np.uint16)
     return homes, _locate_transfers(rows, group_of_slot, np.uint64(seed), np.uint64(placement_hash), homes)
-
-
-class AccountPairLocator:
-    """Finds the home groups of one transfer's accounts, in arrays that are allocated once. Use it on one thread."""
-
-    def __init__(self) -> None:
-        self._row, self._homes = np.zeros((1, RECORD_WORDS), np.uint64), np.zeros((1, 2), np.uint16)
-        self._row[0, LAST_WORD] = _PLAIN_POST
-        self._accounts, self._groups = self._row[0, DEBIT : CREDIT + 2].data.cast("B"), self._homes[0].data
-        self._locate: Callable[..., int] = skip_type_checks(_locate_transfers)  # Converts the Python integers.
-
-    def locate(
-        self, accounts: bytes, group_of_slot: npt.NDArray[np.uint16], seed: int, placement_hash: int
-    ) -> list[int] | None:
-        """Return the groups of a debit and a credit account, given as 32 bytes, or None if one is system-owned."""
-        self._accounts[:] = accounts
-        traits = self._locate(self._row, group_of_slot, seed, placement_hash, self._homes)
-        return None if traits else self._groups.tolist()
 
 
 @cached_jit((_SIDES_TYPE,), nogil=True)

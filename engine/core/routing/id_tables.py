@@ -10,7 +10,6 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.bounds import GROUPS_MAX
-from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit
 from engine.core.compiler.prefetch import prefetch
 from engine.core.formats.records import ID, Words
@@ -247,11 +246,6 @@ class RecentIds:
     def __init__(self) -> None:
         """Create an empty cache."""
         self._table = np.zeros(RECENT_ID_SLOTS, np.uint64)
-        self._record_groups, self._single_suspect = skip_type_checks(_record_groups), np.zeros(1, np.int64)
-
-    def check_and_record_single(self, row: Words, sides: npt.NDArray[np.uint16]) -> bool:
-        """Do the work of `check_and_record` for shapes (1, 16) and (1, 2), and return whether the id appears reused."""
-        return self._record_groups(row, sides, self._table, self._single_suspect) > 0
 
     def check_and_record(self, rows: Words, sides: npt.NDArray[np.uint16]) -> dict[int, set[int]]:
         """Cache the groups to which new transfer ids are sent, and return the transfers whose id went to other groups

@@ -108,13 +108,9 @@ class Lane:
         is_full = self._live.waiting_load + self._bulk.waiting_load >= WAITING_LOAD_MAX
         return self._build_overload_fault() if is_full else None
 
-    def put(self, item: Item, *, at_once: bool = False) -> None:
-        """Queue an item. It ends by its deadline, but never before this method returns.
-
-        Set `at_once` if no other item can join the request. An idle lane then sends the item before returning.
-        """
+    def put(self, item: Item) -> None:
+        """Queue an item. It ends by its deadline, but never before this method returns."""
         queue = self._queues[item.origin.is_bulk]
-        is_due = at_once and not (queue.waiting_load or queue.awaited_load or item.origin.is_cancelled)
         if not item.placement_epoch:
             queue.open_items.append(item)
         elif queue.waiting_load < WAITING_LOAD_MAX:
@@ -125,10 +121,7 @@ class Lane:
             return
         queue.waiting_load += item.load
         self._deadlines.add(item)
-        if is_due and queue.can_send:
-            self._send(queue, self._loop.time(), None)
-        else:
-            self._lanes.flush_soon(self)
+        self._lanes.flush_soon(self)
 
     def flush(self, now_s: float, shared_round: _Round) -> float | None:
         """Send the requests that may leave. Return the time at which to try again, or None if nothing waits."""

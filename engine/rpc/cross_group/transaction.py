@@ -104,8 +104,6 @@ class TransactionDriver:
     """Whether a group has logged the transaction although no state was reported to this driver."""
     has_lost_response = False
     """Whether a group may have logged a step whose response was lost."""
-    is_alone = False
-    """Whether no other transfer is in progress, so that steps need not wait for others to share their request."""
     doubts_route = False
     """Whether to stop with `RouteDoubted` once, instead of having the transfer refused for a missing original."""
     mismatched_leg: int | None = None
@@ -368,7 +366,7 @@ class TransactionDriver:
         if self._is_reported:
             self.lanes.background.schedule(command.group, item, item.row_count)
         else:
-            lane.put(item, at_once=self.is_alone)
+            lane.put(item)
 
     # ---- Responses ----
 

@@ -33,11 +33,6 @@ def split_packed_results(response: bytes) -> tuple[memoryview | None, memoryview
     return split_leading_field(PostTransfersResponse.PACKED_RESULTS_FIELD_NUMBER, response)
 
 
-def serialize_single_result(packed_result: bytes | bytearray, group: int, log_index: int) -> bytes:
-    """Serialize a `PostTransfersResponse` with one packed result, which `group` applied at `log_index`."""
-    return SINGLE_RESULT_PREFIX + packed_result + serialize_log_index(group, log_index)
-
-
 def packed_moved_field(amounts: bytes) -> bytes:
     """Serialize the `packed_moved` field of a `PostTransfersResponse`."""
     return _PACKED_MOVED_TAG + encode_varint(len(amounts)) + amounts

@@ -18,7 +18,6 @@ from engine.core.formats.log_record import (
     WITHDRAWAL_RULES,
     RecordKind,
     encode_log_record,
-    encode_single_step,
 )
 from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
 from engine.core.formats.versions import CONTROLS_WAIT, ISOLATED_STEP, VERSION_TABLE
@@ -39,10 +38,7 @@ def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int,
 
 
 def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, object]:
-    """Return encoders of steps that avoid format version 9, for records with reversals or for those without.
-
-    The short path has an encoder of its own, and a repeated step can take either path.
-    """
+    """Return an encoder of steps that avoids format version 9, for records with reversals or for those without."""
 
     def choose_version(version: int, rows: bytes) -> int:
         return FORMAT_VERSION if version == BUCKET_RULES and for_reversals == _has_reversal(as_words(rows)) else version
@@ -50,13 +46,9 @@ def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, obje
     def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
         return encode_log_record(kind, rows, version=choose_version(version, rows), **fields)
 
-    def encode_single(row: bytes, payload: bytes, sender: Any, time_ns: int, version: int, duplicates: bytes) -> bytes:
-        return encode_single_step(row, payload, sender, time_ns, choose_version(version, row), duplicates)
-
     return {
         "engine.core.formats.versions.VERSION_TABLE": _VERSIONS_WITHOUT_LOCKS,
         f"{_STEP_QUEUE}.encode_log_record": encode,
-        f"{_STEP_QUEUE}.encode_single_step": encode_single,
     }
 
 

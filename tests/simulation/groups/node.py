@@ -247,8 +247,6 @@ class RouterNode:
             name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
         }
-        if self.serves_short_calls:
-            handlers["PostTransfers"] = offer_first(posting.accept_short_call, handlers["PostTransfers"], self.calls)
         self.wire.endpoints[self.name] = Endpoint(process, handlers)
         asyncio.get_running_loop().create_task(directory.refresh_periodically())
 

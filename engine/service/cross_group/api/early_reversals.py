@@ -17,13 +17,12 @@ from engine.core.cross_group.kernel.open_transactions import PLAN
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import IN_DOUBT, StepResponses, blank_step_responses
-from engine.core.formats.records import CREDIT, DEBIT, KIND_BYTE, Kind, Words, as_records, as_words
+from engine.core.formats.records import CREDIT, DEBIT, KIND_BYTE, Kind, Words, as_records
 from engine.core.formats.words import LOW_16_MASK
 from engine.core.outcomes import Outcome
 from engine.service.api.lookups import INLINE_ROWS_MAX, run_lookup
 from engine.service.cross_group.api.blocked_steps import handle_blocked_steps
 from engine.service.cross_group.writing.prepare_gate import Mask
-from engine.service.cross_group.writing.single_step import SingleStep
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 from engine.storage.apply.state_machine import StateMachine
@@ -33,13 +32,9 @@ _REVERSE: Final = int(Kind.REVERSE)
 _FIRST_STEPS: Final = (Step.RESERVE, Step.DECIDE)
 
 
-def may_have_early_reversal(replica: Replica, steps: StepRecord | SingleStep) -> bool:
+def may_have_early_reversal(replica: Replica, steps: StepRecord) -> bool:
     """Return, without waiting, whether the steps must pass `hold_early_reversals`."""
-    if isinstance(steps, SingleStep):
-        if steps.row[KIND_BYTE] != _REVERSE:
-            return False
-        reversals = as_words(bytearray(steps.row))
-    elif _REVERSE not in _list_kinds(steps.rows).tobytes() or not len(reversals := steps.rows[_find_reversals(steps)]):
+    if _REVERSE not in _list_kinds(steps.rows).tobytes() or not len(reversals := steps.rows[_find_reversals(steps)]):
         return False
     return not (
         len(reversals) <= INLINE_ROWS_MAX

@@ -14,7 +14,6 @@ from typing import Any, Final, TypeAlias
 from msgspec.structs import replace
 
 from engine import short_path
-from engine.core.checks.validation import SingleTransferValidator
 from engine.core.cross_group.runs.request import is_run_payload
 from engine.core.cross_group.runs.results import encode_results
 from engine.core.cross_group.step_record import PAYLOAD_HEADER
@@ -40,7 +39,6 @@ from engine.service.cross_group.api.runs import handle_runs, mask_skipped_rows, 
 from engine.service.cross_group.api.step_validation import read_valid_steps
 from engine.service.cross_group.api.transaction_steps import handle_steps, has_obstacle, resolve_step_flags
 from engine.service.cross_group.writing.run_queue import RunSubmission
-from engine.service.cross_group.writing.single_step import parse_single_step
 from engine.service.cross_group.writing.step_queue import StepSubmission
 from engine.service.replica import Replica
 from engine.service.split.buckets import may_have_retries
@@ -58,7 +56,6 @@ Lookup: TypeAlias = Callable[[Replica, bytes, Caller, float], Coroutine[Any, Any
 _BUG_MESSAGE: Final = "a part of a cross-group request failed with an unexpected error: report this as a bug"
 _FLAGS_OFFSET: Final = PAYLOAD_HEADER.size + 1
 """The offset of the first step's flags in encoded responses."""
-_VALIDATOR: Final = SingleTransferValidator()
 
 
 class Part(ABC):
@@ -166,10 +163,7 @@ class StepsPart(Part):
             submission = RunSubmission(request, settled_count, caller, deadline_s, done)
             is_held = replica.prepare_gate.has_waiters or mask_skipped_rows(replica, request) is not None
         else:
-            packed_rows = bytes(rows)
-            single_step = None if caller.attempt > 1 else parse_single_step(packed_rows, payload, group, _VALIDATOR)
-            steps = single_step or read_valid_steps(packed_rows, payload, group)
-            submission = StepSubmission(steps, caller, deadline_s, done)
+            submission = StepSubmission(read_valid_steps(bytes(rows), payload, group), caller, deadline_s, done)
             is_held = has_obstacle(replica, submission)
         self._submission = submission
         if is_held or not (replica.can_admit_steps(submission) and short_path.is_taken()):

@@ -72,20 +72,19 @@ _RETRIED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ASK})
 
 def has_obstacle(replica: Replica, submission: StepSubmission) -> bool:
     """Return whether valid steps need `handle_steps`, because it may do more than log them."""
-    steps, caller, recalls = submission.steps, submission.caller, replica.recalls
+    record, caller, recalls = submission.record, submission.caller, replica.recalls
     if caller.attempt > 1 or submission.scan.kinds & 1 << _ASK:
         return True
     if replica.prepare_gate.has_waiters or replica.steps_in_doubt.has_entries:
         return True
     if recalls.buckets.has_buckets:
-        record = submission.record
         if recalls.pending_steps or recalls.needs_attention(record.rows):
             return True
         if caller.epoch is not None and mask_outdated_chains(replica, record) is not None:
             return True
-    if caller.never_waits and isinstance(steps, StepRecord) and _is_probable_retry(replica, steps):
+    if caller.never_waits and _is_probable_retry(replica, record):
         return True
-    return may_have_early_reversal(replica, steps)
+    return may_have_early_reversal(replica, record)
 
 
 async def handle_steps(

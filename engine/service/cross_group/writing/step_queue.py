@@ -35,12 +35,10 @@ from engine.core.formats.log_record import (
     CALLER,
     RecordKind,
     encode_log_record,
-    encode_single_step,
 )
 from engine.core.formats.records import RECORD_BYTES
 from engine.failpoints import Failpoint
 from engine.rpc.faults import Fault, Logged, outcome_unknown
-from engine.service.cross_group.writing.single_step import SingleStep
 from engine.service.writing.clock import stamp_after
 from engine.service.writing.request_queue import QueueContext, RequestQueue
 from engine.service.writing.submission import (
@@ -101,15 +99,15 @@ class StepSubmission(QueuedRequest):
 
     def __init__(
         self,
-        steps: StepRecord | SingleStep,
+        steps: StepRecord,
         caller: Caller,
         deadline_s: float,
         done: "asyncio.Future[None] | None" = None,
     ) -> None:
         """Wrap the two-phase commit steps of one call for queuing. `deadline_s` is in event loop time."""
-        self.steps, self.caller, self.deadline_s = steps, caller, deadline_s
+        self.record, self.caller, self.deadline_s = steps, caller, deadline_s
         self.done = asyncio.Future() if done is None else done
-        self.scan = steps.scan() if isinstance(steps, SingleStep) else scan_steps(steps)
+        self.scan = scan_steps(steps)
         self.first_seen_ns = self.next_step = self._answered_count = 0
         self.marks = b""
         """The encoded account marks to log the steps with. Only calls with equal marks share a log record."""
@@ -119,22 +117,13 @@ class StepSubmission(QueuedRequest):
         """The log index at which the last of this call's steps was applied."""
         self.answers: dict[int, StepResponses] = {}
         """The responses received so far, keyed by the index of this call's first step in each log record."""
-        self.is_batched = True
+        has_few_runs = self.scan.break_count <= len(steps.steps) // STEPS_PER_BREAK_MIN
+        self.is_batched = steps.compact and not len(steps.amounts) and has_few_runs
         """Whether each step takes only `BATCHED_STEP_BYTES` in the log."""
-        if isinstance(steps, SingleStep):
-            self.count, self.row_count, self._queued_bytes = 1, 1, STEP_BYTES
-        else:
-            self.count, self.row_count = len(steps.steps), len(steps.rows)
-            self._queued_bytes = steps.steps.nbytes + ROW_BYTES * self.row_count + steps.amounts.nbytes
-            has_few_runs = self.scan.break_count <= self.count // STEPS_PER_BREAK_MIN
-            self.is_batched = steps.compact and not len(steps.amounts) and has_few_runs
+        self.count, self.row_count = len(steps.steps), len(steps.rows)
+        self._queued_bytes = steps.steps.nbytes + ROW_BYTES * self.row_count + steps.amounts.nbytes
         self.starts_transaction = bool(self.scan.features & versions.PREPARE)
         """Whether any step reserves money, and so starts a transaction in this group."""
-
-    @cached_property
-    def record(self) -> StepRecord:
-        """All two-phase commit steps of this call, as arrays."""
-        return self.steps.record() if isinstance(self.steps, SingleStep) else self.steps
 
     @property
     def queued_bytes(self) -> int:
@@ -265,18 +254,13 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
     def _encode(self, parts: list[_StepRun]) -> bytes:
         _trigger_failpoints(FAILPOINTS_BEFORE_LOGGING, parts)
         context, first = self._context, parts[0].submission
-        if len(parts) == 1 and isinstance(step := first.steps, SingleStep):
-            sender = parts[0].caller_ranges[0][0], first.caller.attempt, first.first_seen_ns
-            timestamp_ns = context.clock_ns(step.remote_time_ns)
-            version = context.choose_version(first.scan.features | versions.STEPS)
-            return encode_single_step(step.row, step.payload, sender, timestamp_ns, version, context.duplicates.take())
         record, table = (
             parts[0].record if len(parts) == 1 else join_steps([part.record for part in parts]),
             CallerTable(),
         )
         for part in parts:
             table.add(part.submission.caller, part.caller_ranges, part.submission.first_seen_ns)
-        scan = first.scan if record is first.steps else scan_steps(record)
+        scan = first.scan if record is first.record else scan_steps(record)
         if (timestamp_ns := context.clock_ns(scan.remote_ns)) < scan.remote_ns:  # That time is too far ahead.
             timestamp_ns = stamp_after(context.clock_ns, read_remote_times(record))
         return encode_log_record(

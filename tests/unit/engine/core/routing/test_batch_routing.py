@@ -7,7 +7,6 @@ from engine.core.bounds import GROUPS_MAX, SLOTS
 from engine.core.cross_group.plan import locate_accounts
 from engine.core.formats.records import CREDIT, DEBIT, LAST_WORD, Flag, Kind, Words
 from engine.core.routing.batch_routing import (
-    AccountPairLocator,
     are_unflagged_posts,
     locate_transfers,
     partition_unlinked,
@@ -30,15 +29,6 @@ def test_fast_group_lookup_for_simple_transfers_matches_the_general_lookup(versi
     rows.flags.writeable = False
     homes, traits = locate_transfers(rows, GROUP_OF_SLOT, SEED, version)
     assert not traits and homes.tolist() == locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
-
-
-@pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, LEGACY_HASH_VERSION + 1])
-def test_group_lookup_for_one_account_pair_matches_the_batch_lookup(version: int) -> None:
-    rows, locator = draw_posts(), AccountPairLocator()
-    expected = locate_accounts(rows, GROUP_OF_SLOT, SEED, version).tolist()
-    rows[0, DEBIT] = rows[1, CREDIT] = (1 << 64) - 1  # These two accounts are system-owned.
-    homes = [locator.locate(row.tobytes()[16:48], GROUP_OF_SLOT, SEED, version) for row in rows]
-    assert homes == [None, None, *expected[2:]]
 
 
 @pytest.mark.parametrize(
