@@ -15,6 +15,7 @@ from typing import Final, Protocol, cast
 import msgspec
 from msgspec.structs import replace
 
+from engine.core.formats.records import RECORD_BYTES
 from engine.rpc.faults import (
     INTERNAL_ERROR,
     CallFailed,
@@ -41,8 +42,10 @@ Each client process holds one stream, and falls back to PostTransfers if it is r
 STREAM_FEATURES: Final = (("postingengine-stream", "timeout_ms"),)
 """Initial metadata that lists the stream features this server supports (see posting_service.proto)."""
 TIMEOUT_MS_MAX: Final = 3_600_000
-SHORT_MESSAGE_BYTES_MAX: Final = 2048
-"""Largest request message that is offered to a short handler. It fits a short chain, or one transfer with its texts."""
+SHORT_ROWS_MAX: Final = 256
+"""The most transfers that a short handler accepts. The cost of a task matters little for a larger batch."""
+SHORT_MESSAGE_BYTES_MAX: Final = SHORT_ROWS_MAX * RECORD_BYTES + 2048
+"""Largest request message that is offered to a short handler."""
 
 CACHED_FIELDS_MAX: Final = 256
 

@@ -206,7 +206,7 @@ class Replica(ReplicaCore):
         return submission
 
     def can_post_single(self, row_count: int = 1) -> bool:
-        """Return whether one transfer or chain may skip `post` and go straight to `Batcher.post_single`.
+        """Return whether a call may skip `post` and go straight to `Batcher.post_single`.
 
         If its result has flags, the caller must continue with `resolve_flags`. A group with buckets always needs
         `post`, because a transfer may have to wait for a recall before it is logged. So does a group whose

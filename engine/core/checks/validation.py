@@ -15,6 +15,7 @@ from engine.core.formats.records import (
     Flag,
     Kind,
     Words,
+    as_words,
 )
 from engine.core.kernel.check_request import find_faults
 
@@ -22,7 +23,7 @@ __all__ = ["SHORT_CHAIN_LEGS_MAX", "Fault", "FaultText", "SingleTransferValidato
 
 SHORT_CHAIN_LEGS_MAX: Final = 12
 _FLAGS_BYTE: Final = 123
-_is_other_kind: Final = tuple(kind not in CALLER_TRANSFER_KINDS for kind in range(256)).__getitem__
+_TRANSFER_KINDS: Final = bytes(CALLER_TRANSFER_KINDS)
 _LINKED: Final = int(Flag.LINKED)
 _NO_SEED: Final = np.uint64(0)
 _find_faults: Final = skip_type_checks(find_faults)
@@ -80,10 +81,12 @@ class SingleTransferValidator:
         return not self._fault_view[0]
 
     def are_valid(self, packed: bytes) -> bool:
-        """Return whether up to `SHORT_CHAIN_LEGS_MAX` packed rows are transfers in which `faults_of` finds no fault."""
+        """Return whether packed rows are transfers in which `faults_of` finds no fault."""
         count = len(packed) // RECORD_BYTES
-        if any(map(_is_other_kind, packed[KIND_BYTE::RECORD_BYTES])):
+        if packed[KIND_BYTE::RECORD_BYTES].strip(_TRANSFER_KINDS):
             return False
+        if count > SHORT_CHAIN_LEGS_MAX:
+            return not np.count_nonzero(faults_of(as_words(packed)))
         self._legs[: len(packed)], faults = packed, self._leg_faults[:count]
         self._leg_slots.fill(0)
         _find_faults(self._leg_rows[:count], self._leg_slots, _NO_SEED, faults)

@@ -32,17 +32,20 @@ _STATED_KINDS: Final = (int(Kind.POST), int(Kind.RESERVE), int(Kind.COMMIT), int
 """The kinds that move their stated amount, unless a flag or `AMOUNT_ALL` says otherwise."""
 _IS_OPEN_KIND: Final = ~np.isin(np.arange(256), _STATED_KINDS)
 _OPEN_FLAGS: Final = 0xFF & ~_STATED_FLAGS
+_STATED_KIND_BYTES: Final = bytes(_STATED_KINDS)
+_STATED_FLAG_BYTES: Final = bytes(flags for flags in range(256) if not flags & _OPEN_FLAGS)
 
 
 def has_open_amount(packed: bytes) -> bool:
     """Return whether one of the packed transfers may move another amount than the amount that it states."""
-    for start in range(0, len(packed), RECORD_BYTES):
-        kind = packed[start + KIND_BYTE]
-        # A post of `AMOUNT_ALL` never takes effect.
-        may_move_all = kind != _POST and packed[start + _AMOUNT_TOP_OFFSET] == 0xFF
-        if packed[start + _FLAGS_OFFSET] & _OPEN_FLAGS or kind not in _STATED_KINDS or may_move_all:
-            return True
-    return False
+    kinds = packed[KIND_BYTE::RECORD_BYTES]
+    if kinds.strip(_STATED_KIND_BYTES) or packed[_FLAGS_OFFSET::RECORD_BYTES].strip(_STATED_FLAG_BYTES):
+        return True
+    amount_tops = packed[_AMOUNT_TOP_OFFSET::RECORD_BYTES]
+    # A post of `AMOUNT_ALL` never takes effect.
+    return 0xFF in amount_tops and any(
+        top == 0xFF and kind != _POST for kind, top in zip(kinds, amount_tops, strict=True)
+    )
 
 
 def mask_open_amounts(rows: Words) -> npt.NDArray[np.bool_] | None:

@@ -1,4 +1,4 @@
-"""Serves one transfer or short chain through callbacks (`engine.rpc.short_calls`).
+"""Serves a live post, from one transfer to a batch of a few hundred, through callbacks (`engine.rpc.short_calls`).
 
 The request is checked and admitted by the same functions as any batch. If it gets a plain outcome, the response is sent
 from inside the callback that delivers the outcome. In every other case, such as an invalid transfer, a retry or a
@@ -25,7 +25,7 @@ from engine.rpc.messages.responses import BatchResponse, serialize_post_response
 from engine.rpc.messages.texts import NO_TEXTS, select_referenced_texts
 from engine.rpc.security.callers import may_post_anything
 from engine.rpc.short_calls import CallContinuation, Reply
-from engine.rpc.streams import SHORT_MESSAGE_BYTES_MAX
+from engine.rpc.streams import SHORT_ROWS_MAX
 from engine.rpc.wire.post_requests import FIRST_ATTEMPT, TYPED_TRANSFER_TAG, encode_packed_header
 from engine.rpc.wire.post_responses import serialize_log_index, serialize_packed_results
 from engine.service.api.callers import (
@@ -53,11 +53,12 @@ LOG: Final = logging.getLogger(__name__)
 
 SENDERS_MAX: Final = 1024
 """Number of cached senders at which the cache is cleared."""
-_ROWS_START: Final = len(encode_packed_header(1))
-_ROW_COUNTS: Final = {encode_packed_header(count): count for count in range(1, SHORT_CHAIN_LEGS_MAX + 1)}
+TYPED_REQUEST_BYTES_MAX: Final = 2048
+"""Largest request of protobuf transfers that is accepted. It fits a short chain, or one transfer with its texts."""
+_ROW_COUNTS: Final = {encode_packed_header(count): count for count in range(1, SHORT_ROWS_MAX + 1)}
 """The number of transfers in a short request, by the bytes with which it starts."""
+_HEADER_SIZES: Final = sorted(set(map(len, _ROW_COUNTS)))
 _FLAGS_BYTE: Final = KIND_BYTE + 1
-_LINK_MARKS: Final = bytes(bool(flags & Flag.LINKED) for flags in range(256))
 _BEFORE_LOG: Final = RouteCheck.BEFORE_LOG
 _ADJUST, _LIMIT_EXEMPT = int(Kind.ADJUST), int(Flag.LIMIT_EXEMPT)
 
@@ -72,23 +73,21 @@ class SinglePostHandler:
         self._last_context: Context | None = None
 
     def accept(self, data: bytes, context: Context) -> "SinglePost | None":
-        """Accept a serialized `PostTransfersRequest` with one transfer or short chain. Implements `ShortHandler`."""
-        if (count := _ROW_COUNTS.get(bytes(data[:_ROWS_START]))) is None:
-            packed, is_short = b"", _is_short_typed_request(data)
+        """Accept a serialized `PostTransfersRequest` with few transfers. Implements `ShortHandler`."""
+        for start in _HEADER_SIZES:
+            if count := _ROW_COUNTS.get(bytes(data[:start])):
+                end = start + count * RECORD_BYTES
+                packed, is_bare = bytes(data[start:end]), data[end:] == FIRST_ATTEMPT
+                is_short = end <= len(data) and self.can_post(packed)
+                break
         else:
-            packed = bytes(data[_ROWS_START : _ROWS_START + count * RECORD_BYTES])
-            is_short = len(packed) == count * RECORD_BYTES and self.can_post(packed)
-        return SinglePost(self, data, packed, context) if is_short and short_path.is_taken() else None
+            packed, is_bare, is_short = b"", False, _is_short_typed_request(data)
+        return SinglePost(self, data, packed, is_bare, context) if is_short and short_path.is_taken() else None
 
     def can_post(self, packed: bytes) -> bool:
-        """Return whether rows are one short chain that has nothing to wait for before it is logged."""
+        """Return whether rows are few enough, and have nothing to wait for before they are logged."""
         count, replica = len(packed) // RECORD_BYTES, self.replica
-        return (
-            count <= SHORT_CHAIN_LEGS_MAX
-            and packed[_FLAGS_BYTE::RECORD_BYTES].translate(_LINK_MARKS).find(0) == count - 1
-            and replica.can_post_single(count)
-            and not replica.batcher.may_need_thaw(packed)
-        )
+        return count <= SHORT_ROWS_MAX and replica.can_post_single(count) and not replica.batcher.may_need_thaw(packed)
 
     def check_sender(self, context: Context) -> tuple[RequestMetadata, Caller]:
         """Check the routing of a call, and return its metadata and the caller of a first attempt.
@@ -131,13 +130,13 @@ class _AcceptedCall(ABC):
             self.abort(error.fault)
         except Exception:
             LOG.exception(
-                "posting a transfer or chain failed with an unexpected error, so its caller must retry with the same "
-                "id: report this as a bug"
+                "a post failed with an unexpected error, so its caller must retry with the same "
+                "ids: report this as a bug"
             )
             self.abort(INTERNAL_ERROR)
 
     def cancel(self) -> None:
-        """End the call. Its transfer is not logged if it is still queued."""
+        """End the call. Its transfers are not logged if they are still queued."""
         if self._continuation is not None:
             self._continuation.cancel()
         else:
@@ -162,19 +161,20 @@ class _AcceptedCall(ABC):
 
 
 class SinglePost(SingleSubmission, _AcceptedCall):
-    """An accepted transfer or chain within this group. `packed` is empty until a typed request has been parsed."""
+    """An accepted post within this group. `packed` is empty until a typed request has been parsed."""
 
     _batch: Batch | None = None
     """The parsed request, unless the rows are all that it contains."""
 
-    def __init__(self, handler: SinglePostHandler, data: bytes, packed: bytes, context: Context) -> None:
+    def __init__(self, handler: SinglePostHandler, data: bytes, packed: bytes, is_bare: bool, context: Context) -> None:
+        """`is_bare` says that the request is a first attempt, and has no other field than its packed transfers."""
         self._handler, self._data, self.packed, self._context = handler, data, packed, context
+        self._is_bare = is_bare
 
     def _submit(self) -> None:
         handler, packed = self._handler, self.packed
         self._metadata, self.caller = handler.check_sender(self._context)
-        is_bare = packed and self._data[_ROWS_START + len(packed) :] == FIRST_ATTEMPT
-        if is_bare and self.caller.route_check is not _BEFORE_LOG and may_post_anything(self._context):
+        if self._is_bare and self.caller.route_check is not _BEFORE_LOG and may_post_anything(self._context):
             has_features = packed[KIND_BYTE] == _ADJUST or packed[_FLAGS_BYTE] & _LIMIT_EXEMPT
             if not has_features and handler.validator.is_valid(packed):
                 return handler.replica.batcher.post_single(self, NO_TEXTS)
@@ -231,7 +231,7 @@ class SinglePost(SingleSubmission, _AcceptedCall):
 
 def _is_short_typed_request(data: bytes) -> bool:
     """Return whether a request has a few transfers as protobuf messages, and needs no read after its outcomes."""
-    if len(data) > SHORT_MESSAGE_BYTES_MAX or data[:1] != TYPED_TRANSFER_TAG:
+    if len(data) > TYPED_REQUEST_BYTES_MAX or data[:1] != TYPED_TRANSFER_TAG:
         return False
     try:
         request = PostTransfersRequest.FromString(bytes(data))

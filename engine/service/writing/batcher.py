@@ -302,11 +302,11 @@ class Batcher:
         self.table_budget.finish(submission)
 
     def may_need_thaw(self, packed: bytes) -> bool:
-        """Return whether a transfer or chain may need cold history, which rules out `post_single`."""
+        """Return whether packed transfers may need cold history, which rules out `post_single`."""
         return False
 
     def post_single(self, submission: SingleSubmission, texts: Texts) -> None:
-        """Do the work of `post` for one transfer or chain, without waiting. Raises `CallFailed` if it is not admitted.
+        """Do the work of `post` without waiting. Raises `CallFailed` if the transfers are not admitted.
 
         `TableBudget.has_room` must be true. If nothing else is queued or in flight, a plain transfer is proposed
         before this method returns.

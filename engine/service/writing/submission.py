@@ -373,10 +373,10 @@ class Submission(QueuedRequest):
 
 
 class SingleSubmission(Submission):
-    """A submission of one valid transfer or chain, which needs no future and is never divided between records.
+    """A submission of valid transfers that ends in a callback, and therefore needs no future.
 
-    A subclass sets `packed`, `caller` and `deadline_s`, and receives the end of the submission in `on_end`. For a chain
-    or a transfer that needs a later record version, it calls `set_rows`.
+    A subclass sets `packed`, `caller` and `deadline_s`, and receives the end of the submission in `on_end`. For several
+    transfers, or for a transfer that needs a later record version, it calls `set_rows`.
     """
 
     packed: bytes
@@ -400,8 +400,8 @@ class SingleSubmission(Submission):
         raise NotImplementedError
 
     def rows_bytes(self, first: int, count: int) -> memoryview:
-        """Return the bytes of all transfers."""
-        return memoryview(self.packed)
+        """Return the bytes of `count` rows starting at index `first`, without copying."""
+        return memoryview(self.packed)[first * RECORD_BYTES : (first + count) * RECORD_BYTES]
 
     def has_ended(self) -> bool:
         """Return whether `on_end` has been called."""
@@ -424,13 +424,8 @@ class SingleSubmission(Submission):
 
     def complete_if_done(self) -> None:
         """End the submission if its transfers are neither queued nor in flight."""
-        if self.next_row and not self.in_flight:
+        if self.next_row == self.count and not self.in_flight:
             self.abort(None)
-
-    def store_results(self, first: int, packed: bytes, log_index: int) -> None:
-        """Store the packed results, which were applied at `log_index`, and end the submission."""
-        self.packed_results[:], self.log_index, self.in_flight = packed, log_index, 0
-        self.abort(None)
 
 
 def needs_ordering(rows: Words, caller: Caller) -> bool:

@@ -140,7 +140,7 @@ async def test_short_chains_need_no_task_and_keep_their_faults_replays_and_amoun
         with pytest.raises(Fault):
             await call("post_chain", [twice := Transfer(bank, wallet, 1, 1), twice])
         assert all(leg.posted for leg in await call("post_chain", [Transfer(bank, wallet, 1, 1) for _ in range(13)]))
-        assert leg_counts == [2] * 4
+        assert leg_counts == [2] * 4 + [13]
         assert (await call("balance", wallet)).posted == 13
         assert (await call("transfers", [sale[0].id]))[0].transfer.description == "sale"
 

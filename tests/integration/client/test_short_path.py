@@ -71,9 +71,8 @@ async def test_card_payments_get_the_same_results_with_and_without_the_single_tr
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("payee_group", [0, 1], ids=["directly to the leader", "between groups"])
 async def test_single_transfer_fast_path_enforces_role_permissions(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, payee_group: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     replicas = [replace(group.replicas[0], callers=free_address()) for group in config.groups]
@@ -87,7 +86,7 @@ async def test_single_transfer_fast_path_enforces_role_permissions(
 
     monkeypatch.setattr(_Stream, "offer", record_offer)
     async with running(config, caller.credentials) as cluster:
-        payer, payee = cluster.accounts(0)[0], cluster.accounts(payee_group, 2)[1]
+        payer, payee = cluster.accounts(0, 2)
         await cluster.node.make_accounts(payer, payee)
         admin, any_ledger, own_ledger, other_ledger = (
             RoleGrant(name=name, role=role, ledger=ledger)

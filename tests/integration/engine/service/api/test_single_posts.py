@@ -1,0 +1,72 @@
+"""Tests that a batch gets the same response through callbacks as in a task."""
+
+import asyncio
+from types import SimpleNamespace
+
+import numpy as np
+
+from engine import short_path
+from engine.core.apply.batch_io import RESULT_DTYPE
+from engine.core.outcomes import Outcome, ResultFlag
+from engine.rpc.messages.message_codec import transfers_to_rows
+from engine.rpc.messages.texts import Texts
+from engine.rpc.streams import SHORT_ROWS_MAX
+from engine.service.api.single_posts import SinglePostHandler
+from engine.service.replica import Replica
+from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from postingengine.v1.transfer_pb2 import TransferFlag
+from postingengine.wire import packed_request
+from tests.support.clusters.running_node import WAIT_S_MAX, cluster, identity, running_node, transfer
+
+ALICE, BOB = identity(0xA11CE), identity(0xB0B)
+CONTEXT = SimpleNamespace(invocation_metadata=tuple, peer=lambda: "ipv4:127.0.0.1:1")
+RECORD_ROWS = 48
+
+
+def build_batches(first):
+    """Return requests whose ids follow `first`: plain posts, a retry, a refused chain, a fault and an open amount."""
+    numbers = iter(range(first, first + 10_000))
+
+    def pay(count, credit=BOB, amount=1, **fields):
+        return [transfer(next(numbers), ALICE, credit, amount, **fields) for _ in range(count)]
+
+    plain, linked = pay(SHORT_ROWS_MAX), [TransferFlag.TRANSFER_FLAG_LINKED]
+    batches = (
+        plain,
+        plain[:100] + pay(20),
+        pay(RECORD_ROWS - 2) + pay(4, flags=linked) + pay(1, identity(404)) + pay(30),
+        pay(20) + pay(1, amount=0) + pay(20),
+        pay(20) + pay(1, flags=[TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT]),
+        pay(20) + pay(1, flags=linked),
+    )
+    packed = [transfers_to_rows(batch, Texts())[0].tobytes() for batch in batches]
+    shared = transfers_to_rows(pay(100), Texts())[0].tobytes()
+    return [*(packed_request(rows, 1) for rows in packed), packed_request(shared, 1, is_shared=True)]
+
+
+def describe(response):
+    message = PostTransfersResponse.FromString(response)
+    results = np.frombuffer(message.packed_results, RESULT_DTYPE)
+    return results["outcome"].tolist(), results["flags"].tolist(), list(message.faults), message.packed_moved
+
+
+async def test_batches_that_span_log_records_get_the_same_responses_through_callbacks(tmp_path, monkeypatch):
+    replicas, start, loop = [], Replica.start, asyncio.get_running_loop()
+    monkeypatch.setattr(Replica, "start", lambda replica: replicas.append(replica) or start(replica))
+    async with running_node(cluster(tmp_path, log_record_bytes_target=RECORD_ROWS * 128)) as node:
+        await node.make_accounts(ALICE, BOB)
+        expected = [describe(await node.raw("PostTransfers")(request)) for request in build_batches(10_000)]
+        handler, responses, first_index = SinglePostHandler(replicas[0], None), [], replicas[0].machine.applied_index
+        with short_path.using(short_path.ALWAYS):
+            for request in build_batches(20_000):
+                response = loop.create_future()
+                handler.accept(request, CONTEXT).start(loop.time() + WAIT_S_MAX, response.set_result)
+                responses.append(describe(await response))
+            assert handler.accept(packed_request(bytes(128 * (SHORT_ROWS_MAX + 1)), 1), CONTEXT) is None
+        assert replicas[0].machine.applied_index - first_index > 2 * len(responses)
+    assert responses == expected
+    assert responses[0][0] == [Outcome.POSTED] * SHORT_ROWS_MAX
+    assert responses[1][1] == [ResultFlag.REPLAYED] * 100 + [0] * 20
+    assert responses[2][0].count(Outcome.CHAIN_FAILED) == 4
+    assert [fault.index for fault in responses[3][2]] == [20]
+    assert responses[4][3]
