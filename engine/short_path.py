@@ -18,7 +18,7 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 
 SHORT_PATH_VARIABLE: Final = "POSTING_ENGINE_SHORT_PATH"
-SMALL_RECORD_BYTES_MAX: Final = 64 << 10
+SMALL_RECORD_BYTES_MAX: Final = 128 << 10
 """Largest log record that may be applied in reused arrays (`engine.storage.apply.small_records`)."""
 _PROBABILITIES: Final = (0.0, 0.5, 0.5, 1.0, 1.0)
 _CHOICES_PER_PROBABILITY: Final = 32

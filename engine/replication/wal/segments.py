@@ -31,8 +31,8 @@ The limits cover the segments that one save of the store releases, so a log in s
 """
 JOIN_BYTES_MAX: Final = 4096
 """Buffers whose average size is below this are concatenated before a write. Larger ones are not copied."""
-BRIEF_WRITE_BYTES_MAX: Final = 64 << 10
-"""Largest write that may run on the event loop. Up to this size, the write takes less time than its sync."""
+BRIEF_WRITE_BYTES_MAX: Final = 128 << 10
+"""Largest write that may run on the event loop. Up to this size, the write takes about as long as its sync."""
 
 _SEGMENT_PREFIX: Final = "segment-"
 _RECYCLED_PREFIX: Final = "scrap-"

@@ -25,8 +25,8 @@ from engine.service.writing.submission import RecordResults, Results
 
 T = TypeVar("T")
 
-INLINE_RECORD_BYTES_MAX: Final = 64 << 10
-"""Largest record that is applied on the event loop: about 500 transfers, or a quarter of a millisecond."""
+INLINE_RECORD_BYTES_MAX: Final = 128 << 10
+"""Largest record that is applied on the event loop: about 1,000 transfers, or half a millisecond."""
 INLINE_DURATION_S_MAX: Final = 0.002
 """Duration above which work on the event loop counts as slow, if it also read from disk."""
 INLINE_BACKOFF_RECORDS: Final = 16

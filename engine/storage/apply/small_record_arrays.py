@@ -28,7 +28,7 @@ from engine.core.formats.records import RECORD_WORDS, Words
 from engine.core.kernel.arrays import StepArrays, WorkArrays
 from engine.storage.apply.small_record_loops import PREPARED_ROWS_MAX, PREPARED_WORDS, RecordIds
 
-ROWS_MAX: Final = 512
+ROWS_MAX: Final = 1024
 PAYLOAD_BYTES_MAX: Final = PAYLOAD_HEADER.size + ROWS_MAX * (STEP.itemsize + 4)
 CACHED_VIEWS_MAX: Final = 512
 _STEP_WORDS: Final = STEP.itemsize // 8

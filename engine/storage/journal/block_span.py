@@ -35,7 +35,9 @@ from engine.storage.read_ahead import find_buffer_address
 SPAN_BYTES: Final = 1 << 20
 """Size at which a reader ends a span, which is about 3,000 single payments."""
 JOINED_BYTES_MAX: Final = COPIED_BYTES_MAX
-"""A larger block is a span of its own, because copying it would cost more than joining saves."""
+"""A larger stored block is read in place, as a span of its own."""
+JOINED_IN_MEMORY_BYTES_MAX: Final = 256 << 10
+"""`join_blocks` leaves a larger block alone, because copying it would cost more than joining saves."""
 
 
 class BlockRun(NamedTuple):
@@ -205,7 +207,7 @@ def join_blocks(blocks: Iterable[bytes | memoryview], bytes_max: int = SPAN_BYTE
     """Yield consecutive encoded blocks as unverified spans. Raises `BlockDamaged` if a header is invalid."""
     joined = bytearray()
     for block in blocks:
-        is_large = len(block) > JOINED_BYTES_MAX
+        is_large = len(block) > JOINED_IN_MEMORY_BYTES_MAX
         if not is_large:
             joined += block
         if is_large or len(joined) >= bytes_max:
