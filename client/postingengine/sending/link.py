@@ -5,6 +5,7 @@ offer it too, which saves the hop through the router (see `routes`). The gRPC st
 The transport is only an optimization: posts use the gRPC stream whenever it is unavailable.
 """
 
+import encodings.idna  # noqa: F401 - resolving the first host name would otherwise import it during a post
 import socket
 import ssl
 import struct
