@@ -33,6 +33,7 @@ COMMANDS_BY_TASK: Final = {
         "commit": ("cli.ledger.payments", "commit"),
         "release": ("cli.ledger.payments", "release"),
         "refund": ("cli.ledger.payments", "refund"),
+        "annotate": ("cli.ledger.annotations", "annotate"),
         "balance": ("cli.ledger.accounts", "balance"),
         "totals": ("cli.ledger.totals", "totals"),
         "statement": ("cli.ledger.statement", "statement"),

@@ -24,7 +24,7 @@ from apps.gateway.openapi import REPLAYED_HEADER, build_document
 from apps.gateway.operations import DAY_PARAMETER, FAIL_FAST, Call, Operation
 from apps.gateway.problems import ProblemError, build_problem, invalid_field, quote_value, request_error
 from apps.gateway.reference_page import render_reference_page
-from apps.gateway.resources import accounts, days, events, orders, payments, posting, totals, transfers
+from apps.gateway.resources import accounts, annotations, days, events, orders, payments, posting, totals, transfers
 from apps.gateway.sessions import ROLE_MISSING, Session, SessionPool
 from apps.gateway.values import NAMED_PREFIXES, parse_id
 from postingengine import Fault, NotAllowed
@@ -36,6 +36,7 @@ OPERATIONS: Final = (
     *orders.OPERATIONS,
     *payments.OPERATIONS,
     *transfers.OPERATIONS,
+    *annotations.OPERATIONS,
     *accounts.OPERATIONS,
     *totals.OPERATIONS,
     *days.OPERATIONS,

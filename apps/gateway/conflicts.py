@@ -53,7 +53,9 @@ async def describe_refused_transfers(client: AsyncClient, refused: Sequence[tupl
         with suppress(Fault):
             records = await client.transfers([refused[index][1].id for index in indexes], timeout_s=LOOKUP_TIMEOUT_S)
             for index, stored in zip(indexes, records, strict=True):
-                if stored is not None and not stored.duplicates:
+                if stored is not None and stored.redacted:
+                    problems[index].field = "id"
+                elif stored is not None and not stored.duplicates:
                     problems[index].field = _find_differing_field(stored.transfer, *refused[index])
     return problems
 

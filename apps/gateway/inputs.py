@@ -156,6 +156,24 @@ class NewAccountUpdate(Input, kw_only=True):
     and is the only update that a closed account accepts. The journal and past events keep those texts."""
 
 
+class TransferChange(Input, kw_only=True):
+    """A change to a stored transfer that moves no money."""
+
+    id: Id | None = None
+    """The id of this change. Required unless the `Idempotency-Key` header is sent."""
+    expected_version: Unsigned32 | None = None
+    """The `annotations_version` that you read. The change is refused if the transfer has changed since."""
+
+
+class NewAnnotations(TransferChange, kw_only=True):
+    """A change to a transfer's annotations. It needs `set` or `remove`."""
+
+    set: Metadata = {}
+    """The pairs to add or replace."""
+    remove: Annotated[list[str], Meta(max_length=20)] = []
+    """The keys to remove. They need not exist."""
+
+
 class TransferInput(Input, kw_only=True):
     """The fields that every kind of transfer has."""
 
@@ -431,12 +449,14 @@ class TransferQuery(PeriodQuery, kw_only=True):
     """Filters for transfers."""
 
     account: Id | None = None
-    """Only transfers of this account. A search needs this, `reference`, `metadata`, `code`, `flag`, `caller`, `from`
-    or `to`."""
+    """Only transfers of this account. A search needs this, `reference`, `metadata`, `annotation`, `code`, `flag`,
+    `caller`, `from` or `to`."""
     reference: Reference | None = None
     """Only transfers with this reference, and their commits, releases and reversals that have none of their own."""
     metadata: list[str] = []
     """Only transfers whose metadata contains all of these pairs. Write each pair as `KEY=VALUE`."""
+    annotation: list[str] = []
+    """Only transfers whose current annotations contain all of these pairs. Write each pair as `KEY=VALUE`."""
     ledger: LedgerCode | None = None
     """Only transfers of this ledger."""
     side: SideName | None = None

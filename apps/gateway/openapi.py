@@ -61,6 +61,8 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True},
     "create_transfer": {"id": "name:sale-1", **_EXAMPLE_TRANSFER},
     "reverse_transfer": {"id": "name:sale-1-refund", "amount": "2.50"},
+    "annotate_transfer": {"id": "name:dispute-1-opened", "set": {"dispute": "open"}},
+    "redact_transfer": {"id": "name:sale-1-redaction"},
     "create_hold": {"id": "name:deposit-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
     "commit_hold": {"id": "name:deposit-1-capture", "amount": "10.00"},
     "adjust_hold": {"id": "name:deposit-1-tip", "amount": "14.00"},

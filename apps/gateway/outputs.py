@@ -507,6 +507,12 @@ class Transfer(Struct):
     """Your free text."""
     metadata: dict[str, str]
     """Your pairs of strings."""
+    annotations: dict[str, str]
+    """The current pairs that you have set after the transfer was stored."""
+    annotations_version: int
+    """The number of annotation changes, including a redaction."""
+    redacted: bool
+    """Whether a redaction hides the description, metadata and annotations."""
     flags: list[str]
     """The options of the request."""
     original: Uuid | None
@@ -544,6 +550,40 @@ class HistoryStep(Struct):
     """The options of `transfer`, such as `force` and `limit_exempt`."""
 
 
+class AnnotationReceipt(Struct):
+    """Confirms that an annotation change or a redaction took effect."""
+
+    id: Uuid
+    """The id of the change."""
+    transfer: Uuid
+    """The transfer's id."""
+    version: int
+    """The transfer's `annotations_version` right after the change."""
+    replayed: bool
+    """Whether this is the stored outcome of an earlier request."""
+    booked_at: Time
+    """The time of the change."""
+
+
+class AnnotationChange(Struct):
+    """An annotation change or a redaction that took effect."""
+
+    id: Uuid
+    """The id of the change."""
+    version: int
+    """The transfer's `annotations_version` right after the change."""
+    set: dict[str, str]
+    """The pairs that the change set. Empty if the transfer is redacted by now."""
+    remove: list[str]
+    """The keys that the change removed. Empty if the transfer is redacted by now."""
+    redact: bool
+    """Whether the change redacted the transfer."""
+    caller: str | None
+    """The caller's authenticated name, or a network address if the cluster is not secure."""
+    booked_at: Time
+    """The time of the change."""
+
+
 class History(Struct):
     """The audit trail of a transfer."""
 
@@ -553,6 +593,8 @@ class History(Struct):
     """The steps in time order."""
     missing_groups: list[int]
     """Groups that did not respond, so that their steps are missing."""
+    annotation_changes: list[AnnotationChange]
+    """The latest 1000 annotation changes, including a redaction, in time order."""
 
 
 class Chain(Struct):

@@ -52,6 +52,7 @@ _FIELD_BY_ENGINE_FIELD: Final = {
     "debit_account": "debit",
     "credit_account": "credit",
     "followed": "original",
+    "annotations": "annotation",
     "timeout_s": "expires_after_s",
     "reference_text": "reference",
     "page_token": "cursor",

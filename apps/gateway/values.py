@@ -140,13 +140,13 @@ def format_reference(reference: IdBytes) -> str | None:
     return reference.text or format_optional_id(reference)
 
 
-def parse_metadata_filter(parameters: list[str]) -> dict[str, str]:
+def parse_metadata_filter(parameters: list[str], field: str = "metadata") -> dict[str, str]:
     """Parse the `KEY=VALUE` pairs of a search."""
     pairs: dict[str, str] = {}
     for parameter in parameters:
         key, separator, value = parameter.partition("=")
         if not separator or key in pairs:
-            raise invalid_field("metadata", f"must be KEY=VALUE, with each key once; got {quote_value(parameter)}")
+            raise invalid_field(field, f"must be KEY=VALUE, with each key once; got {quote_value(parameter)}")
         pairs[key] = value
     return pairs
 

@@ -56,6 +56,8 @@ class Feature(StrEnum):
     NEAR_IDS = auto()
     CONTROLS = auto()
     """Blocks, maximum balances, added balance limits and redaction. Only `add_controls` turns them on."""
+    ANNOTATIONS = auto()
+    """Annotations and redactions of transfers. `draw_features` never turns them on."""
 
 
 _CHANCES: Final = {Feature.SPLITS: 0.65, Feature.TEXTS: 0.6, Feature.LARGE_REQUESTS: 0.04, Feature.UNIQUE_IDS: 0.15}
@@ -82,7 +84,7 @@ class FeatureSet(NamedTuple):
 
 def draw_features(rng: random.Random, supported: Set[Feature], chance: float = 0.35) -> FeatureSet:
     """Draw a focus and further features from those that a checker supports. `chance` applies to each feature."""
-    candidates = sorted(supported - {Feature.CONTROLS})
+    candidates = sorted(supported - {Feature.CONTROLS, Feature.ANNOTATIONS})
     focus = rng.choice(candidates)
     enabled = {focus, *(feature for feature in candidates if rng.random() < _CHANCES.get(feature, chance))}
     enabled |= {_PREREQUISITES[feature] for feature in enabled & _PREREQUISITES.keys()}

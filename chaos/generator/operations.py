@@ -101,6 +101,21 @@ class Update:
 
 
 @dataclass(frozen=True)
+class Annotate:
+    """Changes a stored transfer's annotations, or redacts the transfer."""
+
+    of: str
+    id: str
+    meta: str = ""
+    """The pairs to set, in the notation of `parse_metadata`."""
+    remove: str = ""
+    """The key to remove."""
+    version: int = -1
+    """The expected version, or -1 for any."""
+    redact: bool = False
+
+
+@dataclass(frozen=True)
 class Wait:
     """Advances virtual time."""
 
@@ -191,6 +206,7 @@ class List:
     """Whether to list only the open reservations of the account."""
     copies: int = 1
     """How often the request repeats the code."""
+    annotations: str = ""
 
 
 @dataclass(frozen=True)
@@ -377,7 +393,7 @@ Reading: TypeAlias = (
 ClusterChange: TypeAlias = (
     Split | Merge | Grow | Close | Slow | Away | Back | Depose | Crash | MoveHistory | Backup | Restore | Promote
 )
-Act: TypeAlias = Write | Reading | ClusterChange | Consume | Wait | Expire | Mark
+Act: TypeAlias = Write | Annotate | Reading | ClusterChange | Consume | Wait | Expire | Mark
 
 
 def build_request(*legs: Leg) -> Batch:

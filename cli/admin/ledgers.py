@@ -4,7 +4,6 @@ from typing import Final
 
 import click
 import msgspec
-from click.core import ParameterSource
 
 from engine.config import format_ledger_entry
 from engine.core.settings import Ledger
@@ -19,8 +18,7 @@ from operations.common.settings_changes import (
     get_operator_name,
     require_in_use,
 )
-from operations.common.target import ClusterTarget
-from operations.options.common import NEW_LEDGER, server_options, with_cluster
+from operations.options.common import NEW_LEDGER, unless_subcommand, with_cluster, with_server
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerResponse,
     RenameLedgerRequest,
@@ -40,21 +38,14 @@ by_option = click.option(
 
 @click.group(invoke_without_command=True)
 @json_option
-@server_options
-@click.pass_context
-def ledgers(ctx: click.Context, target: ClusterTarget, as_json: bool) -> None:
+@unless_subcommand
+@with_server
+def ledgers(server: Server, as_json: bool) -> None:
     """List, add and rename ledgers.
 
     Without a subcommand, lists each ledger's number, code and scale.
     """
-    if ctx.invoked_subcommand is None:
-        with target.connect() as connection:
-            _print_ledgers(connection, as_json)
-        return
-    for name in ctx.params:
-        if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            option = "--json" if name == "as_json" else f"--{name}"
-            raise click.UsageError(f"write {option} after {ctx.invoked_subcommand!r}, not before it")
+    _print_ledgers(server, as_json)
 
 
 def _print_ledgers(server: Server, as_json: bool) -> None:

@@ -5,6 +5,7 @@ from typing import Final
 import click
 import grpc
 
+from cli.ledger.annotations import change_to_json, print_changes
 from cli.ledger.transfers import format_optional_id, get_flag_names, transfer_to_json
 from engine.exit_codes import EngineStopped
 from operations.common.account_names import format_typed_id
@@ -130,6 +131,9 @@ def print_history(server: Server, history: GetTransferHistoryResponse) -> None:
         print_line(f"{id_text(account)} is split: its balances here are those of its bucket in the group")
     for group in history.missing:
         print_line(f"missing: group {group} did not respond, so its steps are not shown")
+    if history.annotation_changes:
+        click.echo()
+        print_changes(history.annotation_changes)
 
 
 def _find_split_accounts(server: Server, transfer_fields: Transfer) -> list[bytes]:
@@ -144,7 +148,12 @@ def _find_split_accounts(server: Server, transfer_fields: Transfer) -> list[byte
 def history_to_json(history: GetTransferHistoryResponse) -> dict[str, object]:
     """Convert a transfer's history to JSON output, with amounts in minor units."""
     events = [_step_to_json(event) for event in history.events]
-    return {"waits_for": list(history.waits_for), "history": events, "missing": list(history.missing)}
+    return {
+        "waits_for": list(history.waits_for),
+        "history": events,
+        "missing": list(history.missing),
+        "annotation_changes": list(map(change_to_json, history.annotation_changes)),
+    }
 
 
 def _is_whole_remainder(event: TransferEvent) -> bool:
@@ -328,6 +337,9 @@ def _format_transfer_rows(
         ("reference", format_reference(request)),
         ("description", request.description),
         ("metadata", format_metadata(request.metadata)),
+        ("annotations", format_metadata(stored.annotations)),
+        ("annotations version", str(stored.annotations_version or "")),
+        ("redacted", "yes: its description, metadata and annotations are hidden" if stored.redacted else ""),
         ("code", str(request.code or "")),
         (
             "chain",

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import click
 
+from cli.ledger.annotations import redact
 from engine.core.formats.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped
 from operations.common.account_reads import fetch_account_ledger
@@ -36,11 +37,13 @@ from operations.common.transfer_display import (
     reservation_state_name,
 )
 from operations.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
-from operations.options.common import ID, ParsedParamType, stale_option, with_server_to_read
+from operations.options.common import ID, ParsedParamType, stale_option, unless_subcommand, with_server_to_read
 from operations.options.dates import PERIOD_BOUND, DateOptions, calendar_option
 from operations.options.texts import (
     add_description_column,
     build_metadata_option,
+    build_pairs_option,
+    format_metadata,
     is_same_text,
     search_reference_option,
     text_fields_to_json,
@@ -102,6 +105,9 @@ def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
         "timestamp": format_timestamp(stored.timestamp),
         "effective_at": format_timestamp(request.effective_at),
         **text_fields_to_json(request),
+        "annotations": dict(sorted(stored.annotations.items())),
+        "annotations_version": stored.annotations_version,
+        "redacted": stored.redacted,
         "code": request.code,
         "chain": chain_state_name(stored) or None,
         "leg": stored.leg,
@@ -167,6 +173,8 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
         for page in read_pages(server, server.posting.ListTransfers, request, limit):
             require_applied("--only-refusals", is_applied=page.has_only_refusals or not request.only_refusals)
             require_applied("--flag and --caller", is_applied=page.is_audit_search or not is_audit_search(request))
+            if request.annotations:
+                require_applied("--annotation", is_applied=all(item.annotations for item in page.transfers))
             responses.append(page)
             # An older engine ignores the metadata filter.
             yield from (item for item in page.transfers if contains_pairs(item.transfer.metadata, request.metadata))
@@ -187,7 +195,7 @@ def search_transfers(server: Server, request: ListTransfersRequest, limit: int) 
     except EngineStopped as error:  # The caller may not have the role to list open transactions.
         return TransferSearchResult(transfers, more_follow, sorted(missing_groups), str(error), read_at)
     in_transit_error = "; ".join(map(format_unreachable_group, cluster.missing))
-    if is_audit_search(request):  # The list of open transactions has neither flags nor callers.
+    if is_audit_search(request) or request.annotations:  # The list of open transactions has none of these fields.
         missing_groups |= {group for transaction in transactions for group in transaction.waits_for} - set(groups)
         transactions = []
     if request.only_refusals:  # An open transaction may still be refused, but it is not a refusal yet.
@@ -278,7 +286,8 @@ COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "
 FLAGS = [name.removeprefix("TRANSFER_FLAG_").lower().replace("_", "-") for name, bit in TransferFlag.items() if bit]
 
 MISSING_FILTER_MESSAGE = (
-    "a filter is required: pass --reference, --account, --metadata, --code, --flag, --caller, --from or --to"
+    "a filter is required: pass --reference, --account, --metadata, --annotation, --code, --flag, --caller, "
+    "--from or --to"
 )
 
 
@@ -288,9 +297,10 @@ def _parse_caller(text: str) -> str:
     return text
 
 
-@click.command()
+@click.group(invoke_without_command=True)
 @search_reference_option("Show only transfers with this reference")
 @build_metadata_option("Show only transfers with this pair in their metadata. If it is repeated, all must match.")
+@build_pairs_option("--annotation", "annotations", "Like --metadata, for the transfers' current annotations.")
 @click.option("--account", type=ID, help="Show only transfers of this account.")
 @click.option("--side", type=click.Choice(list(SIDES)), help="Show only transfers that have --account on this side.")
 @click.option(
@@ -335,11 +345,13 @@ def _parse_caller(text: str) -> str:
 )
 @stale_option
 @json_option
+@unless_subcommand
 @with_server_to_read
 def transfers(
     server: Server,
     references: tuple[Reference, ...],
     metadata: dict[str, str],
+    annotations: dict[str, str],
     account: bytes | None,
     side: str | None,
     kinds: tuple[str, ...],
@@ -366,7 +378,8 @@ def transfers(
     have no reference of their own.
 
     --caller also lists a transfer whose sender is unknown, with an empty caller, if NAME may have sent it. Without
-    --account, --reference or --metadata, the search reads the whole period, so narrow it with --from and --to.
+    --account, --reference, --metadata or --annotation, the search reads the whole period, so narrow it with --from and
+    --to.
 
     Example: `posting-engine transfers --account name:alice --newest`
     """
@@ -374,7 +387,8 @@ def transfers(
     from_ns, to_ns = dates.resolve_bound(start), dates.resolve_bound(end)
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
-    if account is None and not (any(references[0]) or metadata or codes or flags or caller or from_ns or to_ns):
+    has_text = any(references[0]) or metadata or annotations
+    if account is None and not (has_text or codes or flags or caller or from_ns or to_ns):
         raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:
@@ -384,6 +398,7 @@ def transfers(
     request = ListTransfersRequest(
         account=account or b"",
         metadata=metadata,
+        annotations=annotations,
         ledger=ledger_number,
         side=SIDES[side] if side else None,
         kinds=[f"TRANSFER_KIND_{kind.upper()}" for kind in kinds],
@@ -434,12 +449,18 @@ def transfers(
     require_complete([UnreachableGroup(group=group) for group in missing_groups], read_at)
 
 
+transfers.add_command(redact)
+
+
 def print_transfers(server: Server, stored_transfers: Sequence[StoredTransfer]) -> None:
-    """Print a table with one row per transfer. Overrides and callers get a column if any transfer has them."""
+    """Print a table with one row per transfer. Overrides, callers and annotations get a column if needed."""
     columns, rows = list(COLUMNS), [_format_transfer_row(server, stored) for stored in stored_transfers]
     optional_columns = {
         "overrides": [", ".join(list_overrides(sum(stored.transfer.flags))) for stored in stored_transfers],
         "caller": [stored.asked_by for stored in stored_transfers],
+        "annotations": [
+            "(redacted)" if stored.redacted else format_metadata(stored.annotations) for stored in stored_transfers
+        ],
     }
     for column, cells in optional_columns.items():
         if any(cells):

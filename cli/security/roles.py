@@ -59,6 +59,7 @@ def roles() -> None:
     read      balances, statements, transfers, events
     post      transfers
     force     transfers that skip limits or blocks (also needs post)
+    annotate  annotate and redact stored transfers
     accounts  open, change, freeze and close accounts
     operate   split accounts, move leadership, add ledgers, close days
     audit     audits, open items, settings, backups

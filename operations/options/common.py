@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 import click
+from click.core import ParameterSource
 
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
@@ -210,6 +211,22 @@ def with_cluster(command: Command) -> Command:
     return _inject_connection(
         command, lambda target: cluster_reader(target.server, target.folder, target.deadline, target.credentials())
     )
+
+
+def unless_subcommand(command: Command) -> Command:
+    """Run a group's own function only if no subcommand follows. Its options must not precede a subcommand."""
+
+    @functools.wraps(command)
+    def run(**arguments: Any) -> Any:
+        ctx = click.get_current_context()
+        if ctx.invoked_subcommand is None:
+            return command(**arguments)
+        for option in ctx.command.params:
+            if ctx.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE:
+                raise click.UsageError(f"write {option.opts[0]} after {ctx.invoked_subcommand!r}, not before it")
+        return None
+
+    return run  # type: ignore[return-value]
 
 
 def _inject_connection(command: Command, connect: Callable[[ClusterTarget], AbstractContextManager[object]]) -> Command:

@@ -93,14 +93,19 @@ def _parse_metadata(ctx: click.Context, param: click.Parameter, pairs: tuple[str
             raise click.BadParameter(f"{pair!r} has no value: write KEY=VALUE, such as order=17", ctx, param)
         if metadata.setdefault(key, value) != value:
             raise click.BadParameter(f"the key {key!r} has two values: keep one of them", ctx, param)
-    if fault := metadata_fault(metadata):
+    if fault := metadata_fault(metadata, "metadata" if param.name == "metadata" else "annotations"):
         raise click.BadParameter(fault, ctx, param)
     return metadata
 
 
+def build_pairs_option(flag: str, name: str, help_text: str) -> Callable[[Command], Command]:
+    """Build a `KEY=VALUE` option that may be repeated. The command receives the pairs as the dictionary `name`."""
+    return click.option(flag, name, metavar="KEY=VALUE", multiple=True, callback=_parse_metadata, help=help_text)
+
+
 def build_metadata_option(help_text: str) -> Callable[[Command], Command]:
-    """Build a `--metadata` option that may be repeated. The command receives the pairs as a dictionary."""
-    return click.option("--metadata", metavar="KEY=VALUE", multiple=True, callback=_parse_metadata, help=help_text)
+    """Build the `--metadata` option."""
+    return build_pairs_option("--metadata", "metadata", help_text)
 
 
 metadata_option = build_metadata_option("Searchable pair of your own, such as order=17. May be repeated.")

@@ -19,6 +19,7 @@ from engine.core.formats.records import AccountFlag, Kind, as_words
 from engine.core.model.state import StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.settings import Settings
+from tests.checker.model_annotations import AnnotationModel
 from tests.checker.model_events import build_command, events_of
 from tests.equality.cluster import Layout, config_of
 from tests.equality.play import CLOSES_S, DATE, account_text, describe_controls, id_of
@@ -109,6 +110,7 @@ class LedgerModel:
         self.labels: dict[str, str] = {}
         self.updates: dict[str, Update] = {}
         """The updates that took effect, by id."""
+        self.annotations = AnnotationModel()
 
     def take_snapshot(self) -> Snapshot:
         """Save the current state, which costs far less than a deep copy."""

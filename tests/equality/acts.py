@@ -31,7 +31,8 @@
     expire 2                                      # skips two expiry periods of 1,000 seconds
 
 Only `tests.checker.lifecycle` plays `receipt t1`, `totals 1`, `depose 0`, `crash 0`, `move-history 1`, `backup`,
-`restore -1`, `promote -1`, `consume mirror` and `near-ids a`.
+`restore -1`, `promote -1`, `consume mirror`, `near-ids a` and `annotate t1 id=n1 meta=k:v remove=j version=0`, which
+also accepts `redact`.
 
 The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=`,
 `meta=k:v`, `description=`, `ref_text=` and `flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
@@ -44,6 +45,7 @@ from typing import Any, NamedTuple
 from chaos.generator.operations import (
     Accounts,
     Act,
+    Annotate,
     Away,
     Back,
     Backup,
@@ -94,6 +96,7 @@ ARROW = "=>"
 WORDS: dict[str, type[Any]] = {
     "account": Opening,
     "update": Update,
+    "annotate": Annotate,
     "wait": Wait,
     "mark": Mark,
     "read": Read,

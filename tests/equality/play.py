@@ -484,6 +484,7 @@ def build_search(search: List) -> finding_pb2.ListTransfersRequest:
         reference_text=search.ref_text,
         codes=[search.code] * search.copies if search.code else [],
         metadata=parse_metadata(search.meta),
+        annotations=parse_metadata(search.annotations),
         with_refusals=search.refusals,
         newest_first=search.newest,
         open_holds=search.holds,

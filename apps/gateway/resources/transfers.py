@@ -8,6 +8,7 @@ from apps.gateway.operations import Call, Operation
 from apps.gateway.paging import read_first_page
 from apps.gateway.problems import invalid_field, request_error
 from apps.gateway.resources.accounts import read_account
+from apps.gateway.resources.annotations import render_change
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     KIND_NAMES,
@@ -87,7 +88,10 @@ async def get_transfer_history(call: Call, query: inputs.ReadQuery) -> outputs.H
         )
         for event in history.events
     ]
-    return outputs.History(await _render_transfer(call.session, history.transfer), steps, list(history.missing))
+    changes = list(map(render_change, history.annotation_changes))
+    return outputs.History(
+        await _render_transfer(call.session, history.transfer), steps, list(history.missing), changes
+    )
 
 
 async def get_chain(call: Call, query: inputs.ReadQuery) -> outputs.Chain:
@@ -102,14 +106,14 @@ async def get_chain(call: Call, query: inputs.ReadQuery) -> outputs.Chain:
 async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.TransferList:
     """Search for transfers.
 
-    A search without `account`, `reference` and `metadata` scans a part of the journal per page. A page may then be
-    empty although `has_more` is true.
+    A search without `account`, `reference`, `metadata` and `annotation` scans a part of the journal per page. A page
+    may then be empty although `has_more` is true.
     """
     if query.side is not None and query.account is None:
         raise invalid_field("account", "is required in a search by side", "FIELD_MISSING")
     is_scan = query.code or query.flag or query.caller or query.from_time or query.to_time
-    if not (query.account or query.reference or query.metadata or is_scan):
-        message = "or reference, metadata, code, flag, caller, from or to is required"
+    if not (query.account or query.reference or query.metadata or query.annotation or is_scan):
+        message = "or reference, metadata, annotation, code, flag, caller, from or to is required"
         raise invalid_field("account", message, "FIELD_MISSING")
     dates = await RequestDates.load(call.session, query.calendar)
     search: Search = {
@@ -125,8 +129,8 @@ async def list_transfers(call: Call, query: inputs.TransferQuery) -> outputs.Tra
         search["account"] = parse_id(query.account, "account")
     if query.reference:
         search["reference"] = parse_reference(query.reference)
-    if query.metadata:
-        search["metadata"] = parse_metadata_filter(query.metadata)
+    search["metadata"] = parse_metadata_filter(query.metadata)
+    search["annotations"] = parse_metadata_filter(query.annotation, "annotation")
     if query.flag:
         search["flags"] = [Flag[flag.upper()] for flag in query.flag]
     if query.caller is not None:
@@ -205,6 +209,9 @@ async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.
         reference=format_reference(cast(IdBytes, transfer.reference)),
         description=transfer.description or None,
         metadata=dict(transfer.metadata),
+        annotations=dict(stored.annotations),
+        annotations_version=stored.annotations_version,
+        redacted=stored.redacted,
         flags=format_flags(transfer.flags),
         original=format_optional_id(as_id(transfer.followed)),
         hold=_render_hold(stored, scale),

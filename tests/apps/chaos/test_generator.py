@@ -8,6 +8,7 @@ import pytest
 
 from chaos.generator import limits, operations
 from chaos.generator.additions import ADDED_FEATURES, add_operations
+from chaos.generator.annotations import add_annotations
 from chaos.generator.features import FIRST_CONTROL_SEED, Feature, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.transfers import AccountEstimate, TransferGenerator, draw_accounts
@@ -22,6 +23,7 @@ OPERATIONS_BY_METHOD = {
     "UpdateAccounts": operations.Update,
     "PostTransfers": operations.Batch,
     "StreamTransfers": operations.Batch,
+    "AnnotateTransfers": operations.Annotate,
     "GetAccounts": operations.Read,
     "GetTransfers": operations.Transfer,
     "GetTransferHistory": operations.History,
@@ -64,7 +66,8 @@ def generate_operations():
     supported = set(Feature) - {Feature.LARGE_REQUESTS, Feature.MISTAKES}  # Invalid requests must not count.
     histories = (start_generator(seed, supported - ADDED_FEATURES).generate_history(8) for seed in range(60))
     rng = random.Random(1)
-    return [operation for history in histories for operation in add_operations(history, supported, rng)]
+    histories = [list(add_operations(history, supported, rng)) for history in histories]
+    return [operation for history in histories for operation in add_annotations(history, rng)]
 
 
 def select(kind):
@@ -100,7 +103,8 @@ def test_history_generator_covers_every_rpc_and_cluster_change():
 
 def test_every_generated_feature_and_read_operation_is_covered_by_a_model_checker():
     assert set(Feature) == lifecycle_histories.FEATURES | placement_histories.FEATURES
-    assert set(OPERATIONS_BY_METHOD.values()) - {*get_args(operations.Write), operations.Consume} <= CHECKS.keys()
+    writes = {*get_args(operations.Write), operations.Annotate, operations.Consume}
+    assert set(OPERATIONS_BY_METHOD.values()) - writes <= CHECKS.keys()
 
 
 @pytest.mark.quick_cases(1)

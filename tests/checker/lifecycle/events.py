@@ -62,7 +62,7 @@ class _Subscriber(Context):
         self.batches.append(EventBatch(*read_answer(data), self.batches[-1].places if self.batches else {}))
 
 
-async def read_events(cluster: Deployment, cursors=(), *, entries: bool = False) -> list[EventBatch]:
+async def read_events(cluster: Deployment, cursors=(), *, entries: bool = False, kinds=()) -> list[EventBatch]:
     """Return an idle cluster's events with refusals, or its entries, from the beginning or from `cursors`."""
     router, subscriber, event_count = cluster.routers[0], _Subscriber(cluster), -1
     handler = SubscribeHandler(router.posting.buckets._directory, cluster.config.limits)
@@ -74,7 +74,11 @@ async def read_events(cluster: Deployment, cursors=(), *, entries: bool = False)
         task = router.process.spawn(
             handler.stream_events(
                 SubscribeRequest(
-                    begin=cursors, from_time=None if cursors else 0, with_refusals=not entries, entries=entries
+                    begin=cursors,
+                    from_time=None if cursors else 0,
+                    with_refusals=not entries,
+                    entries=entries,
+                    kinds=kinds,
                 ),
                 subscriber,
             )
@@ -122,7 +126,7 @@ def _pair_fields(event: Event, model: LedgerModel) -> tuple[object, object]:
         expected_fields = update.name, update.overdraft, parse_metadata(update.meta), update.description
         return (observed, event.controls or ControlChanges()), (expected_fields, _expect_controls(update))
     transfer = model.transfers[name]
-    leg = transfer.leg
+    leg = model.annotations.show(transfer.leg)
     if event.kind is EventKind.EXPIRE:
         return (event.amount, event.code), (transfer.record.total - model.sum_commits(name), leg.code)
     names = map(name_of, (event.debit, event.credit, event.followed))

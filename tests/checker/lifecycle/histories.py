@@ -3,6 +3,7 @@
 import random
 
 from chaos.generator.additions import ADDED_FEATURES, add_operations
+from chaos.generator.annotations import add_annotations
 from chaos.generator.features import Feature, FeatureSet, add_controls, draw_features
 from chaos.generator.flows import FlowGenerator
 from chaos.generator.operations import Crash, Depose, Grow, MoveHistory, Opening, legs_of
@@ -19,6 +20,8 @@ FEATURES = frozenset(Feature) - {Feature.MISTAKES, Feature.SLOW_GROUPS, Feature.
 FLOWS = 6
 FIRST_IMPORT_SEED = 20_000
 """From this seed on, two of three histories start from an import. Tests rely on the histories of lower seeds."""
+FIRST_ANNOTATION_SEED = 40_000
+"""From this seed on, histories also annotate and redact transfers."""
 
 
 def choose_shape(scenario: Scenario) -> Shape:
@@ -47,6 +50,8 @@ def draw_seed_features(seed: int) -> FeatureSet:
         enabled -= {Feature.HUGE_AMOUNTS}
     if Feature.VELOCITY_LIMITS in enabled:  # The model lacks the calendar, which would move the limits' periods.
         enabled -= {Feature.CLOSED_DAYS}
+    if seed >= FIRST_ANNOTATION_SEED:
+        enabled |= {Feature.ANNOTATIONS, Feature.TEXTS}
     return add_controls(FeatureSet(enabled, focus), seed)
 
 
@@ -61,6 +66,8 @@ def generate_scenario(seed: int) -> Scenario:
         model.predict(operation)
         operations.append(operation)
     operations = add_operations(operations, features.enabled, random.Random(f"additions {seed}"))
+    if Feature.ANNOTATIONS in features.enabled:
+        operations = add_annotations(operations, random.Random(f"annotations {seed}"))
     # A subscription has no deadline of its own, so it cannot start if the default is shorter than a round trip.
     too_short = {("read_deadline_ms_default", deadline_ms) for deadline_ms in ((1, 50) if groups == 1 else (1,))}
     limits = tuple(limit for limit in draw_limits(seed) if limit not in too_short)

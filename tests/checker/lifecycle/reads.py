@@ -12,11 +12,13 @@ from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
 from engine.rpc.messages.message_codec import ids_to_words
+from postingengine.annotations import decode_annotation_revision
 from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
 from postingengine.v1 import posting_service_pb2 as api
 from tests.checker.caller import Rejected, call, read_pages
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.model import LedgerModel, ModelTransfer, read_account
+from tests.checker.model_annotations import describe_revision
 from tests.checker.violations import Violation, require_equal
 from tests.equality.acts import text_of
 from tests.equality.play import (
@@ -167,7 +169,7 @@ class ReadChecker:
         ]
         expected = []
         for _, transfer in self._list_entries(read.name, read.by):
-            leg = transfer.leg
+            leg = self._model.annotations.show(transfer.leg)
             texts = self._find_reference(leg), leg.description, parse_metadata(leg.meta)
             expected.append((leg.id, transfer.get_sign(read.name) * transfer.moved, transfer.booked_ns, texts))
         require_equal("statement", observed, expected)
@@ -200,7 +202,7 @@ class ReadChecker:
     def _compare_transfer(self, stored: transfer_pb2.StoredTransfer, subject: str) -> None:
         sent = stored.transfer
         transfer = self._model.transfers[name_of(sent.id)]
-        leg, record = transfer.leg, transfer.record
+        leg, record = self._model.annotations.show(transfer.leg), transfer.record
         names = map(name_of, (sent.debit_account, sent.credit_account, sent.followed))
         numbers = number(sent.amount), int(sum(sent.flags) & ~Flag.LINKED), sent.code, sent.timeout_s
         pairs = {
@@ -208,6 +210,10 @@ class ReadChecker:
             "is posted": (stored.outcome == Outcome.POSTED, transfer.is_posted),
             "moved": (number(stored.moved), transfer.moved),
             "reversed": (number(stored.reversed), record.reversed),
+            "annotations": (
+                (dict(stored.annotations), stored.annotations_version, stored.redacted),
+                self._model.annotations.get_state(leg.id),
+            ),
         }
         if transfer.is_posted:
             pairs["time"] = stored.timestamp, transfer.booked_ns
@@ -257,6 +263,13 @@ class ReadChecker:
         response = await self._call(history_pb2.GetTransferHistoryRequest(id=id_of(read.id)))
         require_equal("history", True, read.id in self._model.transfers)
         self._compare_transfer(response.transfer, "history")
+        changes = map(decode_annotation_revision, response.annotation_changes)
+        require_equal(
+            "annotation changes", [*map(describe_revision, changes)], self._model.annotations.list_changes(read.id)
+        )
+        redacted = {id_of(name) for name in self._model.annotations.list_redacted()}
+        texts = [step.description for step in response.events if step.description and step.transfer_id in redacted]
+        require_equal("redacted steps", texts, [])
         steps = [step for step in response.events if step.step in MOVES and step.outcome == Outcome.POSTED]
         observed = {name_of(step.transfer_id) for step in steps}
         transfers = [self._model.transfers[read.id], *self._model.list_dependents(read.id)]
@@ -300,7 +313,7 @@ class ReadChecker:
     def _search(self, read: operations.List) -> Iterator[str]:
         reference = read.ref or read.ref_text
         for transfer in self._model.transfers.values():
-            leg = transfer.leg
+            leg = self._model.annotations.show(transfer.leg)
             if (
                 read.name in ("-", leg.debit, leg.credit)
                 and read.code in (0, leg.code)
@@ -308,6 +321,7 @@ class ReadChecker:
                 and (transfer.record.is_open or not read.holds)
                 and reference in ("", self._find_reference(leg))
                 and _has_pairs(leg.meta, read.meta)
+                and parse_metadata(read.annotations).items() <= self._model.annotations.get_state(leg.id).pairs.items()
             ):
                 yield leg.id
 

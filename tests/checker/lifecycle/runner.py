@@ -16,6 +16,7 @@ from postingengine.v1.day_report_pb2 import ReportDayRequest
 from tests.checker.caller import Rejected, call, send
 from tests.checker.direct.client import DirectClient
 from tests.checker.lifecycle import backups
+from tests.checker.lifecycle.annotations import AnnotationChecker
 from tests.checker.lifecycle.deployment import Deployment, deploy
 from tests.checker.lifecycle.events import check_events, check_mirror, read_events
 from tests.checker.lifecycle.histories import choose_shape
@@ -70,6 +71,7 @@ class _Run:
     def __init__(self, cluster: Deployment, imported: Mapping[Item, int]) -> None:
         self._cluster, self._writes, self._imported = cluster, WriteChecker(cluster), imported
         self._writes.note_imported(imported)
+        self._annotations = AnnotationChecker(cluster, self._writes)
         self._backup_ns = 0
         """The time of the last backup, or 0 if the cluster or its settings have changed since."""
         self._has_new_split = False
@@ -89,6 +91,8 @@ class _Run:
         await self._recover()
         for write in dict.fromkeys(operation for operation in history if isinstance(operation, Write)):
             await self._writes.check(write, self._choose_router(), is_retry=True)
+        for change in list(self._annotations.acknowledged):
+            await self._annotations.check(change, self._choose_router())
         await self._read(history[end:])
         await ReadChecker(self._cluster, self._choose_router(), self._writes.model).check_all_transfers()
         await asyncio.sleep(1.0)
@@ -96,6 +100,7 @@ class _Run:
         check_events(batches, self._writes.model)
         check_entries(await read_events(self._cluster, entries=True), batches)
         check_mirror(batches, self._writes.model)
+        await self._annotations.check_events()
         for consumer in self._consumers.values():
             await consumer.consume(self._choose_router())
             consumer.compare(batches)
@@ -127,6 +132,9 @@ class _Run:
                 self._has_new_split = False
                 await cluster.wait_until(cluster.loop.time() + cluster.rng.choice((0.0, MAP_REFRESH_S)))
             await self._writes.check(operation, ROUTER if cluster.deposed else self._choose_router())
+            return
+        if isinstance(operation, operations.Annotate):
+            await self._annotations.check(operation, ROUTER if cluster.deposed else self._choose_router())
             return
         await self._recover()
         match operation:
@@ -208,4 +216,5 @@ class _Run:
                     (surviving if event.posted else refused)[name_of(event.id)] = event.timestamp
             for write in self._writes.rewind(self._backup_ns, surviving, refused):
                 await self._writes.check(write, self._choose_router(), is_retry=True)
+            await self._annotations.rewind(self._backup_ns, self._choose_router)
         self._backup_ns = 0
