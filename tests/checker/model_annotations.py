@@ -42,10 +42,10 @@ class AnnotationModel:
 
     def _decide(self, change: Annotate, time_ns: int) -> tuple[str, int]:
         pairs, version, is_redacted = self.get_state(change.of)
-        if change.version not in (-1, version):
-            return "VERSION_DIFFERS", version
         if is_redacted and not change.redact:
             return "TRANSFER_REDACTED", version
+        if change.version not in (-1, version):
+            return "VERSION_DIFFERS", version
         if len(pairs.keys() - {change.remove} | parse_metadata(change.meta).keys()) > PAIRS_MAX:
             return "TOO_LARGE", version
         self.applied.setdefault(change.of, []).append((change, time_ns))
