@@ -37,6 +37,7 @@ nav:
       - concepts/transfers.md
       - concepts/idempotency.md
       - concepts/metadata.md
+      - concepts/annotations.md
       - concepts/results.md
       - concepts/time.md
       - concepts/totals.md
@@ -49,6 +50,7 @@ nav:
       - recipes/wallet.md
       - recipes/card.md
       - recipes/refund.md
+      - recipes/dispute.md
       - recipes/marketplace.md
       - recipes/balancing-legs.md
       - recipes/exchange.md

@@ -16,6 +16,7 @@ from postingengine import (
     AccountFlag,
     AccountStatus,
     AccountUpdate,
+    AnnotationChange,
     Client,
     Flag,
     Kind,
@@ -23,6 +24,7 @@ from postingengine import (
     Transfer,
     new_id,
 )
+from postingengine.annotations import CHANGES_MAX
 from postingengine.balances import IDS_PER_CALL_MAX
 from postingengine.transfers import BATCH_TRANSFERS_MAX
 
@@ -155,6 +157,17 @@ def _prepare_updates(fixture: Fixture, size: int, **changes: Any) -> Request:
     return lambda: _require_outcomes(fixture.client.update_accounts(updates).results())
 
 
+def _prepare_annotations(fixture: Fixture, size: int, **change: Any) -> Request:
+    transfers = fixture.post(fixture.build_transfers(size, description="Invoice"))
+    changes = [AnnotationChange(transfer.id, **change) for transfer in transfers]
+
+    def request() -> None:
+        if unexpected := {item.outcome.name for item in fixture.client.annotate_transfers(changes) if not item.applied}:
+            raise RuntimeError(f"unexpected outcomes: {', '.join(sorted(unexpected))}")
+
+    return request
+
+
 def _prepare_capped_credits(fixture: Fixture, size: int, *, as_chain: bool) -> Request:
     payees = fixture.open_accounts(size, balance_max=AMOUNT)
     transfers = [Transfer(fixture.hot_accounts[0], payee, AMOUNT, LEDGER) for payee in payees]
@@ -281,6 +294,8 @@ KINDS: Final = {
     "accounts-update": RequestKind(partial(_prepare_updates, frozen=True)),
     "accounts-controls": RequestKind(partial(_prepare_updates, debit_block="review", balance_max=FUNDS)),
     "accounts-redact": RequestKind(partial(_prepare_updates, closed=True, redact=True)),
+    "transfers-annotate": RequestKind(partial(_prepare_annotations, set={"dispute": "open"}), CHANGES_MAX),
+    "transfers-redact": RequestKind(partial(_prepare_annotations, redact=True), CHANGES_MAX),
     "lookup-accounts": RequestKind(_prepare_accounts_lookup),
     "lookup-transfers": RequestKind(partial(_prepare_archive_lookup, Client.transfers)),
     "lookup-receipts": RequestKind(partial(_prepare_archive_lookup, Client.transfer_balances), IDS_PER_CALL_MAX),

@@ -605,6 +605,30 @@ def test_the_amount_all_commits_and_reverses_everything_but_posts_nothing(books:
     assert books.post("/v1/batches", {"transfers": [books.payment("x", "all")]}, 400)["field"] == "transfers[0].amount"
 
 
+def test_annotations_are_versioned_searchable_and_hidden_by_a_redaction(books: Books) -> None:
+    sale = books.payment("sale", "5", description="secret", metadata={"name": "secret"})
+    books.post("/v1/transfers", sale)
+    path, change = f"/v1/transfers/{books.id('sale')}", {"id": books.id("c1"), "set": {"case": "secret=7"}}
+    assert books.post(f"{path}/annotations", change)["version"] == 1
+    assert books.post(f"{path}/annotations", change)["replayed"]
+    assert books.post(f"{path}/annotations", change | {"remove": ["other"]}, 409)["field"] == "id"
+    stale = change | {"id": books.id("c2"), "expected_version": 0}
+    assert books.post(f"{path}/annotations", stale, 422)["code"] == "VERSION_DIFFERS"
+    assert books.post(f"{path}/annotations", {"id": books.id("c3")}, 400)["field"] == "set"
+    books.post("/v1/transfers/name:unknown/annotations", change, 404)
+    (found,) = books.read_all("/v1/transfers", annotation="case=secret=7")
+    assert (found["id"], found["annotations"], found["annotations_version"]) == (books.uuid("sale"), change["set"], 1)
+    assert books.get("/v1/transfers", 400, annotation="case")["field"] == "annotation"
+
+    assert books.post(f"{path}/redaction", {}, Idempotency_Key=books.id("c4"))["version"] == 2
+    history = books.get(f"{path}/history")
+    assert history["transfer"]["redacted"]
+    assert [change["redact"] for change in history["annotation_changes"] if change["caller"]] == [False, True]
+    assert "secret" not in json.dumps(history)
+    assert books.post("/v1/transfers", sale)["replayed"]
+    assert books.post("/v1/transfers", sale | {"description": "other"}, 409)["field"] == "id"
+
+
 def test_overdrawn_true_and_false_divide_the_accounts_between_them(books: Books) -> None:
     for name, limit in (("debtor", "debits"), ("overpaid", "credits"), ("saver", "debits"), ("unlimited", None)):
         limits = {"limit": limit, "overdraft_limit": "50"} if limit else {}
