@@ -2,7 +2,6 @@
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple
-from urllib.parse import urlencode
 
 from apps.console.forms import parse_choice, parse_number
 from operations.common.chart import CODE_MAX
@@ -31,6 +30,7 @@ class AccountListQuery(NamedTuple):
     status: str = ""
     ledger: str = ""
     code: str = ""
+    owner: str = ""
     lowest: str = ""
     """The lowest balance (credits minus debits) in major units, inclusive."""
     highest: str = ""
@@ -42,10 +42,6 @@ class AccountListQuery(NamedTuple):
         """Return the query of a URL, without validating it."""
         return cls(*(parameters.get(name, "").strip() for name in cls._fields))
 
-    def link(self, after: str) -> str:
-        """Return the query string of the page with this token, or of the first page if the token is empty."""
-        return urlencode({name: value for name, value in self._replace(after=after)._asdict().items() if value})
-
     def build_request(self, ledgers: Mapping[int, Ledger]) -> ListAccountsRequest:
         """Build the search, given the ledgers that the visitor may read. Raises ValueError for an invalid query."""
         if self.status:
@@ -53,6 +49,7 @@ class AccountListQuery(NamedTuple):
         request = ListAccountsRequest(
             ledger=parse_number(self.ledger, "a ledger's number", (1 << 32) - 1) if self.ledger else 0,
             codes=[parse_number(self.code, "an account code", CODE_MAX)] if self.code else [],
+            owners=[self.owner] if self.owner else [],
             statuses=STATUS_CHOICES[self.status][1],
             overdrawn=self.status == "overdrawn",
             page_token=self.after,

@@ -26,10 +26,10 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from apps.console.account_lists import STATUS_CHOICES, AccountListQuery
+from apps.console.forms import PAIR_SEPARATOR
 from apps.console.live import LiveFeed, PollResult, ServerPool
-from apps.console.periods import PeriodQuery
+from apps.console.periods import Period, PeriodQuery
 from apps.console.queries import (
-    PAIR_SEPARATOR,
     SEARCH_RESULTS_MAX,
     AuditReport,
     NothingFound,
@@ -47,6 +47,7 @@ from apps.console.reports import (
     ReportQuery,
     ReportReader,
 )
+from apps.console.transfer_lists import FLAG_CHOICES, TransferListQuery
 from apps.console.views import ACCOUNT_FRAGMENTS, HEALTH_FRAGMENTS, balance_curve, build_live_context, render_fragments
 from apps.console.visitors import UNRESTRICTED_VISITOR, VISITOR_SCOPE_KEY, Visitor
 from engine.core.roles import Role
@@ -73,6 +74,7 @@ PAGES: Final = (
     ("/trial-balance", "Trial balance"),
     ("/accounts", "Accounts"),
     ("/account-list", "By status"),
+    ("/transfers", "Transfers"),
     ("/subscriptions", "Subscriptions"),
 )
 HTTP_STATUS_BY_EXIT_CODE: Final = {
@@ -136,6 +138,7 @@ class Console:
                 ),
                 self._route("/books", self._books_page),
                 self._route("/find", self._search_page),
+                self._route("/transfers", self._transfer_list_page),
                 self._route("/transfer/{id}", self._transfer_page),
                 self._route("/account/{id}", self._account_page),
                 self._route("/account-list", self._account_list_page),
@@ -177,8 +180,9 @@ class Console:
                 )
             except EngineStopped as stop_error:
                 status = HTTP_STATUS_BY_EXIT_CODE.get(stop_error.code, 500)
+                heading = "Not allowed" if stop_error.code is ExitCode.REFUSED else "No answer"
                 return await self._render_page(
-                    request, "said", heading="No answer", sentence=str(stop_error), status=status
+                    request, "said", heading=heading, sentence=str(stop_error), status=status
                 )
 
         return page
@@ -187,7 +191,7 @@ class Console:
         result = await self._live.latest_result()
         variables = (
             build_live_context(self._live, result, _visitor(request))
-            | {"here": request.url.path, "query": ""}
+            | {"here": request.url.path, "query": "", "owner_rights": _visitor(request).owner_rights}
             | context
         )
         self._update_ledgers(result)
@@ -358,6 +362,29 @@ class Console:
         }
         return await self._render_page(
             request, "account-list", status, filters=query, found=found, problem=problem, at_ns=at_ns, **context
+        )
+
+    async def _transfer_list_page(self, request: Request) -> Response:
+        """List transfers by annotation, flag and caller. A failure appears below the form, as on a report's page."""
+        query, visitor = TransferListQuery.from_parameters(request.query_params), _visitor(request)
+        result, at_ns = await self._live.latest_result(), time.time_ns()
+        server = self._servers.router(result and result.snapshot)
+        found, period, problem, status = None, Period(), "", 200
+        try:
+            if not query.is_empty:
+                period = await asyncio.to_thread(PeriodQuery(query.start, query.end, query.calendar).resolve, server)
+                search, consistency = query.build_request(period), _choose_consistency(result)
+                found = await asyncio.to_thread(self._queries.list_transfers, visitor, server, search, consistency)
+        except ValueError as error:
+            problem, status = str(error), 400
+        except EngineStopped as error:
+            problem, status = str(error), HTTP_STATUS_BY_EXIT_CODE.get(error.code, 500)
+        context: dict[str, Any] = {
+            "flag_choices": [(value, label) for value, (label, _) in FLAG_CHOICES.items()],
+            "period": period,
+        }
+        return await self._render_page(
+            request, "transfers", status, filters=query, found=found, problem=problem, at_ns=at_ns, **context
         )
 
     async def _account_history_page(self, request: Request) -> Response:

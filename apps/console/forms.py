@@ -1,13 +1,31 @@
 """Parses the fields of the console's forms, and builds the links that keep those fields."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from typing import Final
 from urllib.parse import urlencode
+
+from postingengine.metadata import metadata_fault
+
+PAIR_SEPARATOR: Final = " & "
+"""Separates the pairs of metadata or annotations that a visitor types."""
 
 
 def build_link(path: str, fields: Mapping[str, object], **changes: object) -> str:
     """Return the URL of `path` with a form's fields and the given changes. Empty fields are left out."""
     parameters = {name: value for name, value in {**fields, **changes}.items() if value != ""}
     return f"{path}?{urlencode(parameters)}" if parameters else path
+
+
+def parse_pairs(texts: Iterable[str]) -> dict[str, str]:
+    """Parse metadata or annotations from texts of the form `key=value`. Raises ValueError."""
+    pairs = dict[str, str]()
+    for text in texts:
+        key, separator, value = text.partition("=")
+        if not separator or pairs.setdefault(key, value) != value:
+            raise ValueError(f"write each pair as key=value, with one value per key; got {text!r}")
+    if (fault := metadata_fault(pairs)) is not None:
+        raise ValueError(fault)
+    return pairs
 
 
 def parse_choice(text: str, name: str, choices: tuple[str, ...]) -> str:

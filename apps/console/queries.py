@@ -13,11 +13,12 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
+from apps.console.forms import PAIR_SEPARATOR, parse_pairs
 from apps.console.periods import Period
 from apps.console.visitors import UNRESTRICTED_VISITOR, OwnerDenial, Visitor
 from engine.core.accounts.name_pattern import WILDCARD
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import INVALID_ARGUMENT
+from engine.rpc.faults import INVALID_ARGUMENT, Reason
 from operations.common.account_names import IDS_PER_CALL_MAX
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import STALE, Server, is_group_unavailable, require_applied, underlying_fault
@@ -33,7 +34,7 @@ from operations.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
 from postingengine.account_history import AccountRevision, decode_revision
 from postingengine.finding import STATE_FILTERS, filters_by_state
 from postingengine.ids import NAME_PREFIX
-from postingengine.metadata import NO_METADATA, metadata_fault
+from postingengine.metadata import NO_METADATA
 from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account as AccountMessage
 from postingengine.v1.account_pb2 import AccountAnswer, AccountState
@@ -154,8 +155,6 @@ def _has_enough_entries(response: ListEntriesResponse) -> bool:
 
 
 SEARCH_RESULTS_MAX: Final = 100
-PAIR_SEPARATOR: Final = " & "
-"""Separates the pairs of a search for metadata in the search box."""
 FILTERED_SEARCH_PAGES_MAX: Final = 8
 """The most pages that a filtered search reads, because a page can be short or empty without being the last.
 
@@ -187,15 +186,8 @@ class SearchQuery(NamedTuple):
 
     @classmethod
     def from_pairs(cls, pairs: Iterable[str]) -> "SearchQuery":
-        """Build a search for metadata alone from texts of the form `key=value`. Raises ValueError."""
-        metadata = dict[str, str]()
-        for pair in pairs:
-            key, separator, value = pair.partition("=")
-            if not separator or metadata.setdefault(key, value) != value:
-                raise ValueError(f"write each pair of metadata as key=value, with one value per key; got {pair!r}")
-        if (fault := metadata_fault(metadata)) is not None:
-            raise ValueError(fault)
-        return cls(b"", (), "", metadata)
+        """Build a search for metadata and annotations alone from texts of the form `key=value`. Raises ValueError."""
+        return cls(b"", (), "", parse_pairs(pairs))
 
     @classmethod
     def parse(cls, query: str) -> "SearchQuery":
@@ -223,6 +215,17 @@ class NothingFound(Exception):
     """Raised if the requested page, account or transfer does not exist. The message is shown to the visitor."""
 
 
+class ClusterTooOld(EngineStopped):
+    """Raised if a server of an earlier release cannot apply the filters of a search."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            ExitCode.REFUSED,
+            "a server of this cluster runs an earlier release, which cannot search by annotation, flag or caller: "
+            "finish the upgrade, or search by account and date",
+        )
+
+
 class SearchResults(NamedTuple):
     """The transfers and accounts that match a search."""
 
@@ -242,12 +245,15 @@ class SearchResults(NamedTuple):
     with_metadata: Sequence[StoredTransfer] = ()
     accounts_with_metadata: Sequence[AccountAnswer] = ()
     more_with_metadata: bool = False
-    """Whether the search for metadata stopped before its last page."""
+    """Whether the search for metadata or annotations stopped before its last page."""
+    with_annotations: Sequence[StoredTransfer] = ()
 
     @property
     def has_metadata_results(self) -> bool:
-        """Whether the search for metadata found something, or may have missed something."""
-        return bool(self.with_metadata or self.accounts_with_metadata or self.more_with_metadata)
+        """Whether the search for metadata or annotations found something, or may have missed something."""
+        return bool(
+            self.with_metadata or self.with_annotations or self.accounts_with_metadata or self.more_with_metadata
+        )
 
     @property
     def is_empty(self) -> bool:
@@ -285,6 +291,8 @@ class AccountDetails(NamedTuple):
     """Whether the account has more open reservations than `holds`, which lists the oldest."""
     others: dict[bytes, AccountMessage]
     """The counterparty accounts of the displayed entries and reservations that could be read, by id."""
+    transfers: dict[bytes, StoredTransfer]
+    """The transfers of the displayed entries by id, because an entry has neither flags nor annotations."""
     is_partial: bool
 
 
@@ -294,6 +302,17 @@ class AccountList(NamedTuple):
     accounts: list[AccountAnswer]
     next_token: str
     """The token of the next page, or "" if all accounts were examined."""
+    is_partial: bool
+
+
+class TransferList(NamedTuple):
+    """One page of the transfers with an annotation, flag or caller, newest first."""
+
+    transfers: list[StoredTransfer]
+    next_token: str
+    """The token of the next page, or "" if all transfers were examined."""
+    parties: dict[bytes, AccountMessage]
+    """The payers and payees that could be read, by id."""
     is_partial: bool
 
 
@@ -364,6 +383,7 @@ class PageQueries:
         name_request.return_partial_success = calls.is_partial
         name_responses = [calls("ListAccounts", name_request, ListAccountsResponse())] if search.name else []
         with_metadata, accounts_with_metadata, more_with_metadata = _find_by_metadata(calls, search.metadata)
+        with_annotations, more_with_annotations = _find_by_annotations(calls, search.metadata)
         by_reference = _find_by_reference(calls, search.references, consistency)
         stored_transfers = [record for wait in transfers for record in calls.extract_transfers(wait())]
         matches = [account for wait in accounts for account in calls.extract_accounts(wait())]
@@ -375,7 +395,7 @@ class PageQueries:
             if account.state.account.name
         ]
         accounts_by_id = {account.state.account.id: account for account in matches}
-        sides = _list_parties([*stored_transfers, *by_reference[0], *with_metadata])
+        sides = _list_parties([*stored_transfers, *by_reference[0], *with_metadata, *with_annotations])
         parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
         results = SearchResults(
             stored_transfers,
@@ -385,7 +405,8 @@ class PageQueries:
             calls.is_partial,
             with_metadata=with_metadata,
             accounts_with_metadata=accounts_with_metadata,
-            more_with_metadata=more_with_metadata,
+            more_with_metadata=more_with_metadata or more_with_annotations,
+            with_annotations=with_annotations,
         )
         # A search for a word examines every name, so it runs only as a last resort. A number is the exception, because
         # a customer's number can also be the id or the reference of something unrelated.
@@ -478,6 +499,7 @@ class PageQueries:
         reservations, more_reservations = list(response.transfers), bool(response.next_page_token)
         other_ids = {entry.counter_account for entry in displayed_lines} | _list_parties(reservations)
         counterparties = readable_by(visitor, self.read_accounts(server, other_ids, is_partial=calls.is_partial))
+        transfers = _read_entry_transfers(calls, account_id, displayed_lines, consistency)
         has_entries_response = bool(lines) or is_complete
         return AccountDetails(
             matches[0] if matches else None,
@@ -488,6 +510,7 @@ class PageQueries:
             reservations,
             more_reservations,
             counterparties,
+            transfers,
             calls.is_partial,
         )
 
@@ -529,7 +552,20 @@ class PageQueries:
             require_applied(STATE_FILTERS, is_applied=page.is_filtered_by_state or not filters_by_state(request))
             calls.is_partial |= bool(page.missing)
             accounts += calls.extract_accounts(page)
+        has_owners = all(account.state.account.owner in request.owners for account in accounts)
+        require_applied("the filter by owner", is_applied=has_owners or not request.owners)
         return AccountList(accounts, request.page_token, calls.is_partial)
+
+    def list_transfers(
+        self, visitor: Visitor, server: Server, request: ListTransfersRequest, consistency: Consistency | None
+    ) -> TransferList:
+        """Read one page of the transfers that pass the filters of `request`."""
+        calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
+        if consistency is not None:
+            request.consistency.CopyFrom(consistency)
+        transfers = _list_transfers(calls, request)
+        parties = self.read_accounts(server, _list_parties(transfers), is_partial=calls.is_partial)
+        return TransferList(transfers, request.page_token, readable_by(visitor, parties), calls.is_partial)
 
     def read_account_history(
         self,
@@ -668,6 +704,21 @@ def _read_chain(calls: _ConcurrentCalls, any_leg: bytes, consistency: Consistenc
     return list(response.legs)
 
 
+def _read_entry_transfers(
+    calls: _ConcurrentCalls, account_id: bytes, entries: Sequence[Entry], consistency: Consistency | None
+) -> dict[bytes, StoredTransfer]:
+    """Return the transfers of an account's entries by id. A transfer that cannot be read is left out."""
+    ids = list(dict.fromkeys(entry.transfer_id for entry in entries))
+    requests = (
+        GetTransfersRequest(ids=ids[start : start + IDS_PER_CALL_MAX], consistency=consistency)
+        for start in range(0, len(ids), IDS_PER_CALL_MAX)
+    )
+    waits = [calls("GetTransfers", request, GetTransfersResponse()) for request in requests]
+    timeout_s = NAME_LOOKUP_TIMEOUT_S if calls.is_partial else None
+    records = [record for wait in waits for record in calls.extract_transfers(wait(timeout_s))]
+    return {record.transfer.id: record for record in records if account_id in _list_parties([record])}
+
+
 def _read_refunds(
     calls: _ConcurrentCalls, payment_id: bytes, history: GetTransferHistoryResponse, consistency: Consistency | None
 ) -> tuple[list[StoredTransfer], bool]:
@@ -705,6 +756,36 @@ def _find_by_metadata(
     for account_page in _read_pages(calls, "ListAccounts", account_request, ListAccountsResponse()):
         accounts += calls.extract_accounts(account_page)
     return transfers, accounts, bool(transfer_request.page_token or account_request.page_token)
+
+
+def _find_by_annotations(calls: _ConcurrentCalls, pairs: Mapping[str, str]) -> tuple[list[StoredTransfer], bool]:
+    """Return the newest transfers whose annotations include all `pairs`, and whether there may be more."""
+    request = ListTransfersRequest(annotations=pairs, with_refusals=True, newest_first=True)
+    try:
+        return _list_transfers(calls, request) if pairs else [], bool(request.page_token)
+    except ClusterTooOld:  # Such a cluster has no annotations.
+        return [], False
+
+
+def _list_transfers(calls: _ConcurrentCalls, request: ListTransfersRequest) -> list[StoredTransfer]:
+    """Read the pages of a search as `_read_pages` does. Raises `ClusterTooOld` if a server does not know a filter."""
+    transfers, is_audit_search = list[StoredTransfer](), bool(request.flags or request.caller)
+    try:
+        for page in _read_pages(calls, "ListTransfers", request, ListTransfersResponse(is_audit_search=True)):
+            have_pairs = (request.annotations.items() <= record.annotations.items() for record in page.transfers)
+            if (is_audit_search and not page.is_audit_search) or not all(have_pairs):
+                raise ClusterTooOld
+            calls.is_partial |= bool(page.missing)
+            transfers += page.transfers
+    except EngineStopped as error:
+        fault = underlying_fault(error)
+        # An earlier release does not see the new filters, so it reports that a search by them alone has no filter.
+        has_new_filter = is_audit_search or request.annotations
+        has_no_filter = fault and (fault.reason, fault.field) == (Reason.REQUEST_INVALID, "account")
+        if has_new_filter and (has_no_filter or (fault and fault.reason == Reason.CALL_UNKNOWN)):
+            raise ClusterTooOld from error
+        raise
+    return transfers
 
 
 def _read_pages(

@@ -63,10 +63,10 @@ ENDED_RESERVATION_TEXTS: Final = {
 }
 KIND_NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "refund", "ADJUST": "adjustment"}
 OVERRIDE_TEXTS: Final = {
-    TransferFlag.TRANSFER_FLAG_FORCE: ("FORCE", "The caller overrode all limits and blocks, such as a court order."),
+    TransferFlag.TRANSFER_FLAG_FORCE: ("FORCE", "This flag skips all limits and blocks, even a court order."),
     TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT: (
         "LIMIT_EXEMPT",
-        "The caller exempted this transfer from the payment, day and month limits.",
+        "This flag skips the payment, day and month limits.",
     ),
 }
 """The name and explanation of each flag that overrides a check."""

@@ -15,8 +15,9 @@ from typing import Any, Final
 
 import pytest
 
-from postingengine import Account, Client, Fault, Id, id_of_name
+from postingengine import Account, Client, Fault, Flag, Id, id_of_name
 from tests.support.ports import LOOPBACK, free_port
+from tests.support.processes.backed_up_cluster import back_up
 from tests.support.processes.cluster import Cluster, started
 
 playwright = pytest.importorskip("playwright.sync_api", reason="playwright is not installed: `make setup` brings it")
@@ -32,6 +33,8 @@ SCHEME: Final = "http"
 PHONE: Final = {"width": 360, "height": 740}
 SCREENSHOT: Final = "CONSOLE_SCREENSHOT"
 """Where to write the picture of the README, if anywhere."""
+SCREENSHOT_FOLDER: Final = "CONSOLE_SCREENSHOT_FOLDER"
+"""Where to write a picture of each step of the support desk's test, if anywhere."""
 PICTURED_MS: Final = 15_000
 WAIT_MS: Final = 60_000
 LOOK_S: Final = 0.1
@@ -116,7 +119,12 @@ def test_console_pages_fit_a_phone_screen_without_horizontal_scrolling(
     chromium: Any, address: str, payments: list[str], scheme: str
 ) -> None:
     with Window(chromium, address, viewport=PHONE, color_scheme=scheme) as window:
-        account_pages = (f"/account/{ALICE}", f"/account/{ALICE}/history", "/account-list?status=any")
+        account_pages = (
+            f"/account/{ALICE}",
+            f"/account/{ALICE}/history",
+            "/account-list?status=any",
+            f"/transfers?account={ALICE}",
+        )
         for path in (*PAGES, f"/transfer/{payments[-1]}", f"/find?q={INVOICE}", *account_pages, *REPORTS):
             window.page.goto(path)
             assert window.page.locator("h1").count() == 1
@@ -198,6 +206,76 @@ def test_console_links_from_the_trial_balance_to_an_account_page(chromium: Any, 
         assert "1,234.50 Dr" in page.locator("tfoot").inner_text(), "the links keep the dates"
         page.get_by_role("link", name="Main").click()
         assert page.locator(".sums").inner_text().split()[:3] == ["debit", "balance", "1,235.49"]
+
+
+@pytest.mark.parametrize("viewport", [{"width": 1280, "height": 800}, PHONE], ids=["desk", "phone"])
+def test_support_finds_a_customer_by_number_and_sees_the_dispute_and_the_refund_of_a_payment(
+    chromium: Any, cluster: Cluster, address: str, viewport: dict[str, int]
+) -> None:
+    def check_page(step: str, *texts: str) -> None:
+        page.get_by_text("As of").wait_for()
+        if SCREENSHOT_FOLDER in os.environ:
+            page.screenshot(path=Path(os.environ[SCREENSHOT_FOLDER], f"{number}-{step}.png"), full_page=True)
+        shown = " ".join(page.locator("main").inner_text().split())
+        assert not [text for text in texts if text not in shown], shown
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), step
+
+    number = viewport["width"]
+    wallet, savings, cafe = (id_of_name(name) for name in (f"Wallet {number}", f"Savings {number}", f"Café {number}x"))
+    with Client(cluster.router, timeout_s=60) as client:
+        client.create_accounts(
+            [Account(wallet, 1, owner="cards"), Account(savings, 1, owner="cards"), Account(cafe, 1)]
+        )
+        client.post(BANK, wallet, 20_000, ledger=1, description="Salary")
+        payment = client.post(wallet, cafe, 6000, ledger=1, description="Dinner <b>for two</b>", reference=f"b{number}")
+        refund = client.reverse(payment.id, amount=2500)
+        client.reserve(wallet, cafe, 1500, ledger=1, description="Table deposit", expires_after_s=7 * 86_400)
+        client.post(wallet, BANK, 3000, ledger=1, description="Seizure", flags=Flag.FORCE)
+        client.annotate(payment.id, {"dispute": "open", "case": f"D-{number}"})
+        client.annotate(payment.id, {"dispute": "refunded", "note": "<img src=x>"})
+    with Window(chromium, address, viewport=viewport) as window:
+        page = window.page
+        page.goto("/")
+        page.get_by_role("searchbox").fill(str(number))
+        page.keyboard.press("Enter")
+        check_page("search", f"Wallet {number}", f"Savings {number}", "owner cards")
+
+        page.get_by_role("link", name=f"Wallet {number}").click()
+        page.get_by_label("From").fill("2020-01-01")
+        page.get_by_role("button", name="Show").click()
+        page.wait_for_url("**/account/*?start=2020-01-01*")
+        check_page("account", "owner cards", "refund of the original payment", "FORCE", "business calendar")
+        assert f"Café {number}x" in page.locator("#reservations").inner_text()
+
+        page.get_by_role("link", name=str(payment.id)).click()
+        page.wait_for_url(f"**/transfer/{payment.id}")
+        check_page("payment", "Dinner <b>for two</b>", "refunded 25.00 EUR", "Set dispute=open", "note=<img src=x>")
+        assert "dispute=refunded" in page.locator(".facts").inner_text()
+        assert str(refund.id) in page.locator("#refunds").inner_text()
+
+        page.get_by_role("link", name=f"case=D-{number}").click()
+        page.wait_for_url("**/transfers?*")
+        check_page("disputes", str(payment.id))
+        page.get_by_label("Annotation", exact=True).fill("")
+        page.get_by_label("Flag").select_option("force")
+        page.get_by_role("button", name="Show").click()
+        page.wait_for_url("**flag=force*")
+        check_page("overrides", "Seizure")
+        page.locator("tbody th a.id").first.click()
+        page.wait_for_url("**/transfer/*")
+        check_page("seizure", "FORCE This flag skips")
+
+
+def test_health_page_shows_a_new_backup_without_a_reload(
+    chromium: Any, cluster: Cluster, address: str, tmp_path: Path
+) -> None:
+    with Window(chromium, address) as window:
+        window.page.goto("/")
+        window.page.locator("#backup").get_by_text("no backup has reached").wait_for()
+        back_up(cluster, tmp_path / "archive")
+        window.page.locator("#backup .good").get_by_text(" ago").wait_for()
+        if SCREENSHOT_FOLDER in os.environ:
+            window.page.screenshot(path=Path(os.environ[SCREENSHOT_FOLDER], "health.png"))
 
 
 def test_console_updates_live_in_more_tabs_than_the_browsers_connection_limit(chromium: Any, address: str) -> None:

@@ -10,16 +10,20 @@ import pytest
 from apps.console.queries import (
     STATEMENT_ENTRIES_MIN,
     STATEMENT_PAGE_SIZE,
+    ClusterTooOld,
     PageQueries,
     SearchQuery,
     read_latest_entries,
 )
 from apps.console.visitors import UNRESTRICTED_VISITOR
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.rpc.faults import CallFailed, Reason, invalid
 from operations.common.values import NS_PER_S
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
-from postingengine.v1.finding_pb2 import ListAccountsResponse
+from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersRequest, ListTransfersResponse
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.statement_pb2 import Entry
+from postingengine.v1.transfer_pb2 import StoredTransfer, TransferFlag
 
 NOW_NS = 1_700_000_000 * NS_PER_S
 HOUR_NS = 3600 * NS_PER_S
@@ -83,3 +87,19 @@ def test_name_search_filters_out_non_matching_accounts_from_a_group_on_an_older_
     with closing(PageQueries()) as reading:
         found = reading.search(UNRESTRICTED_VISITOR, server, SearchQuery.parse("text:alice"), None)
     assert [one.state.account.id for one in found.accounts] == [b"hers"]
+
+
+@pytest.mark.parametrize("account", [b"", b"a" * 16], ids=["rejected", "ignored"])
+@pytest.mark.parametrize(
+    "filters", [{"annotations": {"dispute": "open"}}, {"flags": [TransferFlag.TRANSFER_FLAG_FORCE]}, {"caller": "shop"}]
+)
+def test_search_that_an_earlier_release_cannot_filter_is_reported(filters: dict[str, Any], account: bytes) -> None:
+    def call(_: str, request: ListTransfersRequest) -> ListTransfersResponse:
+        if not request.account:
+            fault = invalid(Reason.REQUEST_INVALID, "a search needs a filter", field="account")
+            raise EngineStopped(ExitCode.REFUSED, fault.message) from CallFailed(fault)
+        return ListTransfersResponse(transfers=[StoredTransfer()])
+
+    server = cast(Any, SimpleNamespace(call=call, posting=SimpleNamespace(ListTransfers="ListTransfers")))
+    with closing(PageQueries()) as queries, pytest.raises(ClusterTooOld):
+        queries.list_transfers(UNRESTRICTED_VISITOR, server, ListTransfersRequest(account=account, **filters), None)

@@ -1,0 +1,69 @@
+"""The filters of the page that lists transfers by annotation, flag and caller."""
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from apps.console.forms import PAIR_SEPARATOR, parse_choice, parse_pairs
+from apps.console.periods import Period
+from operations.common.values import parse_id
+from postingengine.v1.finding_pb2 import ListTransfersRequest
+from postingengine.v1.transfer_pb2 import TransferFlag
+
+_IPV4_ADDRESS: Final = re.compile(r"[0-9]+(\.[0-9]+){3}(:[0-9]+)?")
+"""The name of a caller without a certificate or token, as pages show it: without the prefix "ipv4:"."""
+_OVERRIDES: Final = (TransferFlag.TRANSFER_FLAG_FORCE, TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT)
+FLAG_CHOICES: Final[Mapping[str, tuple[str, tuple[TransferFlag, ...]]]] = {
+    "": ("any or none", ()),
+    "override": ("any override", _OVERRIDES),
+    "force": ("FORCE", _OVERRIDES[:1]),
+    "limit-exempt": ("LIMIT_EXEMPT", _OVERRIDES[1:]),
+    "late": ("LATE", (TransferFlag.TRANSFER_FLAG_LATE,)),
+}
+"""The label and the flags of each value of the parameter `flag`."""
+
+
+class TransferListQuery(NamedTuple):
+    """The parameters of the list, as a visitor's form sends them. An empty text selects the default."""
+
+    annotation: str = ""
+    """Pairs of the form `key=value`, joined by `PAIR_SEPARATOR`."""
+    pair: str = ""
+    """One exact annotation. Links use it, because a value may contain the separator, or end in a space."""
+    flag: str = ""
+    caller: str = ""
+    account: str = ""
+    start: str = ""
+    """The first day of the period. `PeriodQuery` describes this field and the next two."""
+    end: str = ""
+    calendar: str = ""
+    after: str = ""
+    """The engine's token for the page to show."""
+
+    @classmethod
+    def from_parameters(cls, parameters: Mapping[str, str]) -> "TransferListQuery":
+        """Return the query of a URL, without validating it."""
+        return cls(*(parameters.get(name, "").strip() for name in cls._fields))._replace(
+            pair=parameters.get("pair", "")
+        )
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the visitor has chosen no filter yet."""
+        return not any(self._replace(calendar="", after=""))
+
+    def build_request(self, period: Period) -> ListTransfersRequest:
+        """Build the search, which includes refused transfers. Raises ValueError for an invalid query."""
+        if self.flag:
+            parse_choice(self.flag, "flag", tuple(filter(None, FLAG_CHOICES)))
+        return ListTransfersRequest(
+            annotations=parse_pairs(filter(None, (*self.annotation.split(PAIR_SEPARATOR), self.pair))),
+            flags=FLAG_CHOICES[self.flag][1],
+            caller=f"ipv4:{self.caller}" if _IPV4_ADDRESS.fullmatch(self.caller) else self.caller,
+            account=parse_id(self.account) if self.account else b"",
+            from_time=period.from_ns,
+            to_time=period.to_ns,
+            with_refusals=True,
+            newest_first=True,
+            page_token=self.after,
+        )
