@@ -1,9 +1,7 @@
 package postingengine
 
 import (
-	"bytes"
 	"encoding/json"
-	"fmt"
 	"math/big"
 	"strings"
 )
@@ -19,64 +17,63 @@ func (amount *Money) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// UnmarshalJSON reads a transfer that json.Marshal wrote. A Money comes back as the equal Decimal.
+// UnmarshalTransfer reads a transfer that json.Marshal wrote, and ignores other fields. A Money comes back as the equal
+// Decimal. json.Unmarshal cannot read the amount, because Amount is an interface.
 //
-// Give a Transfer a field name in your own structs. A struct that embeds it inherits this method, which cannot fill
-// the struct's other fields. Unknown fields are therefore an error, so that they are not lost unnoticed.
-func (t *Transfer) UnmarshalJSON(text []byte) error { return t.decode(text, unmarshalKnownFields) }
-
-func unmarshalKnownFields(text []byte, fields any) error {
-	decoder := json.NewDecoder(bytes.NewReader(text))
-	decoder.DisallowUnknownFields()
-	err := decoder.Decode(fields)
-	if err != nil && strings.HasPrefix(err.Error(), "json: unknown field") {
-		return fmt.Errorf("%w in a transfer: if your struct embeds Transfer or StoredTransfer, give that field a name", err)
-	}
-	return err
+// It is not a method, because a struct that embeds Transfer would inherit the method and lose its own fields.
+func UnmarshalTransfer(text []byte, transfer *Transfer) error {
+	fields := struct {
+		*Transfer
+		Amount amountDecoder
+	}{transfer, amountDecoder{&transfer.Amount}}
+	return json.Unmarshal(text, &fields)
 }
 
-func (t *Transfer) decode(text []byte, unmarshal func([]byte, any) error) error {
-	type plainTransfer Transfer
+// UnmarshalStoredTransfer is like UnmarshalTransfer, but reads a stored transfer. Its amount comes back as a Money.
+func UnmarshalStoredTransfer(text []byte, stored *StoredTransfer) error {
 	fields := struct {
-		*plainTransfer
-		Amount json.RawMessage
-	}{plainTransfer: (*plainTransfer)(t)}
-	if err := unmarshal(text, &fields); err != nil || fields.Amount == nil {
+		*StoredTransfer
+		Amount     amountDecoder
+		Duplicates []json.RawMessage
+	}{StoredTransfer: stored, Amount: amountDecoder{&stored.Amount}}
+	if err := json.Unmarshal(text, &fields); err != nil {
 		return err
 	}
-	var decimal Decimal
-	var units MinorUnits
-	switch amount := string(fields.Amount); {
-	case amount == "null":
-		t.Amount = nil
-	case amount == "{}": // All has always been written in this form.
-		t.Amount = All
-	case json.Unmarshal(fields.Amount, &decimal) == nil:
-		t.Amount = decimal
-	case json.Unmarshal(fields.Amount, &units) == nil:
-		t.Amount = units
-	default:
-		return invalid("amount", "Amount must be a string of major units, or an integer of minor units; got %s", amount)
+	if decimal, isDecimal := stored.Amount.(Decimal); isDecimal {
+		var money Money
+		if err := money.UnmarshalText([]byte(decimal)); err != nil {
+			return err
+		}
+		stored.Amount = money
+	}
+	stored.Duplicates = nil
+	for _, duplicateText := range fields.Duplicates {
+		duplicate := new(StoredTransfer)
+		if err := UnmarshalStoredTransfer(duplicateText, duplicate); err != nil {
+			return err
+		}
+		stored.Duplicates = append(stored.Duplicates, duplicate)
 	}
 	return nil
 }
 
-// UnmarshalJSON reads a stored transfer that json.Marshal wrote. As in a Transfer, unknown fields are an error.
-func (t *StoredTransfer) UnmarshalJSON(text []byte) error {
-	type plainStoredTransfer StoredTransfer
-	fields := struct {
-		*plainStoredTransfer
-		Amount        json.RawMessage
-		UnmarshalJSON struct{} `json:"-"` // This field hides the method of the embedded Transfer.
-	}{plainStoredTransfer: (*plainStoredTransfer)(t)}
-	if err := unmarshalKnownFields(text, &fields); err != nil {
-		return err
+// amountDecoder stores a JSON value in an Amount.
+type amountDecoder struct{ target *Amount }
+
+func (d *amountDecoder) UnmarshalJSON(text []byte) error {
+	var decimal Decimal
+	var units MinorUnits
+	switch amount := string(text); {
+	case amount == "null":
+		*d.target = nil
+	case amount == "{}": // json.Marshal writes All in this form.
+		*d.target = All
+	case json.Unmarshal(text, &decimal) == nil:
+		*d.target = decimal
+	case json.Unmarshal(text, &units) == nil:
+		*d.target = units
+	default:
+		return invalid("amount", "Amount must be a string of major units, or an integer of minor units; got %s", amount)
 	}
-	err := t.Transfer.decode(text, json.Unmarshal)
-	if decimal, isDecimal := t.Amount.(Decimal); isDecimal && err == nil {
-		var money Money
-		err = money.UnmarshalText([]byte(decimal))
-		t.Amount = money
-	}
-	return err
+	return nil
 }

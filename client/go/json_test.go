@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-func roundTrip[Value any](t *testing.T, value Value) (copied Value) {
+func roundTrip[Value any](t *testing.T, value Value, unmarshal func([]byte, *Value) error) (copied Value) {
 	text, err := json.Marshal(value)
 	if err == nil {
-		err = json.Unmarshal(text, &copied)
+		err = unmarshal(text, &copied)
 	}
 	if err != nil {
 		t.Fatalf("%s: %v", text, err)
@@ -18,42 +18,54 @@ func roundTrip[Value any](t *testing.T, value Value) (copied Value) {
 	return copied
 }
 
+func unmarshalPlainly[Value any](text []byte, value *Value) error { return json.Unmarshal(text, value) }
+
 func TestATransferSurvivesJSONWithEveryFormOfAmount(t *testing.T) {
 	for _, amount := range []Amount{Decimal("1250"), MinorUnits(1<<62 + 1), All, nil} {
 		transfer := Transfer{
 			ID: NewID(), Debit: NewID(), Amount: amount, Ledger: "EUR", Kind: KindCommit, Flags: Late, ExpiresAfter: time.Hour,
 			EffectiveAt: time.Unix(5, 7).UTC(), Metadata: NewMetadata(map[string]string{"order": "17"}),
 		}
-		if copied := roundTrip(t, transfer); copied != transfer {
+		if copied := roundTrip(t, transfer, UnmarshalTransfer); copied != transfer {
 			t.Errorf("got %v, want %v", copied, transfer)
 		}
 	}
-	if json.Unmarshal([]byte(`{"Amount": 12.5}`), new(Transfer)) == nil {
+	if UnmarshalTransfer([]byte(`{"Amount": 12.5}`), new(Transfer)) == nil {
 		t.Error("a fraction of a minor unit was accepted")
 	}
 }
 
-func TestAStructThatEmbedsATransferDoesNotLoseItsFieldsUnnoticed(t *testing.T) {
-	var row struct {
+func TestAStructThatEmbedsATransferKeepsItsOwnFields(t *testing.T) {
+	type outboxRow struct {
 		Transfer
+		Amount   string
 		Attempts int
 	}
-	if json.Unmarshal([]byte(`{"Ledger": "EUR", "Attempts": 3}`), &row) == nil {
-		t.Errorf("got %d attempts and no error", row.Attempts)
+	row := outboxRow{Transfer{ID: NewID(), Ledger: "EUR"}, "12.50", 3}
+	if copied := roundTrip(t, row, unmarshalPlainly[outboxRow]); copied != row {
+		t.Errorf("got %v, want %v", copied, row)
 	}
-	var storedRow struct {
+	type storedRow struct {
 		StoredTransfer
-		Attempts int
+		Amount string
 	}
-	if json.Unmarshal([]byte(`{"Ledger": "EUR", "Attempts": 3}`), &storedRow) == nil {
-		t.Errorf("got %d attempts and no error for a stored transfer", storedRow.Attempts)
+	if copied := roundTrip(t, storedRow{Amount: "12.50"}, unmarshalPlainly[storedRow]); copied.Amount != "12.50" {
+		t.Errorf("got the amount %q for a stored transfer", copied.Amount)
+	}
+}
+
+func TestPlainUnmarshalNeverDropsAnAmountSilently(t *testing.T) {
+	if json.Unmarshal([]byte(`{"Amount": "12.50"}`), new(Transfer)) == nil {
+		t.Error("got no error")
 	}
 }
 
 func TestMoneyAndStoredTransfersSurviveJSON(t *testing.T) {
 	for _, money := range []Money{{big.NewInt(-5), 3}, {big.NewInt(1200), 2}, {allUnits, 0}} {
-		stored := roundTrip(t, StoredTransfer{Transfer: Transfer{Amount: money}, Moved: money})
-		for _, copied := range []Money{stored.Moved, stored.Amount.(Money)} {
+		original := StoredTransfer{Transfer: Transfer{Amount: money}, Moved: money}
+		original.Duplicates = []*StoredTransfer{{Transfer: original.Transfer}}
+		stored := roundTrip(t, original, UnmarshalStoredTransfer)
+		for _, copied := range []Money{stored.Moved, stored.Amount.(Money), stored.Duplicates[0].Amount.(Money)} {
 			if copied.Scale != money.Scale || copied.units().Cmp(money.MinorUnits) != 0 {
 				t.Errorf("got %v, want %v", copied, money)
 			}
