@@ -22,6 +22,7 @@ GO_CLIENT: Final = ROOT / "client/go"
 JAVA_CLIENT: Final = ROOT / "client/java"
 DRIVERS: Final = ROOT / "tests/conformance/drivers"
 JAVA_PROGRAMS: Final = (DRIVERS / "java/Driver.java", ROOT / "tests/integration/client/go_and_java/ClientChecks.java")
+GO_SURFACE: Final = Path(__file__).with_name("go_surface")
 BUILDS: Final = ROOT / ".build/clients"
 BUILD_S_MAX: Final = 600
 
@@ -47,20 +48,22 @@ JAVAC: Final = ("javac", *(f"-J{option}" for option in JVM_OPTIONS))
 
 @cache
 def build_go() -> Path:
-    """Return the folder with the programs `driver` and `checkout`. Skip the test if the toolchain is missing."""
+    """Return the folder with the programs `driver`, `surface` and `checkout`. Skip the test without a toolchain."""
     toolchain = require_packages(GO_PACKAGES)
-    return build_once("go", toolchain, [GO_CLIENT, *sorted(DRIVERS.glob("go/*.go"))], compile_go)
+    return build_once("go", toolchain, [GO_CLIENT, GO_SURFACE, *sorted(DRIVERS.glob("go/*.go"))], compile_go)
 
 
 def compile_go(folder: Path) -> None:
     shutil.copytree(GO_CLIENT, folder / "src/postingengine")
     shutil.copytree(DRIVERS / "go", folder / "src/driver")
-    run_go(folder, "build", "-o", f"{folder}/", "driver", "postingengine/examples/checkout")
+    shutil.copytree(GO_SURFACE, folder / "src/surface")
+    run_go(folder, "build", "-o", f"{folder}/", "driver", "surface", "postingengine/examples/checkout")
 
 
-def run_go(folder: Path, *arguments: str) -> str:
+def run_go(folder: Path, *arguments: str, also_in: Path | None = None) -> str:
     """Run the go command in a build folder. It uses a GOPATH, because Debian does not ship libraries as modules."""
-    environment = {"GOPATH": f"{folder}:{GO_LIBRARIES}", "GO111MODULE": "off", "GOPROXY": "off", "GOFLAGS": ""}
+    roots = ":".join(str(root) for root in (folder, also_in, GO_LIBRARIES) if root)
+    environment = {"GOPATH": roots, "GO111MODULE": "off", "GOPROXY": "off", "GOFLAGS": ""}
     return run_tool(["/usr/bin/go", *arguments], folder, environment | {"CGO_ENABLED": "0"})
 
 
