@@ -44,6 +44,7 @@ import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
 import { bytesOf, idOf, newId } from "./ids.js";
 import { allRows, firstPage, pageMessage, type PageOptions, type Pages, type ResultPage } from "./pages.js";
+import { requireSingleLeg } from "./refunds.js";
 import { RequestQueues } from "./request-queues.js";
 import { Routers } from "./routers.js";
 import { endingLegs, hasChanged, legsFromSources, type Payment, selectPayment } from "./sources.js";
@@ -201,10 +202,31 @@ export class PostingClient {
   /**
    * Moves an `amount` of an earlier transfer back, by default all that has not been reversed yet.
    *
-   * Throws as `post`. A retry is safe only with the same `id`, which is the reversal's own idempotency key.
+   * A payment with several sources or parts has the id of its first leg, so this method looks the transfer up, and throws
+   * a TypeError for such an id. Use `refundInProportion` for all legs, or set `onlyThisLeg`, which skips the lookup.
+   *
+   * Otherwise throws as `post`. A retry is safe only with the same `id`, which is the reversal's own idempotency key.
    */
-  reverse(transfer: Followed, options: Follower = {}): Promise<Result> {
-    return this.post(following("REVERSE", transfer, options, AMOUNT_ALL));
+  async reverse(transfer: Followed, { onlyThisLeg, ...options }: Follower & { onlyThisLeg?: boolean } = {}): Promise<Result> {
+    const reversal = following("REVERSE", transfer, options, AMOUNT_ALL);
+    if (!onlyThisLeg && (await this.#isLinked(transfer))) {
+      requireSingleLeg(transfer.id, await this.chain(transfer.id));
+    }
+    return this.post(reversal);
+  }
+
+  /** Returns whether a stored transfer has a next leg. A caller without the role `read` can tell only by its argument. */
+  async #isLinked({ id, debit, flags }: Followed & Pick<Transfer, "flags">): Promise<boolean> {
+    bytesOf(id, "followed");
+    bytesOf(debit, "debit");
+    try {
+      return (await this.transfers([id], { account: debit }))[0]?.flags?.includes("LINKED") ?? false;
+    } catch (error) {
+      if (error instanceof Fault && error.code === status.PERMISSION_DENIED) {
+        return flags?.includes("LINKED") ?? false;
+      }
+      throw error;
+    }
   }
 
   /**

@@ -33,6 +33,18 @@ interface Pool {
   refund: bigint;
 }
 
+/** Bounds the search for a label of `posting-engine pay`, which also counts recipients that get nothing. */
+const SHARE_LABELS_MAX = 256;
+
+/** Throws a TypeError if the leg after `payment` has an id that marks a further source or part of that payment. */
+export function requireSingleLeg(payment: string, chain: readonly Found[]): void {
+  const next = chain.find((_, index) => chain[index - 1]?.id === payment.toLowerCase());
+  const shareLabels = Array.from({ length: SHARE_LABELS_MAX }, (_, recipient) => `share:${recipient}`);
+  if (next && ["source:1", "1", next.credit, ...shareLabels].some((label) => legId(payment, label) === next.id)) {
+    throw new TypeError(`${payment} has several sources or parts: refund them all with refundInProportion, or set onlyThisLeg`);
+  }
+}
+
 /**
  * Returns the reversals that refund `amount` of a posted chain, for `postChain`. Nothing is posted yet.
  *

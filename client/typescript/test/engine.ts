@@ -20,7 +20,7 @@ export const client = new PostingClient(process.env["POSTING_ENGINE"]!, shown);
 after(() => client.close());
 
 export type Call = ServerWritableStream<Buffer, Buffer>;
-type Rpc = "Subscribe" | "PostTransfers" | "KeepPlace" | "CreateAccounts" | "UpdateAccounts" | "ListAccounts";
+type Rpc = "Subscribe" | "PostTransfers" | "KeepPlace" | "CreateAccounts" | "UpdateAccounts" | "ListAccounts" | "GetTransfers";
 export type Answer = (error: { code: number; details: string; metadata: Metadata } | null, data?: Buffer) => void;
 type Handler = (call: Call, answer?: Answer) => void;
 

@@ -1,10 +1,13 @@
 // Value dates, reservation states, chains and lookups, against a running cluster (see engine.ts).
 
 import assert from "node:assert/strict";
-import { test } from "node:test";
+import { after, test } from "node:test";
 
-import { formatAmount, type Found, minorUnits, newId } from "../src/index.js";
-import { accounts, client } from "./engine.js";
+import { Metadata, status } from "@grpc/grpc-js";
+
+import { encode } from "../src/contract.js";
+import { Fault, formatAmount, type Found, minorUnits, newId, PostingClient } from "../src/index.js";
+import { accounts, client, serve } from "./engine.js";
 
 async function collect<Item>(items: AsyncIterable<Item>): Promise<Item[]> {
   const collected = [];
@@ -85,4 +88,26 @@ test("amounts are formatted exactly", () => {
   assert.equal(minorUnits(formatAmount(2n ** 128n - 1n, 18), 18), 2n ** 128n - 1n);
   assert.throws(() => formatAmount(12.5 as never, 2), /must be a bigint/);
   assert.throws(() => formatAmount(1n, undefined as never), /scale is undefined/);
+});
+
+test("one leg of a payment from two sources is reversed only on request", async () => {
+  const [[bank, promo], [, shop], id] = [await accounts(), await accounts(), newId()];
+  await client.post({ debit: bank, credit: promo, amount: 5n, ledger: 1 });
+  await client.postFrom([promo, bank], { id, credit: shop, amount: 12n, ledger: 1 });
+  const [firstLeg, secondLeg] = await client.chain(id);
+  await assert.rejects(client.reverse({ ...firstLeg!, id: id.toUpperCase() }), /several sources or parts/);
+  assert.equal((await client.reverse(firstLeg!, { onlyThisLeg: true })).moved, 5n);
+  assert.equal((await client.reverse(secondLeg!)).moved, 7n);
+});
+
+test("a caller that may post but not read can still reverse a transfer", async () => {
+  const denial = { code: status.PERMISSION_DENIED, details: "the role read is missing", metadata: new Metadata() };
+  const posted = encode("postingengine.v1.PostTransfersResponse", { results: [{ outcome: "OUTCOME_POSTED" }] });
+  const port = await serve("PostTransfers", (_, answer) => answer!(null, posted), { GetTransfers: (_, answer) => answer!(denial) });
+  const poster = new PostingClient(`127.0.0.1:${port}`);
+  after(() => poster.close());
+  const payment = { id: newId(), debit: newId(), credit: newId(), ledger: 1 };
+  assert.ok((await poster.reverse(payment)).posted);
+  const firstLeg = { ...payment, flags: ["LINKED"] };
+  await assert.rejects(poster.reverse(firstLeg), Fault);
 });

@@ -139,8 +139,18 @@
   cases: [{leg: "${order/1}"}, {leg: "${order/share:2}"}, {leg: "${order/source:1}"}, {leg: "${order/$alice}"}]
   steps:
     - {chain: {transfers: [[$order, $bank, $shop, 6.00], [$leg, $bank, $alice, 2.00]]}, by: reference}
-    - {reverse: {id: $new, original: $order}, expect: {error: invalid}, except: [typescript]}
-    - {reverse: {id: $new, original: $order}, only: [typescript]} # Its `reverse` takes the leg's accounts.
+    - {reverse: {id: $new, original: $order}, expect: {error: invalid}}
+    - balances: {$bank: -8.00}
+
+- name: a reversal by the id of a payment from two sources refunds nothing
+  steps:
+    - *fund
+    - {post_from: {sources: [$promo, $alice], transfer: [$pay, $promo, $shop, 12.00]}, parts: [3.00, 9.00]}
+    - {reverse: {id: $refund, original: $pay}, expect: {error: invalid}}
+    - {reverse: {id: $refund, original: $pay, amount: 1.00}, expect: {error: invalid}}
+    - balances: {$shop: 12.00}
+    - {refund: {id: $refund, leg: $pay, amount: 12.00, refunded_before: "0"}, expect: {results: [{moved: 9.00}, {moved: 3.00}]}}
+    - balances: {$shop: 0.00}
 
 - name: the first leg of another chain can be reversed
   steps:
