@@ -61,7 +61,8 @@ type clientState struct {
 	sharedCalls sharedCalls
 	isClosed    atomic.Bool
 	// ledgers caches the cluster's ledgers.
-	ledgers atomic.Pointer[ledgerCache]
+	ledgers   atomic.Pointer[ledgerCache]
+	placement placementCache
 }
 
 // NewClient creates a client. It does not wait for a connection, so it succeeds even if the routers are down.

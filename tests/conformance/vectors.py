@@ -1,4 +1,4 @@
-"""Splits and refunds in euros, with the results that every client must compute."""
+"""Splits and refunds in euros, and placements of accounts, with the results that every client must compute."""
 
 from typing import Final, NamedTuple
 
@@ -74,5 +74,47 @@ REFUNDS: Final = (
             ("92233720368547758.08", ["0.02", "92233720368547758.08"]),
             ("92233720368547758.08", ["0.01", "92233720368547758.08"]),
         ],
+    ),
+)
+
+
+class PlacementVector(NamedTuple):
+    """The slots of accounts under one placement. Hash version 3 is version 2 with placement keys."""
+
+    hash_version: int
+    seed: int
+    slots: dict[str, int]
+
+
+PLACEMENTS: Final = (
+    PlacementVector(
+        1,
+        17375808098319191535,
+        {
+            "a6d7c987-4b9c-8022-8912-50fd349ace59": 970,
+            "79d93bea-4b9c-2ace-b15a-ec5a0a3438e6": 3113,
+            "70a70e3b-4b9c-2ace-b182-10a235d7e469": 331,
+            "019b83c0-ffff-7fff-bfff-ffffffffffff": 1269,
+        },
+    ),
+    PlacementVector(
+        2,
+        77,
+        {
+            "a6d7c987-4b9c-8022-8912-50fd349ace59": 3886,
+            "79d93bea-4b9c-2ace-b15a-ec5a0a3438e6": 3059,
+            "70a70e3b-4b9c-2ace-b182-10a235d7e469": 1721,
+            "019b83c0-ffff-7fff-bfff-ffffffffffff": 1459,
+        },
+    ),
+    PlacementVector(
+        3,
+        17375808098319191535,
+        {
+            "a6d7c987-4b9c-8022-8912-50fd349ace59": 176,
+            "79d93bea-4b9c-2ace-b15a-ec5a0a3438e6": 2363,
+            "70a70e3b-4b9c-2ace-b182-10a235d7e469": 2363,
+            "019b83c0-ffff-7fff-bfff-ffffffffffff": 3777,
+        },
     ),
 )

@@ -158,6 +158,30 @@ export class PostingClient {
   }
 
   /**
+   * Like `newId`, but the id is cheap to check for a transfer from the account `debit`. With `unique_ids` and several
+   * groups, it usually saves a round trip. For every leg of a chain, pass the first leg's debit account.
+   *
+   * Every 30 seconds, one call reads the placement of accounts from a router, and waits for at most three seconds. If
+   * that read fails, the call still returns an id, because every id is valid for every transfer.
+   */
+  async newIdFor(debit: string): Promise<string> {
+    await this.#connection.refreshPlacement();
+    return this.#connection.placement.generateId(debit);
+  }
+
+  /** Gives each transfer without an id the id of `newIdFor`, but never waits for the placement. */
+  #addIds(transfers: readonly Transfer[]): (Transfer & { id: string })[] {
+    if (transfers.some(({ id }) => id == null)) {
+      void this.#connection.refreshPlacement();
+    }
+    let firstDebit = "";
+    return transfers.map((transfer, index) => {
+      firstDebit = transfers[index - 1]?.flags?.includes("LINKED") ? firstDebit : transfer.debit;
+      return { ...transfer, id: transfer.id ?? this.#connection.placement.generateId(firstDebit) };
+    });
+  }
+
+  /**
    * Posts one transfer and returns its result. A refusal is returned, not thrown, so check `posted`.
    *
    * Throws a TypeError or RangeError for an invalid field, and a `Fault` if there is no outcome. If `outcomeUnknown` is
@@ -239,7 +263,7 @@ export class PostingClient {
    * Throws a `Fault` if the call as a whole got no response. A retry is safe if every transfer has the same `id`.
    */
   async postAll(transfers: readonly Transfer[], { strictOrder }: { strictOrder?: boolean } = {}): Promise<(Result | Fault)[]> {
-    const withIds = requireBatchSize(transfers).map((transfer) => ({ ...transfer, id: transfer.id ?? newId() }));
+    const withIds = this.#addIds(requireBatchSize(transfers));
     const request = { transfers: withIds.map(transferMessage), withBalances: withIds.some(({ balances }) => balances), strictOrder };
     const holds = withIds.map(({ kind }) => kind === "RESERVE");
     return this.#sendBatch("PostTransfers", request, withIds.map(({ id }) => id), { holds });

@@ -8,9 +8,10 @@ import { type ClientReadableStream, status, type ServiceError } from "@grpc/grpc
 import { type CallSettings, checkSettings, fetchToken } from "./call-settings.js";
 import { decode, encode } from "./contract.js";
 import { clientStatus, Fault, isOutage, type Told, toldBy, toldByError } from "./faults.js";
+import { PlacementCache } from "./placement.js";
 import type { RequestQueues } from "./request-queues.js";
 import type { Routers } from "./routers.js";
-import { ATTEMPT_MS_MAX, callUnary, headersOf, identity, isConnected, PACKAGE, pathOf } from "./transport.js";
+import { ATTEMPT_MS_MAX, callUnary, headersOf, identity, isConnected, PACKAGE, pathOf, readStreamHeaders } from "./transport.js";
 
 /** A stream that sends nothing for this long is abandoned, because servers report progress every second or two. */
 const STREAM_IDLE_MS_MAX = 5000;
@@ -45,6 +46,7 @@ interface CallOptions {
 /** The state that the views of a client share. */
 class Lifetime {
   readonly streams = new Set<ClientReadableStream<Buffer>>();
+  readonly placement = new PlacementCache();
   isClosed = false;
   isOver = false;
   /** The number of `holdOpen` callers that have not finished their final calls. */
@@ -114,6 +116,21 @@ export class Connection {
     if (!isLast && this.#settings.signal?.aborted) {
       throw new Fault(CANCELLED, unknownIds.length > 0, unknownIds);
     }
+  }
+
+  /** The placement of accounts, which all views share. */
+  get placement(): PlacementCache {
+    return this.#lifetime.placement;
+  }
+
+  /** Reads the placement from the current router if it has expired. A failure keeps the old placement. */
+  refreshPlacement(): Promise<void> {
+    return this.placement.refresh(async () => {
+      const [tokenSource, timeoutMs] = [this.#settings.token, Math.min(this.timeoutMs, ATTEMPT_MS_MAX)];
+      const token = tokenSource === undefined ? undefined : await fetchToken(tokenSource, timeoutMs);
+      const isUsable = typeof token !== "object" && !this.#lifetime.isClosed;
+      return isUsable ? readStreamHeaders(this.#routers.channel(this.#routers.current), token, timeoutMs).catch(() => undefined) : undefined;
+    });
   }
 
   /** Calls a read method with retries. Throws a `Fault` if it does not succeed in time. */

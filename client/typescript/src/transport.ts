@@ -73,3 +73,12 @@ export function identity(bytes: Buffer): Buffer {
 export function pathOf(method: string): string {
   return `/${PACKAGE}${ADMIN_METHODS.includes(method) ? "AdminService" : "PostingService"}/${method}`;
 }
+
+/** Opens and ends an empty posting stream, and returns its response headers, or undefined if none arrive. */
+export function readStreamHeaders(client: Client, token: string | undefined, timeoutMs: number): Promise<Metadata | undefined> {
+  return new Promise((resolve) => {
+    const stream = client.makeBidiStreamRequest(pathOf("StreamTransfers"), identity, identity, headersOf(token), { deadline: Date.now() + timeoutMs });
+    stream.on("metadata", resolve).on("status", () => resolve(undefined)).on("error", () => resolve(undefined));
+    stream.resume().end();
+  });
+}

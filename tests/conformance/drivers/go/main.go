@@ -140,6 +140,8 @@ func (c command) run(ctx context.Context) (object, error) {
 		return object{"id": id}, err
 	case "new_ids":
 		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return pe.NewID() })}, nil
+	case "new_ids_for":
+		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return client.NewIDFor(ctx, c.Account) })}, nil
 	case "create_account":
 		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata()}
 		account.BalanceMax, account.DebitLimits.DayMax = parseLimit(c.BalanceMax), parseLimit(c.DayMax)

@@ -144,6 +144,7 @@ public class Driver {
         }
         case "parse_id" -> object("id", Ids.parse(text));
         case "new_ids" -> object("ids", Stream.generate(Ids::newId).limit(count).toList());
+        case "new_ids_for" -> object("ids", Stream.generate(() -> client.newIdFor(Ids.parse(account))).limit(count).toList());
         case "create_account" -> formatCall(this::createAccount);
         case "update_account" -> formatCall(this::updateAccount);
         case "post" -> formatCall(() -> async ? await(client.postAsync(transfer.parse())) : client.post(transfer.parse()));

@@ -109,6 +109,11 @@ const commandsFor = (client) => ({
     const change = { id, description, metadata, frozen, closed, redact, addBalanceLimit, ...parseControls(controls) };
     return client.updateAccount(await client.account(account), change);
   },
+  async new_ids_for({ account, count }) {
+    const ids = [];
+    while (ids.length < count) ids.push(await client.newIdFor(account));
+    return { ids };
+  },
   post: ({ transfer }) => client.post(parseTransfer(transfer)),
   reserve: ({ transfer }) => client.reserve(parseTransfer(transfer)),
   commit: (command) => postDependent(client, command),

@@ -37,6 +37,8 @@ import postingengine.v1.ReadDaysRequest;
 import postingengine.v1.ReadDaysResponse;
 import postingengine.v1.ReportDayRequest;
 import postingengine.v1.ReportDayResponse;
+import postingengine.v1.StreamTransfersRequest;
+import postingengine.v1.StreamTransfersResponse;
 import postingengine.v1.SubscribeRequest;
 import postingengine.v1.SubscribeResponse;
 import postingengine.v1.UpdateAccountsRequest;
@@ -50,6 +52,9 @@ final class Methods {
       describe("UpdateAccounts", UpdateAccountsRequest.getDefaultInstance(), UpdateAccountsResponse.getDefaultInstance());
   static final MethodDescriptor<PostTransfersRequest, PostTransfersResponse> POST_TRANSFERS =
       describe("PostTransfers", PostTransfersRequest.getDefaultInstance(), PostTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<StreamTransfersRequest, StreamTransfersResponse> STREAM_TRANSFERS =
+      describe("StreamTransfers", StreamTransfersRequest.getDefaultInstance(), StreamTransfersResponse.getDefaultInstance())
+          .toBuilder().setType(MethodType.BIDI_STREAMING).build();
   static final MethodDescriptor<GetAccountsRequest, GetAccountsResponse> GET_ACCOUNTS =
       describe("GetAccounts", GetAccountsRequest.getDefaultInstance(), GetAccountsResponse.getDefaultInstance());
   static final MethodDescriptor<GetTransfersRequest, GetTransfersResponse> GET_TRANSFERS =

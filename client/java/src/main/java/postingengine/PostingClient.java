@@ -94,6 +94,18 @@ public class PostingClient implements AutoCloseable {
     return writes.updateAccount(state, change, calls.newDeadline());
   }
 
+  /**
+   * Like {@link Ids#newId}, but the id is cheap to check for a transfer from an account. With unique_ids and several
+   * groups, it usually saves a round trip. For every leg of a chain, pass the first leg's debit account.
+   *
+   * <p>Every 30 seconds, one call reads the placement of accounts from a router, and waits for at most three seconds. If
+   * that read fails, the call still returns an id, because every id is valid for every transfer.
+   */
+  public UUID newIdFor(UUID debit) {
+    Fields.required("debit", debit);
+    return isFake() ? Ids.newId() : calls.routers().placement.generateId(calls, debit);
+  }
+
   /** Posts one transfer of any kind. It returns only if the transfer took effect, now or earlier. */
   public Result post(Transfer transfer) {
     return postChain(List.of(transfer)).get(0);

@@ -32,6 +32,7 @@ final class Routers implements AutoCloseable {
   private static final Metadata.Key<String> AUTHORIZATION =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
 
+  final PlacementCache placement = new PlacementCache();
   private final List<ManagedChannel> channels;
   private volatile int current;
   /** When the current router counts as unresponsive, or null if no attempt has timed out since its last response. */

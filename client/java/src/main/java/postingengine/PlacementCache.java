@@ -1,0 +1,63 @@
+package postingengine;
+
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import io.grpc.CallOptions;
+import io.grpc.Channel;
+import io.grpc.ClientCall;
+import io.grpc.Deadline;
+import io.grpc.Metadata;
+import io.grpc.Status;
+import java.util.UUID;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicReference;
+
+/** Holds the placement that a router announces in the headers of a posting stream. Any thread may use it. */
+final class PlacementCache {
+  private static final long AGE_S_MAX = 30;
+  private static final Metadata.Key<String> ROUTES =
+      Metadata.Key.of("postingengine-claim-routes", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> PLACEMENT_KEYS =
+      Metadata.Key.of("postingengine-placement-keys", Metadata.ASCII_STRING_MARSHALLER);
+
+  private final AtomicReference<Deadline> expiry = new AtomicReference<>(Deadline.after(0, SECONDS));
+  /** Null if the placement is unknown or the cluster claims no ids. */
+  private volatile Placement placement;
+
+  /** Returns a new id for a transfer from an account. One caller refreshes an expired placement, and no other waits. */
+  UUID generateId(Calls calls, UUID debit) {
+    Deadline current = expiry.get();
+    if (current.isExpired() && expiry.compareAndSet(current, Deadline.after(AGE_S_MAX, SECONDS))) {
+      refresh(calls);
+    }
+    Placement known = placement;
+    return known == null ? Ids.newId() : known.generateId(debit);
+  }
+
+  private void refresh(Calls calls) {
+    Channel channel;
+    try {
+      channel = calls.routers().channel(calls.routers().choose(), calls.fetchToken());
+    } catch (Fault withoutToken) {
+      return; // The post reports this fault.
+    }
+    Deadline deadline = calls.newDeadline().minimum(Deadline.after(Retries.ATTEMPT_TIMEOUT_FIRST_MS, MILLISECONDS));
+    var call = channel.newCall(Methods.STREAM_TRANSFERS, CallOptions.DEFAULT.withDeadline(deadline));
+    CompletableFuture<Void> done = new CompletableFuture<>();
+    call.start(new ClientCall.Listener<>() {
+      @Override
+      public void onHeaders(Metadata headers) {
+        placement = Placement.parse(headers.get(ROUTES), headers.containsKey(PLACEMENT_KEYS));
+        done.complete(null);
+      }
+
+      @Override
+      public void onClose(Status status, Metadata trailers) {
+        done.complete(null);
+      }
+    }, new Metadata());
+    call.halfClose();
+    done.join();
+  }
+}
