@@ -57,6 +57,8 @@ type Account struct {
 	DebitLimits, CreditLimits Limits
 	// LimitsTimeZone is the zone whose days and months the limits count, such as "Europe/Berlin", or "business".
 	LimitsTimeZone string
+	// Owner is the permanent owner, such as a tenant, to which roles can be limited. It is empty for no owner.
+	Owner string
 }
 
 // AccountState is an account with its balances at the time of a read.
@@ -125,8 +127,8 @@ type AccountChange struct {
 	// AddBalanceLimit gives the account one of the two balance rules permanently. The change is refused if the account
 	// already breaks the rule.
 	AddBalanceLimit AccountFlags
-	// Redact removes the name, description, metadata and blocks from all reads and searches of accounts. The account must
-	// be closed already, or by this change. The journal, its backups and past events keep those texts.
+	// Redact removes the name, description, metadata and blocks from all reads, searches and events. The account must
+	// be closed already, or by this change. The journal and its backups keep those texts.
 	Redact bool
 	// Name is the new display name.
 	Name *string
@@ -134,6 +136,8 @@ type AccountChange struct {
 	DebitLimits, CreditLimits Limits
 	// LimitsTimeZone is the zone whose days and months the limits count, such as "Europe/Berlin", or "business".
 	LimitsTimeZone string
+	// Owner gives an account without an owner its permanent owner. Another owner fails with the reason OWNER_DIFFERS.
+	Owner string
 }
 
 // UpdateAccount changes an account that GetAccount returned. It is refused if the account has changed since. A retry
@@ -168,6 +172,7 @@ func (c *Client) UpdateAccount(ctx context.Context, state *AccountState, change 
 		DebitLimits:     e.limits("debit_limits", change.DebitLimits, ledger),
 		CreditLimits:    e.limits("credit_limits", change.CreditLimits, ledger),
 		LimitsTimeZone:  e.text("limits_time_zone", change.LimitsTimeZone),
+		Owner:           e.text("owner", change.Owner),
 	}
 	if change.Frozen != nil {
 		update.Frozen = *change.Frozen
@@ -266,6 +271,7 @@ func (c *Client) encodeAccount(ctx context.Context, account Account) (*pb.Accoun
 		DebitLimits:    e.limits("debit_limits", account.DebitLimits, ledger),
 		CreditLimits:   e.limits("credit_limits", account.CreditLimits, ledger),
 		LimitsTimeZone: e.text("limits_time_zone", account.LimitsTimeZone),
+		Owner:          e.text("owner", account.Owner),
 	}
 	return request, e.err
 }
@@ -310,5 +316,6 @@ func (ledger Ledger) decodeSettings(account *pb.Account) Account {
 		DebitLimits:    ledger.decodeLimits(account.GetDebitLimits()),
 		CreditLimits:   ledger.decodeLimits(account.GetCreditLimits()),
 		LimitsTimeZone: account.GetLimitsTimeZone(),
+		Owner:          account.GetOwner(),
 	}
 }

@@ -63,7 +63,7 @@ func setsControls(request any) bool {
 	return false
 }
 
-// findIgnoredFields returns a fault if an older engine applied a request without its controls or velocity limits.
+// findIgnoredFields returns a fault if an older engine applied a request without its controls, limits or owner.
 func findIgnoredFields(request any, result *pb.AccountResult) *fault {
 	var reason, fields string
 	switch {
@@ -71,6 +71,8 @@ func findIgnoredFields(request any, result *pb.AccountResult) *fault {
 		reason, fields = "CONTROLS_IGNORED", "blocks, maximum balances, added balance limits and redaction"
 	case ignoresLimits(request, result):
 		reason, fields = "LIMITS_IGNORED", "velocity limits or their time zones"
+	case request.(interface{ GetOwner() string }).GetOwner() != "" && !result.KnowsOwners:
+		reason, fields = "OWNER_IGNORED", "owners"
 	default:
 		return nil
 	}

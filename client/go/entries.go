@@ -2,9 +2,8 @@ package postingengine
 
 import (
 	"context"
+	"fmt"
 	"math/big"
-
-	pb "postingengine/v1"
 )
 
 // AccountEntry is the effect of one event on one account.
@@ -13,11 +12,13 @@ type AccountEntry struct {
 	Side                  Side
 	// Change is the change of posted credits minus debits. It is zero if the event only concerns a reservation.
 	Change Money
-	// Sequence increases for each Account and Event.Group. Drop an entry unless it exceeds the last one that you processed.
+	// Sequence increases for each Account and Event.Group. A restored cluster reuses the sequences of lost entries.
 	Sequence uint64
 	// Cursor resumes after this entry. It may repeat the entry if the event has a second entry.
 	Cursor string
 	Event  Event
+	// EventID is an opaque id by which to detect a redelivery. No other entry has it, even after a restore.
+	EventID string
 }
 
 // Entries is like Events, but delivers each account's entries in order, with one entry per side of a transfer. A split
@@ -36,7 +37,9 @@ func (c *Client) Entries(ctx context.Context, query EventQuery, handle func(Acco
 // toEntry returns the entry of the event's debit account for bit 0, and that of its credit account for bit 1.
 func (e Event) toEntry(bit int) AccountEntry {
 	accounts, change := [2]ID{e.Debit, e.Credit}, new(big.Int)
-	entry := AccountEntry{accounts[bit], accounts[1-bit], Credit, Money{change, e.Amount.Scale}, 2*e.Position + uint64(bit), e.Cursor(), e}
+	sequence := 2*e.Position + uint64(bit)
+	id := fmt.Sprintf("%d:entry:%d%s", e.Group, sequence, e.idSuffix)
+	entry := AccountEntry{accounts[bit], accounts[1-bit], Credit, Money{change, e.Amount.Scale}, sequence, e.Cursor(), e, id}
 	if e.Kind == KindPost || e.Kind == KindCommit || e.Kind == KindReverse {
 		change.Set(e.Amount.MinorUnits)
 	}
@@ -45,7 +48,7 @@ func (e Event) toEntry(bit int) AccountEntry {
 		change.Neg(change)
 	}
 	if hasSecondEntry := e.sides>>bit > 1; hasSecondEntry {
-		entry.Cursor = e.before.advancedTo(&pb.GroupPosition{Group: e.Group, Position: e.Position}).String()
+		entry.Cursor = e.before.advancedTo(e.start).String()
 	}
 	return entry
 }

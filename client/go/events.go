@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -18,10 +19,15 @@ const (
 	KindUpdateAccount = Kind(pb.EventKind_EVENT_KIND_UPDATE_ACCOUNT)
 	KindExpire        = Kind(pb.EventKind_EVENT_KIND_EXPIRE)
 	KindSettings      = Kind(pb.EventKind_EVENT_KIND_SETTINGS)
+	// KindAnnotate and KindRedact are delivered only if EventQuery.Kinds lists them. Each group reports a redaction.
+	KindAnnotate = Kind(pb.EventKind_EVENT_KIND_ANNOTATE)
+	KindRedact   = Kind(pb.EventKind_EVENT_KIND_REDACT)
 )
 
 const (
 	eventBytes = 128
+	// clusterIDPrefixLength is the number of characters of a cluster id in an event id.
+	clusterIDPrefixLength = 12
 	// streamIdleFirst is how long a stream may be quiet. Servers report progress at least every two seconds.
 	streamIdleFirst = 5 * time.Second
 	streamIdleMax   = 40 * time.Second
@@ -58,7 +64,7 @@ type Event struct {
 	Outcome Outcome
 	// TookEffect is false if the request was refused.
 	TookEffect bool
-	// Original is the transfer that the event commits, releases or reverses.
+	// Original is the transfer that the event commits, releases, reverses, annotates or redacts.
 	Original ID
 	BookedAt time.Time
 	// EffectiveAt is the value date. It equals BookedAt if the transfer has none.
@@ -76,23 +82,38 @@ type Event struct {
 	AdjustedBy Money
 	// Controls holds the blocks and other controls that an account event sets.
 	Controls ControlChanges
-	// Group and Position identify the event within one cluster id, so use them to detect a redelivery.
+	// Group and Position locate the event in a journal. A restored cluster reuses the positions of lost events.
 	Group    uint32
 	Position uint64
+	// EventID is an opaque id by which to detect a redelivery. No other event has it, even after a restore.
+	EventID string
+	// Flags holds the options of a transfer, such as Force. It is zero for an account event.
+	Flags TransferFlags
+	// Caller is the caller's name. It is empty if the engine acted itself or the caller is unknown.
+	Caller string
+	// Redacted reports that a redaction hides texts of this event, which an earlier delivery may have had.
+	Redacted bool
+	// Annotation is the change that a KindAnnotate reports, and otherwise nil.
+	Annotation *AnnotationRevision
 
 	before cursor
 	// journalTime is when Group recorded the event, which is after BookedAt if another group booked the transfer.
 	journalTime uint64
 	// sides has a bit for each of the event's entries in a stream of entries.
 	sides byte
+	// idSuffix names the cluster that logged the event, unless that cluster began the journal.
+	idSuffix string
+	// start is a position from which the event is delivered again. Its time lets the engine detect a restore.
+	start *pb.GroupPosition
 }
 
 // Cursor returns the cursor that resumes after this event. Store it together with the result of your work.
 func (e Event) Cursor() string { return e.cursorAfter().String() }
 
-func (e Event) cursorAfter() cursor {
-	next := &pb.GroupPosition{Group: e.Group, Position: e.Position + 1, Time: e.journalTime}
-	return e.before.advancedTo(next)
+func (e Event) cursorAfter() cursor { return e.before.advancedTo(e.positionAfter()) }
+
+func (e Event) positionAfter() *pb.GroupPosition {
+	return &pb.GroupPosition{Group: e.Group, Position: e.Position + 1, Time: e.journalTime}
 }
 
 // Events calls handle for each event, in the journal order of each group, until handle returns an error or the context
@@ -316,11 +337,44 @@ func (s *eventStream) decodeEvents(ctx context.Context, response *pb.SubscribeRe
 		}
 		if text != nil {
 			events[index].Metadata, events[index].ReplacesMetadata = NewMetadata(text.Metadata), text.ReplacesMetadata
-			events[index].NewDescription = text.NewDescription
+			events[index].NewDescription, events[index].Redacted = text.NewDescription, text.Redacted
 		}
 		if events[index].EffectiveAt.IsZero() {
 			events[index].EffectiveAt = events[index].BookedAt
 		}
 	}
+	addEventDetails(events, response)
 	return events, nil
+}
+
+// addEventDetails gives decoded events their ids, callers, flags and annotations. EventOrigin in event.proto defines the ids.
+func addEventDetails(events []Event, response *pb.SubscribeResponse) {
+	callers := append([]string{""}, response.Callers...)
+	for index := range events {
+		event := &events[index]
+		for _, origin := range response.Origins {
+			if origin.Position > 0 && origin.Position <= event.Position {
+				event.idSuffix = fmt.Sprintf("@%.*s", clusterIDPrefixLength, origin.ClusterId)
+			}
+		}
+		event.EventID = fmt.Sprintf("%d:%d%s", event.Group, event.Position, event.idSuffix)
+		if event.start = event.before[event.Group]; index > 0 {
+			event.start = events[index-1].positionAfter()
+		} else if event.start == nil {
+			event.start = &pb.GroupPosition{Group: event.Group, Position: event.Position}
+		}
+		if event.Kind != KindCreateAccount && event.Kind != KindUpdateAccount {
+			event.Flags = TransferFlags(response.Packed[index*eventBytes+123])
+		}
+		if len(response.AskedBy) == 2*len(events) {
+			if number := int(binary.LittleEndian.Uint16(response.AskedBy[2*index:])); number < len(callers) {
+				event.Caller = callers[number]
+			}
+		}
+	}
+	for _, annotation := range response.Annotations {
+		if int(annotation.Event) < len(events) {
+			events[annotation.Event].Annotation = decodeAnnotationRevision(annotation.Change)
+		}
+	}
 }

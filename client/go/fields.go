@@ -35,6 +35,16 @@ func (e *encoder) text(field, text string) string {
 	return text
 }
 
+// owners rejects an empty name, because it could be mistaken for the accounts without an owner.
+func (e *encoder) owners(owners []string) []string {
+	for _, owner := range owners {
+		if e.text("owners", owner) == "" {
+			e.fail(invalid("owners", "owners must be names, such as cards; got an empty name"))
+		}
+	}
+	return owners
+}
+
 func (e *encoder) optionalText(field string, text *string) *string {
 	if text != nil {
 		e.text(field, *text)

@@ -42,6 +42,14 @@ type StoredTransfer struct {
 	AdjustedDeadline time.Time
 	// Duplicates lists other transfers that took effect under the same id, which is a bug in the caller.
 	Duplicates []*StoredTransfer
+	// Annotations holds the current pairs that Annotate has set.
+	Annotations Metadata
+	// AnnotationsVersion counts the changes that Annotate has applied, including a redaction.
+	AnnotationsVersion uint32
+	// Redacted reports that the description, metadata and annotations were removed.
+	Redacted bool
+	// Caller is the name of the sender, if it is known. Only a search by Flags or Caller sets it.
+	Caller string
 }
 
 // GetTransfer reads a transfer, whether it took effect or was refused. It returns ErrNotFound for an unused id.
@@ -124,17 +132,21 @@ func (c *Client) decodeStoredTransfer(ctx context.Context, stored *pb.StoredTran
 		return &money
 	}
 	return &StoredTransfer{
-		Transfer:         decodeTransfer(stored.GetTransfer(), ledger),
-		Outcome:          decodeOutcome(stored.Outcome),
-		TookEffect:       tookEffect(stored.Outcome),
-		BookedAt:         decodeTime(stored.Timestamp),
-		Moved:            ledger.decodeAmount(stored.Moved),
-		Reversed:         decodeOptional(stored.Reversed),
-		State:            ReservationState(trimEnum(stored.ReservationState, "RESERVATION_STATE_")),
-		Remaining:        ledger.decodeAmount(stored.Remaining),
-		Committed:        decodeOptional(stored.Committed),
-		AdjustedAmount:   decodeOptional(stored.AdjustedAmount),
-		AdjustedDeadline: decodeTime(stored.AdjustedDeadline),
+		Transfer:           decodeTransfer(stored.GetTransfer(), ledger),
+		Outcome:            decodeOutcome(stored.Outcome),
+		TookEffect:         tookEffect(stored.Outcome),
+		BookedAt:           decodeTime(stored.Timestamp),
+		Moved:              ledger.decodeAmount(stored.Moved),
+		Reversed:           decodeOptional(stored.Reversed),
+		State:              ReservationState(trimEnum(stored.ReservationState, "RESERVATION_STATE_")),
+		Remaining:          ledger.decodeAmount(stored.Remaining),
+		Committed:          decodeOptional(stored.Committed),
+		AdjustedAmount:     decodeOptional(stored.AdjustedAmount),
+		AdjustedDeadline:   decodeTime(stored.AdjustedDeadline),
+		Annotations:        NewMetadata(stored.Annotations),
+		AnnotationsVersion: stored.AnnotationsVersion,
+		Redacted:           stored.Redacted,
+		Caller:             stored.AskedBy,
 	}, err
 }
 

@@ -7,8 +7,9 @@ import (
 	pb "postingengine/v1"
 )
 
-// TransferQuery selects transfers. It needs an account, a reference, metadata, codes or a time range, and a transfer
-// must pass every filter. A commit, release or reversal without a reference matches that of its original.
+// TransferQuery selects transfers. It needs an account, a reference, metadata, annotations, codes, flags, a caller or a
+// time range, and a transfer must pass every filter. A commit, release or reversal without a reference matches that of
+// its original.
 type TransferQuery struct {
 	// Account selects the transfers with this account on either side.
 	Account     ID
@@ -34,6 +35,12 @@ type TransferQuery struct {
 	PageSize int32
 	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
 	Cursor string
+	// Annotations selects the transfers whose current annotations contain all of these pairs.
+	Annotations Metadata
+	// Flags selects the transfers that have at least one of these flags, such as Force | LimitExempt.
+	Flags TransferFlags
+	// Caller selects the transfers that this caller sent, such as "client/shop", or may have sent if their Caller is empty.
+	Caller string
 }
 
 // AccountStatus is a status by which FindAccounts selects. An account can have several statuses at once.
@@ -68,6 +75,8 @@ type AccountQuery struct {
 	BalanceMin, BalanceMax Amount
 	// Cursor resumes after the page whose NextCursor it is. Repeat the other fields.
 	Cursor string
+	// Owners selects the accounts that have one of these owners.
+	Owners []string
 }
 
 // FindTransfers searches for transfers, and returns them in booking order.
@@ -94,6 +103,12 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		NewestFirst:   query.NewestFirst,
 		PageSize:      query.PageSize,
 		Consistency:   c.consistency.encode(),
+		Annotations:   e.metadata(query.Annotations),
+		Flags:         encodeFlags[pb.TransferFlag](uint8(query.Flags)),
+		Caller:        e.text("caller", query.Caller),
+	}
+	if isAuditSearch(request) && request.FromTime == 0 {
+		request.FromTime = 1 // Otherwise an older server would claim that the search has no filter.
 	}
 	for _, kind := range query.Kinds {
 		request.Kinds = append(request.Kinds, pb.TransferKind(kind))
@@ -102,10 +117,10 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		request.PageToken = token
 		var page *pb.ListTransfersResponse
 		err := c.read(ctx, func(ctx context.Context, service services) (err error) {
-			if page, err = service.ListTransfers(ctx, request); err == nil && query.OnlyRefusals && !page.HasOnlyRefusals {
-				return optionIgnored("OnlyRefusals")
+			if page, err = service.ListTransfers(ctx, request); err != nil {
+				return err
 			}
-			return err
+			return checkTransferFilters(request, page)
 		})
 		if err != nil {
 			return nil, "", err
@@ -113,6 +128,26 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		transfers, err := decodeAll(ctx, page.Transfers, c.decodeStoredTransfer)
 		return transfers, page.NextPageToken, err
 	})
+}
+
+func isAuditSearch(request *pb.ListTransfersRequest) bool {
+	return len(request.Flags) > 0 || request.Caller != ""
+}
+
+// checkTransferFilters fails if an older server has ignored a filter.
+func checkTransferFilters(request *pb.ListTransfersRequest, page *pb.ListTransfersResponse) error {
+	if request.OnlyRefusals && !page.HasOnlyRefusals {
+		return optionIgnored("OnlyRefusals")
+	}
+	if isAuditSearch(request) && !page.IsAuditSearch {
+		return optionIgnored("the filters by flag and caller")
+	}
+	for _, stored := range page.Transfers {
+		if len(request.Annotations) > 0 && len(stored.Annotations) == 0 {
+			return optionIgnored("Annotations")
+		}
+	}
+	return nil
 }
 
 // FindAccounts searches for accounts, and returns them with their balances.
@@ -135,6 +170,7 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		Overdrawn:     query.Overdrawn,
 		BalanceMin:    e.balance("balance_min", query.BalanceMin, ledger),
 		BalanceMax:    e.balance("balance_max", query.BalanceMax, ledger),
+		Owners:        e.owners(query.Owners),
 	}
 	for _, status := range query.Statuses {
 		request.Statuses = append(request.Statuses, pb.AccountStatus(status))
@@ -154,6 +190,9 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 				if lookup.GetState() == nil {
 					return faultFromStatus(lookup.GetFault())
 				}
+				if !matchesOwners(lookup.GetState().GetAccount(), query.Owners) {
+					return optionIgnored("Owners")
+				}
 			}
 			return nil
 		})
@@ -163,6 +202,15 @@ func (c *Client) FindAccounts(ctx context.Context, query AccountQuery) *Iterator
 		accounts, err := decodeAll(ctx, page.Accounts, c.decodeAccount)
 		return accounts, page.NextPageToken, err
 	})
+}
+
+func matchesOwners(account *pb.Account, owners []string) bool {
+	for _, owner := range owners {
+		if owner == account.GetOwner() {
+			return true
+		}
+	}
+	return len(owners) == 0
 }
 
 // ledgerFilter resolves an optional ledger. The number 0 selects all ledgers.

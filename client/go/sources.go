@@ -110,7 +110,8 @@ func (c *Client) buildEnding(ctx context.Context, id, hold ID, amount Amount) ([
 	}
 	var earlierAttempt []*StoredTransfer
 	if hasChanged(reservations) {
-		if earlierAttempt, err = c.GetChain(ctx, id); err != nil && !errors.Is(err, ErrNotFound) {
+		// A role for some owners is denied an unused id too.
+		if earlierAttempt, err = c.GetChain(ctx, id); err != nil && !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrNotAllowed) {
 			return nil, err
 		}
 	}

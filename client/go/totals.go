@@ -22,6 +22,8 @@ type TotalsQuery struct {
 	ByValueDate bool
 	// ByCode also returns a total per account code. Without filters, that is the trial balance.
 	ByCode bool
+	// Owners selects the accounts that have one of these owners.
+	Owners []string
 }
 
 // Totals holds the posted amounts of the selected accounts at one point in time.
@@ -63,6 +65,7 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		Time:     e.time("time", query.At),
 		FromTime: e.time("from_time", query.From),
 		ByCode:   query.ByCode,
+		Owners:   e.owners(query.Owners),
 	}
 	if request.Time == 0 && !query.At.IsZero() {
 		e.fail(invalid("time", "time must be after the start of 1970, because the engine reads 0 as now"))
@@ -78,6 +81,9 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 		response, err := service.GetTotals(ctx, request)
 		if err == nil && query.ByCode && !response.KnowsLines {
 			return optionIgnored("ByCode")
+		}
+		if err == nil && len(query.Owners) > 0 && !response.KnowsOwners {
+			return optionIgnored("Owners")
 		}
 		if err == nil {
 			totals, err = decodeTotals(response)

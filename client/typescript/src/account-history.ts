@@ -55,6 +55,7 @@ interface UpdateMessage extends SidesMessage {
   metadata: Metadata;
   clearMetadata: boolean;
   limitsTimeZone: string;
+  owner: string;
   debitBlock?: string | null;
   creditBlock?: string | null;
   balanceMax: Halves | null;
@@ -94,6 +95,7 @@ function decodeChange(update: UpdateMessage, changedFields: readonly string[]): 
     ...((update.clearMetadata || Object.keys(update.metadata).length > 0) && { metadata: update.metadata }),
     ...sidesOf(update),
     ...(update.limitsTimeZone && { limitsTimeZone: update.limitsTimeZone }),
+    ...(changedFields.includes("owner") && { owner: update.owner }),
     ...blocksAndMaximum,
     ...(addedBalanceLimit && { addBalanceLimit: addedBalanceLimit }),
     ...(redacted && { redact: true }),

@@ -53,7 +53,7 @@ export interface Left {
 }
 
 /** The changes to make to an account. Omitted fields keep their values. */
-export interface AccountChange extends Controls, Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits" | "limitsTimeZone"> {
+export interface AccountChange extends Controls, Pick<Account, "overdraftLimit" | "name" | "debitLimits" | "creditLimits" | "limitsTimeZone" | "owner"> {
   /** The idempotency key of the update. The default is a new id. */
   id?: string;
   frozen?: boolean;
@@ -68,8 +68,8 @@ export interface AccountChange extends Controls, Pick<Account, "overdraftLimit" 
   /** A balance rule to give the account permanently. The update is refused if the account already breaks the rule. */
   addBalanceLimit?: BalanceRule;
   /**
-   * Removes the name, description, metadata and blocks from all reads and searches of accounts. The account must be
-   * closed already, or by this change. The journal, its backups and past events keep those texts.
+   * Removes the name, description, metadata and blocks from all reads, searches and events. The account must be
+   * closed already, or by this change. The journal and its backups keep those texts.
    */
   redact?: boolean;
 }
@@ -99,6 +99,8 @@ export interface Account extends Texts, Controls {
    * The default is the zone of the cluster's calendar, or "business" if no calendar was ever set.
    */
   limitsTimeZone?: string;
+  /** The permanent owner, such as a tenant, to which roles can be limited. Another owner fails with OWNER_DIFFERS. */
+  owner?: string;
 }
 
 /** An account's posted, available and reserved amounts, in minor units. */
@@ -134,6 +136,8 @@ export interface FoundAccount extends Texts, Controls {
   limitsTimeZone?: string;
   /** Whether the name, description and metadata of this closed account were removed. */
   redacted?: boolean;
+  /** The permanent owner, if the account has one. */
+  owner?: string;
 }
 
 /** An account with its version and balance. Pass it to `updateAccount` to change the account. */
@@ -170,6 +174,7 @@ export interface AccountMessage extends SidesMessage {
   metadata: Metadata;
   name: string;
   limitsTimeZone: string;
+  owner: string;
   debitBlock: string;
   creditBlock: string;
   balanceMax: Halves | null;
@@ -192,7 +197,7 @@ export interface AccountAnswer {
 /** Encodes an account to create. Throws an error that names any invalid field. */
 export function accountMessage(account: Account): object {
   const { id, ledger, code, flags, overdraftLimit, reference, debitBlock, creditBlock, balanceMax, ...rest } = account;
-  const { name, referenceText, description, metadata, debitLimits, creditLimits, limitsTimeZone, ...unknown } = rest;
+  const { name, referenceText, description, metadata, debitLimits, creditLimits, limitsTimeZone, owner, ...unknown } = rest;
   refuse(unknown, "an account");
   return {
     id: bytesOf(id, "id"),
@@ -204,6 +209,7 @@ export function accountMessage(account: Account): object {
     ...textsMessage(referenceText, description, metadata),
     name: line(name, "name", 256),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
+    owner: line(owner, "owner", 64),
     ...sidesMessage(debitLimits, creditLimits),
     ...controlsMessage(account),
   };
@@ -212,7 +218,7 @@ export function accountMessage(account: Account): object {
 /** Encodes an update of an account that was read earlier. Throws an error that names any invalid field. */
 export function updateMessage(account: AccountState, change: AccountChange & { id: string }): object {
   const { id, overdraftLimit, frozen, closed, code, reference, name, debitBlock, creditBlock, balanceMax, ...rest } = change;
-  const { description, metadata, debitLimits, creditLimits, limitsTimeZone, addBalanceLimit, redact, ...unknown } = rest;
+  const { description, metadata, debitLimits, creditLimits, limitsTimeZone, addBalanceLimit, redact, owner, ...unknown } = rest;
   refuse(unknown, "a change of an account");
   if (account?.version === undefined) {
     throw new TypeError("an update needs the account's version: pass the object that `account(id)` returns");
@@ -236,6 +242,7 @@ export function updateMessage(account: AccountState, change: AccountChange & { i
     ...(description !== undefined && { description: line(description, "description", 256) }),
     ...(metadata !== undefined && { metadata: metadataMessage(metadata), clearMetadata: Object.keys(metadata).length === 0 }),
     limitsTimeZone: line(limitsTimeZone, "limitsTimeZone", 64),
+    owner: line(owner, "owner", 64),
     ...sidesMessage(debitLimits, creditLimits),
     ...controlsMessage(change),
     ...(addBalanceLimit !== undefined && { addBalanceLimit: `ACCOUNT_FLAG_${oneOf(BALANCE_RULES, addBalanceLimit, "addBalanceLimit")}` }),
@@ -344,7 +351,7 @@ export function foundEntryOf(response: AccountAnswer): FoundEntry {
 /** Decodes an account's settings. */
 export function foundAccountOf(message: AccountMessage): FoundAccount {
   const { id, ledger, code, flags, overdraftLimit, reference, name, ...rest } = message;
-  const { debitLimits, creditLimits, limitsTimeZone, debitBlock, creditBlock, balanceMax, ...texts } = rest;
+  const { debitLimits, creditLimits, limitsTimeZone, debitBlock, creditBlock, balanceMax, owner, ...texts } = rest;
   return {
     id: idOf(id),
     ledger,
@@ -354,6 +361,7 @@ export function foundAccountOf(message: AccountMessage): FoundAccount {
     ...(reference.length > 0 && { reference: idOf(reference) }),
     ...textsOf(texts),
     ...(name && { name }),
+    ...(owner && { owner }),
     ...sidesOf({ debitLimits, creditLimits }),
     ...(limitsTimeZone && { limitsTimeZone }),
     ...(debitBlock && { debitBlock }),

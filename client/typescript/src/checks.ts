@@ -43,20 +43,36 @@ export function line(value: string | null | undefined, field: string, bytesMax: 
   return value;
 }
 
+/** Returns the name of an owner or a caller. Throws a TypeError for an empty name, which would mean none or any. */
+export function requireName(name: string, field: string, bytesMax: number): string {
+  if (line(name, field, bytesMax) === "") {
+    throw new TypeError(`${field} has ${JSON.stringify(name)}; it must be a name`);
+  }
+  return name;
+}
+
+/** Validates the owners of a search. */
+export function ownersMessage(owners: readonly string[] = []): string[] {
+  if (!Array.isArray(owners)) {
+    throw new TypeError(`owners is ${JSON.stringify(owners)}; it must be a list of names, such as ["cards"]`);
+  }
+  return owners.map((owner) => requireName(owner, "owners", 64));
+}
+
 /** Pairs of strings. A key has up to 40 bytes and no "=", and a value has up to 500 bytes. */
 export type Metadata = Readonly<Record<string, string>>;
 
 /** Returns a copy of the pairs, or throws a TypeError if any is not text. The engine checks the remaining limits. */
-export function metadataMessage(metadata: Metadata = {}): Metadata {
+export function metadataMessage(metadata: Metadata = {}, field = "metadata"): Metadata {
   // A Map has no enumerable properties, so its pairs would be dropped silently.
   if (Object.prototype.toString.call(metadata) !== "[object Object]") {
-    throw new TypeError('metadata must be an object of strings, such as { order: "17" }');
+    throw new TypeError(`${field} must be an object of strings, such as { order: "17" }`);
   }
   const pairs = Object.entries(metadata);
   if (pairs.some(([key]) => key === "__proto__")) {
-    throw new TypeError("metadata must not have the key __proto__, because JavaScript cannot encode it");
+    throw new TypeError(`${field} must not have the key __proto__, because JavaScript cannot encode it`);
   }
-  return Object.fromEntries(pairs.map(([key, value]) => [line(key, "a key of metadata", 40), line(value ?? null, `metadata.${key}`, 500)]));
+  return Object.fromEntries(pairs.map(([key, value]) => [line(key, `a key of ${field}`, 40), line(value ?? null, `${field}.${key}`, 500)]));
 }
 
 /** The text fields of a transfer or account. */

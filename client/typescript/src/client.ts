@@ -22,12 +22,19 @@ import {
   updateMessage,
 } from "./accounts.js";
 import { AMOUNT_ALL, type Halves, signed } from "./amounts.js";
+import {
+  type AnnotationChange,
+  type AnnotationResult,
+  type AnnotationResultMessage,
+  decodeAnnotationResult,
+  encodeAnnotationChange,
+} from "./annotations.js";
 import type { CallSettings } from "./call-settings.js";
 import { oneOf, refuse, whole } from "./checks.js";
 import { Connection, type Page } from "./connection.js";
 import { type BusinessDays, type DayReport, type DaysMessage, daysOf, type ReportMessage, reportOf } from "./days.js";
 import { type AccountEntry, entriesOf } from "./entries.js";
-import type { Event, Following } from "./events.js";
+import type { AnnotationEventKind, Event, EventKind, Following } from "./events.js";
 import { clientStatus, Fault, isOutage, requireApplied, type StatusMessage, type Told, toldBy } from "./faults.js";
 import {
   type AccountSearch,
@@ -37,6 +44,7 @@ import {
   type Found,
   type FoundMessage,
   foundOf,
+  isAuditSearch,
   type Search,
   searchMessage,
 } from "./finding.js";
@@ -82,6 +90,13 @@ const CONTROLS_IGNORED: Told = {
     " without them: upgrade the servers, then set them in an update with a new id",
   reason: "CONTROLS_IGNORED",
 };
+const OWNER_IGNORED: Told = {
+  ...LIMITS_IGNORED,
+  message:
+    "the engine runs a version without owners, and applied this request without its owner: upgrade the servers, then set" +
+    " the owner in an update with a new id",
+  reason: "OWNER_IGNORED",
+};
 
 export interface Options extends TlsOptions, CallSettings {
   /** Lets concurrent requests share calls even with your own `credentials`. Set it unless those depend on the caller. */
@@ -97,14 +112,16 @@ interface ResultMessage extends AmountsMessage {
   knowsLimitsTimeZone?: boolean;
   knowsMetadata?: boolean;
   knowsControls?: boolean;
+  knowsOwners?: boolean;
 }
 
-/** For each item of a call, whether it is a reservation, or sets velocity limits, their time zone, metadata or controls. */
-type ItemTraits = Partial<Record<"holds" | "limited" | "zoned" | "annotated" | "controlled", readonly boolean[]>>;
+/** For each item of a call, whether it is a reservation, or sets velocity limits, their time zone, metadata, controls or an owner. */
+type ItemTraits = Partial<Record<"holds" | "limited" | "zoned" | "annotated" | "controlled" | "owned", readonly boolean[]>>;
 
 interface TransfersPage extends Page {
   transfers: FoundMessage[];
   hasOnlyRefusals: boolean;
+  isAuditSearch: boolean;
 }
 
 interface TransferAnswer {
@@ -329,11 +346,35 @@ export class PostingClient {
     try {
       earlierAttempt = options.id !== undefined && hasChanged(reservations) ? await this.chain(options.id) : [];
     } catch (error) {
-      if (!(error instanceof Fault && error.code === status.NOT_FOUND)) {
+      // A role for some owners is denied an unused id too.
+      if (!(error instanceof Fault && (error.code === status.NOT_FOUND || error.code === status.PERMISSION_DENIED))) {
         throw error;
       }
     }
     return this.postChain(endingLegs(reservations, amount, options, earlierAttempt));
+  }
+
+  /**
+   * Annotates or redacts a stored transfer, which needs the role `annotate`. A refusal is returned, so check `applied`.
+   *
+   * Throws a `Fault` if the transfer does not exist, or if there is no outcome. A retry is safe with the same `id`.
+   */
+  async annotate(change: AnnotationChange): Promise<AnnotationResult> {
+    return (await this.annotateAll([change]))[0]!;
+  }
+
+  /**
+   * Applies up to 1000 changes, and returns one result per change, in order. If a change is invalid or its transfer does
+   * not exist, the call throws, and no change is applied.
+   */
+  async annotateAll(changes: readonly AnnotationChange[]): Promise<AnnotationResult[]> {
+    const withIds = changes.map((change) => ({ ...change, id: change.id ?? newId() }));
+    const [request, ids] = [{ changes: withIds.map(encodeAnnotationChange) }, withIds.map(({ id }) => id)];
+    return this.#connection.ask("AnnotateTransfers", request, ids, ({ results }: { results: AnnotationResultMessage[] }) =>
+      results.length === ids.length
+        ? [results.map((result, index) => decodeAnnotationResult(ids[index]!, result)), undefined]
+        : [undefined, toldBy(MISSING_RESULT_STATUS)],
+    );
   }
 
   /** Creates one account and returns its result. Throws a `Fault` if there is no outcome. A retry is safe. */
@@ -346,7 +387,8 @@ export class PostingClient {
     const request = { accounts: requireBatchSize(accounts).map(accountMessage) };
     const traits = { limited: accounts.map(namesLimits), zoned: accounts.map(({ limitsTimeZone }) => Boolean(limitsTimeZone)) };
     const annotated = accounts.map(({ metadata = {} }) => Object.keys(metadata).length > 0);
-    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { ...traits, annotated, controlled: accounts.map(setsControls) });
+    const [controlled, owned] = [accounts.map(setsControls), accounts.map(({ owner }) => Boolean(owner))];
+    return this.#sendBatch("CreateAccounts", request, accounts.map(({ id }) => id), { ...traits, annotated, controlled, owned });
   }
 
   /**
@@ -358,7 +400,7 @@ export class PostingClient {
   async updateAccount(account: AccountState, change: AccountChange): Promise<Result> {
     const id = change.id ?? newId();
     const request = { updates: [updateMessage(account, { ...change, id })] };
-    const traits = { limited: [namesLimits(change) || change.name !== undefined], zoned: [Boolean(change.limitsTimeZone)] };
+    const traits = { limited: [namesLimits(change) || change.name !== undefined], zoned: [Boolean(change.limitsTimeZone)], owned: [Boolean(change.owner)] };
     const annotated = [change.metadata !== undefined || change.description !== undefined];
     return singleResult(await this.#sendBatch("UpdateAccounts", request, [id], { ...traits, annotated, controlled: [setsControls(change)] }));
   }
@@ -461,6 +503,9 @@ export class PostingClient {
   async *#findTransfersPages(search: Search, start: PageOptions): Pages<Found> {
     for await (const page of this.#connection.pages<TransfersPage>("ListTransfers", { ...searchMessage(search), ...pageMessage(start) })) {
       requireApplied("onlyRefusals", search.onlyRefusals, page.hasOnlyRefusals);
+      requireApplied("the filters by flag and caller", isAuditSearch(search), page.isAuditSearch);
+      const hasAnnotations = page.transfers.every(({ annotationsVersion }) => annotationsVersion > 0);
+      requireApplied("annotations", Object.keys(search.annotations ?? {}).length > 0, hasAnnotations);
       yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken };
     }
   }
@@ -482,6 +527,8 @@ export class PostingClient {
     };
     for await (const page of this.#connection.pages("ListAccounts", { ...accountSearchMessage(search), ...pageMessage(start) }, failed)) {
       requireApplied("the filters by status and balance", filtersByState(search), page.isFilteredByState);
+      const { owners = [] } = search;
+      requireApplied("owners", owners.length > 0, page.accounts.every(({ state }) => owners.includes(state.account.owner)));
       // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
       yield { rows: page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name), nextCursor: page.nextPageToken };
     }
@@ -494,6 +541,7 @@ export class PostingClient {
   async totals(search: TotalsSearch = {}): Promise<Totals> {
     const response = await this.#connection.read<TotalsMessage>("GetTotals", totalsMessage(search), { isSlow: true });
     requireApplied("byCode", search.byCode, response.knowsLines);
+    requireApplied("owners", Boolean(search.owners?.length), response.knowsOwners);
     return totalsOf(response, search);
   }
 
@@ -553,8 +601,12 @@ export class PostingClient {
    * The iterator reconnects after failures without skipping events. It throws a `Fault` if no server responds at the
    * start.
    */
-  events(following: Following = {}): AsyncGenerator<Event, void, undefined> {
-    return follow(this.#connection, following);
+  events(following?: Following): AsyncGenerator<Event, void, undefined>;
+  events(following: Following<EventKind | AnnotationEventKind>): AsyncGenerator<Event<EventKind | AnnotationEventKind>, void, undefined>;
+  // Calls use the first signature that fits, but `ReturnType` and mocking libraries use the last one.
+  events(following?: Following): AsyncGenerator<Event, void, undefined>;
+  events(following: Following<string> = {}): AsyncGenerator<Event<string>, void, undefined> {
+    return follow(this.#connection, following as Following);
   }
 
   /** Like `events`, but yields each account's entries in order, one per side. A split account is ordered per bucket. */
@@ -588,7 +640,7 @@ export class PostingClient {
 
   /** Retries a batch until each item has an outcome or a fault. An item keeps the first outcome that it receives. */
   async #sendBatch(method: string, request: object, ids: readonly string[], traits: ItemTraits): Promise<(Result | Fault)[]> {
-    const { holds = [], limited = [], zoned = [], annotated = [], controlled = [] } = traits;
+    const { holds = [], limited = [], zoned = [], annotated = [], controlled = [], owned = [] } = traits;
     // Keep the first outcome, because a retry for other items would report this one as replayed.
     const outcomes: (Result | Fault | undefined)[] = [];
     const inDoubt = new Set<number>(); // Items that an attempt may have logged.
@@ -597,12 +649,13 @@ export class PostingClient {
       hasResponded = true;
       let retryStatus: Told | undefined;
       const results = ids.map((id, index) => {
-        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata, knowsControls, ...amounts } = response.results[index] ?? MISSING_RESULT;
+        const { answer, outcome, fault, replayed, knowsLimits, knowsLimitsTimeZone, knowsMetadata, knowsControls, knowsOwners, ...amounts } = response.results[index] ?? MISSING_RESULT;
         if (answer === "outcome") {
           const result = resultOf(id, outcome, replayed, holds[index] ?? false, amounts);
           const ignoresLimits = (limited[index] && !knowsLimits) || (zoned[index] && !knowsLimitsTimeZone);
           const ignored =
             (controlled[index] && !knowsControls && CONTROLS_IGNORED) ||
+            (owned[index] && !knowsOwners && OWNER_IGNORED) ||
             (ignoresLimits && LIMITS_IGNORED) ||
             (annotated[index] && !knowsMetadata && METADATA_IGNORED);
           outcomes[index] ??= result.posted && ignored ? new Fault(ignored, false, [id]) : result;

@@ -2,6 +2,7 @@
 
 import { type Limits, type SidesMessage, sidesOf } from "./accounts.js";
 import { type Halves, signed, unsigned } from "./amounts.js";
+import { type AnnotationRevision, type AnnotationRevisionMessage, decodeAnnotationRevision } from "./annotations.js";
 import { line, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
 import { nameOf, tookEffect } from "./contract.js";
 import { type ControlChanges, type ControlChangesMessage, controlsOf } from "./controls.js";
@@ -13,20 +14,25 @@ const EVENT_KINDS = [
   ...(["POST", "RESERVE", "COMMIT", "RELEASE", "REVERSE", "ADJUST", "EXPIRE"] as const),
   ...(["CREATE_ACCOUNT", "UPDATE_ACCOUNT", "SETTINGS"] as const),
 ] as const;
+const ANNOTATION_EVENT_KINDS = ["ANNOTATE", "REDACT"] as const;
 const RECORD_BYTES = 128;
+const CLUSTER_ID_PREFIX_LENGTH = 12;
 
 /** The type of an event. EXPIRE means that a reservation timed out. A newer engine may send further kinds. */
 export type EventKind = (typeof EVENT_KINDS)[number];
 
+/** The kinds of events that are delivered only if `kinds` lists them. Each group reports a redaction. */
+export type AnnotationEventKind = (typeof ANNOTATION_EVENT_KINDS)[number];
+
 /** The options of `events`: where to start, and filters that an event must all pass. */
-export interface Following {
+export interface Following<Kind extends string = EventKind> {
   /** An event's `cursor` to resume after that event, or a start time. The default is new events only. */
   from?: string | Date;
   /** Only events in the ledgers with these numbers. */
   ledgers?: readonly number[];
   /** Only events with one of these accounts on either side. */
   accounts?: readonly string[];
-  kinds?: readonly EventKind[];
+  kinds?: readonly Kind[];
   codes?: readonly number[];
   /** Whether to include refused requests. */
   refusals?: boolean;
@@ -47,9 +53,15 @@ export interface Following {
   waitMs?: number;
 }
 
-/** One ledger event. `group` and `position` identify it within one cluster id, so use them to detect redelivery. */
-export interface Event extends Texts {
-  kind: EventKind;
+/** One ledger event. */
+export interface Event<Kind extends string = EventKind> extends Texts {
+  kind: Kind;
+  /** An opaque id by which to detect a redelivery. No other event has it, even after a restore. Every stream sets it. */
+  eventId?: string;
+  /** Whether a redaction hides texts of this event, which an earlier delivery may have had. */
+  redacted?: boolean;
+  /** For ANNOTATE, the change of the annotations of the transfer `followed`. */
+  annotation?: AnnotationRevision;
   /** The id of the transfer or of the created account. For EXPIRE, the id of the reservation. */
   id: string;
   /** The cursor that resumes after this event. Store it with the result of your work. */
@@ -82,7 +94,7 @@ export interface Event extends Texts {
   /** The flags of the transfer or account, such as KEEP_REST or FROZEN. */
   flags: string[];
   reference?: string;
-  /** The id of the original transfer that this event commits, releases or reverses. */
+  /** The id of the original transfer that this event commits, releases, reverses, annotates or redacts. */
   followed?: string;
   /** The name of the outcome, such as POSTED or the reason for a refusal. */
   outcome: string;
@@ -94,6 +106,15 @@ export interface Event extends Texts {
   askedBy: string;
   group: number;
   position: bigint;
+}
+
+/** The facts that an event in a stream of entries carries for `entriesOf`. */
+export interface EntrySource {
+  /** Bit 0 selects the event's debit account, and bit 1 its credit account. */
+  sides: number;
+  idSuffix: string;
+  /** A position from which the event is delivered again. Its time lets the engine detect a restore. */
+  placeBefore: readonly [position: string, time: string];
 }
 
 /** The protobuf form of a SubscribeResponse. */
@@ -109,9 +130,11 @@ export interface SubscribeMessage {
   adjusted: { event: number; change: Halves }[];
   booked: { event: number; time: string }[];
   next: PlaceMessage[];
-  texts: ({ event: number; replacesMetadata: boolean; newDescription?: string | null } & Texts)[];
+  texts: ({ event: number; replacesMetadata: boolean; redacted: boolean; newDescription?: string | null } & Texts)[];
   limits: ({ event: number } & SidesMessage)[];
   controls: { event: number; changes: ControlChangesMessage }[];
+  annotations: { event: number; change: AnnotationRevisionMessage }[];
+  origins: { position: string; clusterId: string }[];
 }
 
 /** Encodes a SubscribeRequest. Throws an error that names any invalid field. */
@@ -124,7 +147,7 @@ export function followingMessage(following: Following): object {
   const request = {
     ledgers: (ledgers ?? []).map((ledger) => whole(ledger, "ledgers", 2 ** 32 - 1)),
     accounts: (accounts ?? []).map((account) => bytesOf(account, "accounts")),
-    kinds: (kinds ?? []).map((kind) => `EVENT_KIND_${oneOf(EVENT_KINDS, kind, "kinds")}`),
+    kinds: (kinds ?? []).map((kind) => `EVENT_KIND_${oneOf([...EVENT_KINDS, ...ANNOTATION_EVENT_KINDS], kind, "kinds")}`),
     codes: (codes ?? []).map((code) => whole(code, "codes", 65535)),
     withRefusals: refusals ?? false,
   };
@@ -154,13 +177,18 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
   const limits = new Map(answer.limits.map((eventLimits) => [eventLimits.event, sidesOf(eventLimits)]));
   const controls = new Map(answer.controls.map(({ event, changes }) => [event, controlsOf(changes)]));
   const bookingTimes = bookingTimesOf(answer);
+  const annotations = new Map(answer.annotations.map(({ event, change }) => [event, decodeAnnotationRevision(change)]));
   const callers = ["", ...answer.callers];
+  let placeBefore = before.get(answer.group);
   for (let index = 0; index * RECORD_BYTES < answer.packed.length; index++) {
     const record = answer.packed.subarray(index * RECORD_BYTES, (index + 1) * RECORD_BYTES);
     const position = answer.positions.readBigUInt64LE(index * 8);
     const journalTime = record.readBigUInt64LE(104);
     const place = [String(position + 1n), String(journalTime)] as const;
     const eventTexts = texts.get(index);
+    const idSuffix = findIdSuffix(answer, position);
+    const entrySource: EntrySource = { sides: answer.sides[index] ?? 0, idSuffix, placeBefore: placeBefore ?? [String(position), "0"] };
+    placeBefore = place;
     yield {
       ...decodeRecord(record),
       ...(bookingTimes.has(position) && { bookedAt: dateOf(BigInt(bookingTimes.get(position)!)) }),
@@ -169,15 +197,24 @@ export function* eventsOf(answer: SubscribeMessage, before: Places): Generator<E
       ...(typeof eventTexts?.newDescription === "string" && { newDescription: eventTexts.newDescription }),
       ...(requested.has(index) && { requested: requested.get(index)! }),
       ...(changes.has(index) && { adjustedBy: changes.get(index)! }),
-      ...(answer.entries && { sides: answer.sides[index] }),
+      ...(answer.entries && { entrySource }),
+      ...(eventTexts?.redacted && { redacted: true }),
+      ...(annotations.has(index) && { annotation: annotations.get(index)! }),
       ...limits.get(index),
       ...(controls.has(index) && { controls: controls.get(index)! }),
       cursor: cursorOf(new Map(before).set(answer.group, place)),
       askedBy: answer.askedBy.length > 0 ? callers[answer.askedBy.readUInt16LE(index * 2)]! : "",
       group: answer.group,
       position,
+      eventId: `${answer.group}:${position}${idSuffix}`,
     };
   }
+}
+
+/** Returns the part of an event's id that names its cluster, as EventOrigin in event.proto defines it. */
+function findIdSuffix({ origins }: SubscribeMessage, position: bigint): string {
+  const origin = origins.filter((candidate) => BigInt(candidate.position) <= position).at(-1);
+  return origin === undefined || origin.position === "0" ? "" : `@${origin.clusterId.slice(0, CLUSTER_ID_PREFIX_LENGTH)}`;
 }
 
 function decodeRecord(record: Buffer): Omit<Event, "cursor" | "askedBy" | "group" | "position" | "requested"> {

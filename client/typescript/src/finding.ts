@@ -1,18 +1,22 @@
 // Search criteria and results for transfers and accounts.
 
 import { type Halves, halvesOf, signedHalvesOf, unsigned } from "./amounts.js";
-import { type Kind, KINDS, line, type Metadata, metadataMessage, oneOf, refuse, type Texts, textsOf, whole } from "./checks.js";
+import { type Kind, KINDS, line, type Metadata, metadataMessage, oneOf, ownersMessage, refuse, requireName, type Texts, textsOf, whole } from "./checks.js";
 import { memberOf, tookEffect } from "./contract.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
 import { dateOf, nanoseconds } from "./times.js";
-import type { TransferFlag } from "./transfers.js";
+import { TRANSFER_FLAGS, type TransferFlag } from "./transfers.js";
 
+const CALLER_BYTES_MAX = 2048;
 const STATUSES = ["ACTIVE", "FROZEN", "CLOSED", "DEBITS_BLOCKED", "CREDITS_BLOCKED"] as const;
 
 /** A status by which `findAccounts` selects. An ACTIVE account is not frozen, closed or blocked. */
 export type AccountStatus = (typeof STATUSES)[number];
 
-/** The criteria of `findTransfers`, which all apply. An account, a reference, metadata, codes or a time is required. */
+/**
+ * The criteria of `findTransfers`, which all apply. An account, a reference, metadata, annotations, codes, flags, a caller
+ * or a time is required.
+ */
 export interface Search {
   /** Only transfers with this account on either side. */
   account?: string;
@@ -22,6 +26,12 @@ export interface Search {
   referenceText?: string;
   /** Only transfers whose metadata contains all of these pairs. */
   metadata?: Metadata;
+  /** Only transfers whose current annotations contain all of these pairs. */
+  annotations?: Metadata;
+  /** Only transfers that have at least one of these flags, such as FORCE and LIMIT_EXEMPT. */
+  flags?: readonly TransferFlag[];
+  /** Only transfers that this caller sent, such as "client/shop", or may have sent if they have no `askedBy`. */
+  caller?: string;
   /** The ledger's number. */
   ledger?: number;
   /** Only transfers that debit, or only transfers that credit, `account`. */
@@ -67,6 +77,8 @@ export interface AccountSearch {
   balanceMin?: bigint;
   /** The highest posted balance, inclusive. */
   balanceMax?: bigint;
+  /** Only accounts that have one of these owners. */
+  owners?: readonly string[];
   /** Whether possibly outdated data from one replica is acceptable. */
   stale?: boolean;
 }
@@ -110,6 +122,14 @@ export interface Found extends Texts {
   adjustedDeadline?: Date;
   /** For a POST or COMMIT, the minor units reversed so far. Undefined if the coordinator group did not respond. */
   reversed?: bigint;
+  /** The current pairs that `annotate` has set. Undefined before the first change. */
+  annotations?: Metadata;
+  /** The number of changes that `annotate` has applied, including a redaction. Undefined before the first change. */
+  annotationsVersion?: number;
+  /** Whether the description, metadata and annotations were removed. */
+  redacted?: boolean;
+  /** The name of the sender, if it is known. Only a search by `flags` or `caller` sets it. */
+  askedBy?: string;
 }
 
 /** The protobuf form of a StoredTransfer. */
@@ -140,12 +160,16 @@ export interface FoundMessage {
   reversed: Halves | null;
   outcome: string | number;
   timestamp: string;
+  annotations: Metadata;
+  annotationsVersion: number;
+  redacted: boolean;
+  askedBy: string;
 }
 
 /** Encodes a ListTransfersRequest. Throws an error that names any invalid field. */
 export function searchMessage(search: Search): object {
-  const { account, reference, ledger, side, kinds, codes, from, to, amountMin, amountMax, ...flags } = search;
-  const { refusals, onlyRefusals, openHolds, newestFirst, stale, referenceText, metadata, ...unknown } = flags;
+  const { account, reference, ledger, side, kinds, codes, from, to, amountMin, amountMax, annotations, flags, caller, ...rest } = search;
+  const { refusals, onlyRefusals, openHolds, newestFirst, stale, referenceText, metadata, ...unknown } = rest;
   refuse(unknown, "a search");
   return {
     account: account === undefined ? undefined : bytesOf(account, "account"),
@@ -156,7 +180,11 @@ export function searchMessage(search: Search): object {
     side: side === undefined ? undefined : `ENTRY_SIDE_${oneOf(["DEBIT", "CREDIT"], side, "side")}`,
     kinds: (kinds ?? []).map((kind) => `TRANSFER_KIND_${oneOf(KINDS, kind, "kinds")}`),
     codes: (codes ?? []).map((code) => whole(code, "codes", 65535)),
-    fromTime: nanoseconds(from, "from"),
+    annotations: metadataMessage(annotations, "annotations"),
+    flags: (flags ?? []).map((flag) => `TRANSFER_FLAG_${oneOf(TRANSFER_FLAGS, flag, "flags")}`),
+    caller: caller === undefined ? undefined : requireName(caller, "caller", CALLER_BYTES_MAX),
+    // Without a time, an older server would claim that a search by flag or caller has no filter.
+    fromTime: from === undefined && isAuditSearch(search) ? "1" : nanoseconds(from, "from"),
     toTime: nanoseconds(to, "to"),
     amountMin: halvesOf(amountMin ?? 0n, "amountMin"),
     amountMax: amountMax === undefined ? undefined : halvesOf(amountMax, "amountMax"),
@@ -170,7 +198,7 @@ export function searchMessage(search: Search): object {
 
 /** Encodes a ListAccountsRequest. Throws an error that names any invalid field. */
 export function accountSearchMessage(search: AccountSearch): object {
-  const { ledger, codes, reference, referenceText, metadata, name, stale, statuses, overdrawn, balanceMin, balanceMax, ...unknown } = search;
+  const { ledger, codes, reference, referenceText, metadata, name, stale, statuses, overdrawn, balanceMin, balanceMax, owners, ...unknown } = search;
   refuse(unknown, "a search");
   return {
     ledger: whole(ledger ?? 0, "ledger", 2 ** 32 - 1),
@@ -180,11 +208,17 @@ export function accountSearchMessage(search: AccountSearch): object {
     metadata: metadataMessage(metadata),
     name: line(name, "name", 256),
     statuses: (statuses ?? []).map((status) => `ACCOUNT_STATUS_${oneOf(STATUSES, status, "statuses")}`),
+    owners: ownersMessage(owners),
     overdrawn: overdrawn ?? false,
     balanceMin: balanceMin === undefined ? undefined : signedHalvesOf(balanceMin, "balanceMin"),
     balanceMax: balanceMax === undefined ? undefined : signedHalvesOf(balanceMax, "balanceMax"),
     consistency: consistencyMessage(stale),
   };
+}
+
+/** Returns whether a search has a filter by flag or caller, which an older server would ignore. */
+export function isAuditSearch({ flags = [], caller }: Search): boolean {
+  return flags.length > 0 || caller !== undefined;
 }
 
 /** Returns whether a search has a filter by status or balance, which an older server would ignore. */
@@ -199,7 +233,7 @@ export function consistencyMessage(stale: boolean | undefined): object | undefin
 
 /** Decodes a stored transfer. */
 export function foundOf(message: FoundMessage): Found {
-  const { transfer, moved, remaining, reversed, outcome, timestamp } = message;
+  const { transfer, moved, remaining, reversed, outcome, timestamp, annotations, annotationsVersion, redacted, askedBy } = message;
   const kind = memberOf(transfer.kind, "TRANSFER_KIND_") as Kind;
   return {
     id: idOf(transfer.id),
@@ -221,6 +255,9 @@ export function foundOf(message: FoundMessage): Found {
     remaining: unsigned(remaining),
     ...decodeReservation(message),
     ...(reversed && (kind === "POST" || kind === "COMMIT") && { reversed: unsigned(reversed) }),
+    ...(annotationsVersion > 0 && { annotations, annotationsVersion }),
+    ...(redacted && { redacted }),
+    ...(askedBy && { askedBy }),
   };
 }
 

@@ -1,11 +1,13 @@
 // The audit trail of a transfer: each group's steps, the callers, and its commits, releases and reversals.
 
 import { type Halves, signed, unsigned } from "./amounts.js";
+import { type AnnotationRevision, type AnnotationRevisionMessage, decodeAnnotationRevision } from "./annotations.js";
 import { memberOf } from "./contract.js";
 import { consistencyMessage, type Found, type FoundMessage, foundOf } from "./finding.js";
 import type { EventKind } from "./events.js";
 import { bytesOf, idOf } from "./ids.js";
 import { dateOf } from "./times.js";
+import type { TransferFlag } from "./transfers.js";
 
 /** One group's step for a transfer, or for one of its commits, releases or reversals. */
 export interface Step {
@@ -34,6 +36,8 @@ export interface Step {
   description?: string;
   /** The value to pass to `posting-engine verify --head` to check the step offline. */
   proof?: string;
+  /** The flags of the transfer `id`, such as FORCE, if it has any. */
+  flags?: TransferFlag[];
 }
 
 /** The audit trail of a transfer. */
@@ -46,12 +50,15 @@ export interface History {
   waitsFor: number[];
   /** Groups that did not respond, so their steps are missing. */
   missing: number[];
+  /** The latest 1000 changes of the transfer's annotations, and its redaction, oldest first, if there are any. */
+  annotationChanges?: AnnotationRevision[];
 }
 
 /** The protobuf form of a GetTransferHistoryResponse. */
 export interface HistoryMessage {
   transfer: FoundMessage;
   events: StepMessage[];
+  annotationChanges: AnnotationRevisionMessage[];
   waitsFor: number[];
   missing: number[];
 }
@@ -72,6 +79,7 @@ interface StepMessage {
   logIndex: string;
   blockHash: Buffer;
   description: string;
+  flags: (string | number)[];
 }
 
 /** Encodes a GetTransferHistoryRequest. */
@@ -80,8 +88,9 @@ export function historyMessage(id: string, stale: boolean | undefined): object {
 }
 
 /** Decodes the audit trail of a transfer. */
-export function historyOf({ transfer, events, waitsFor, missing }: HistoryMessage): History {
-  return { transfer: foundOf(transfer), steps: events.map(decodeStep), waitsFor, missing };
+export function historyOf({ transfer, events, waitsFor, missing, annotationChanges }: HistoryMessage): History {
+  const annotations = annotationChanges.length > 0 && { annotationChanges: annotationChanges.map(decodeAnnotationRevision) };
+  return { transfer: foundOf(transfer), steps: events.map(decodeStep), waitsFor, missing, ...annotations };
 }
 
 function decodeStep(message: StepMessage): Step {
@@ -99,6 +108,7 @@ function decodeStep(message: StepMessage): Step {
     ...(message.debitBalance && { debitBalance: signed(message.debitBalance) }),
     ...(message.creditBalance && { creditBalance: signed(message.creditBalance) }),
     ...(message.description !== "" && { description: message.description }),
+    ...(message.flags.length > 0 && { flags: message.flags.map((flag) => memberOf(flag, "TRANSFER_FLAG_") as TransferFlag) }),
     ...(message.blockHash.length > 0 && { proof: `${message.logIndex}:${message.blockHash.toString("hex")}` }),
   };
 }

@@ -1,7 +1,7 @@
 // Totals over many accounts at one point in time.
 
 import type { Ledger } from "./accounts.js";
-import { line, oneOf, refuse, whole } from "./checks.js";
+import { line, oneOf, ownersMessage, refuse, whole } from "./checks.js";
 import { dateOf, nanoseconds } from "./times.js";
 
 const SUMS = ["opening", "debits", "credits", "debitBalance", "creditBalance", "balance"] as const;
@@ -21,6 +21,8 @@ export interface TotalsSearch {
   basis?: "BOOKED" | "VALUE";
   /** Whether to also return a total per account code. Without filters, that is the trial balance. */
   byCode?: boolean;
+  /** Only accounts that have one of these owners. */
+  owners?: readonly string[];
 }
 
 /** The sums over the selected accounts of one ledger, in minor units. */
@@ -64,11 +66,12 @@ export interface TotalsMessage {
   ledgers: TotalMessage[];
   codes: { total: TotalMessage; code: number }[];
   knowsLines: boolean;
+  knowsOwners: boolean;
 }
 
 /** Encodes a GetTotalsRequest. Throws an error that names any invalid field. */
 export function totalsMessage(search: TotalsSearch): object {
-  const { name, codes, ledger, at, from, basis, byCode, ...unknown } = search;
+  const { name, codes, ledger, at, from, basis, byCode, owners, ...unknown } = search;
   refuse(unknown, "a request for totals");
   const time = nanoseconds(at, "at");
   if (at !== undefined && time === "0") {
@@ -82,6 +85,7 @@ export function totalsMessage(search: TotalsSearch): object {
     fromTime: nanoseconds(from, "from"),
     basis: `BASIS_${oneOf(["BOOKED", "VALUE"], basis ?? "BOOKED", "basis")}`,
     byCode: byCode ?? false,
+    owners: ownersMessage(owners),
   };
 }
 

@@ -7,7 +7,7 @@ import { Fault, type StatusMessage, toldBy } from "./faults.js";
 import { bytesOf, referenceBytes } from "./ids.js";
 import { valueDateNanoseconds } from "./times.js";
 
-const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE", "LIMIT_EXEMPT", "REMAINDER"] as const;
+export const TRANSFER_FLAGS = ["LINKED", "BALANCING_DEBIT", "BALANCING_CREDIT", "FORCE", "KEEP_REST", "LATE", "LIMIT_EXEMPT", "REMAINDER"] as const;
 
 export type TransferFlag = (typeof TRANSFER_FLAGS)[number];
 

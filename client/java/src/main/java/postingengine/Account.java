@@ -113,6 +113,16 @@ public final class Account {
     return with(fields.toBuilder().setLimitsTimeZone(Fields.text("limits_time_zone", zone)));
   }
 
+  /** Returns a copy with a permanent owner, such as a tenant, to which roles can be limited. */
+  public Account withOwner(String owner) {
+    return with(fields.toBuilder().setOwner(Fields.name("owner", owner)));
+  }
+
+  /** Returns the permanent owner, or "". */
+  public String owner() {
+    return fields.getOwner();
+  }
+
   public VelocityLimits debitLimits() {
     return debitLimits;
   }

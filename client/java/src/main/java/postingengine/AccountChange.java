@@ -62,6 +62,12 @@ public final class AccountChange {
     return this;
   }
 
+  /** Gives an account without an owner its permanent owner. Another owner fails with the reason OWNER_DIFFERS. */
+  public AccountChange owner(String owner) {
+    fields.setOwner(Fields.name("owner", owner));
+    return this;
+  }
+
   /** Freezes or unfreezes the account. */
   public AccountChange frozen(boolean isFrozen) {
     frozen = isFrozen;
@@ -124,8 +130,8 @@ public final class AccountChange {
   }
 
   /**
-   * Removes the name, description, metadata and blocks from all reads and searches of accounts. The account must be
-   * closed already, or by this change. The journal, its backups and past events keep those texts.
+   * Removes the name, description, metadata and blocks from all reads, searches and events. The account must be
+   * closed already, or by this change. The journal and its backups keep those texts.
    */
   public AccountChange redact() {
     fields.setRedact(true);

@@ -43,6 +43,12 @@ public final class AccountQuery {
     return this;
   }
 
+  /** Adds an owner that the accounts may have. */
+  public AccountQuery owner(String owner) {
+    request.addOwners(Fields.name("owners", owner));
+    return this;
+  }
+
   /** Adds a code that the accounts may have. */
   public AccountQuery code(int code) {
     request.addCodes(Fields.code(code));

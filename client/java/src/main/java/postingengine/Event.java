@@ -26,9 +26,9 @@ import postingengine.v1.Uint128;
  * @param debit the debit account of a transfer, or the account that was updated
  * @param amount the amount moved, reserved or released, or the requested amount of a refusal
  * @param tookEffect false if the request was refused
- * @param original the transfer that the event commits, releases or reverses
+ * @param original the transfer that the event commits, releases, reverses, annotates or redacts
  * @param effectiveAt the value date, which equals the booking time if the transfer has none
- * @param position identifies the event within its group and cluster id, so use both to detect a redelivery
+ * @param position locates the event in its group's journal. To detect a redelivery, use {@link Delivery#eventId}.
  * @param cursor resumes after this event, so store it together with the result of your work
  * @param replacesMetadata whether an account update replaces the account's metadata with this event's
  * @param newDescription the description that an account update sets, or null if it keeps the description
@@ -60,7 +60,7 @@ public record Event(
     BigDecimal adjustedBy,
     ControlChanges controls) {
 
-  private static final int RECORD_BYTES = 128;
+  static final int RECORD_BYTES = 128;
 
   /** Creates an event without metadata, a new description or an adjustment. */
   public Event(UUID id, EventKind kind, UUID debit, UUID credit, BigDecimal amount, String ledger, Outcome outcome,

@@ -50,7 +50,7 @@ public final class EventQuery {
     return this;
   }
 
-  /** Adds a kind that the events may have. */
+  /** Adds a kind that the events may have. Annotations and redactions are delivered only if you add their kinds. */
   public EventQuery kind(EventKind kind) {
     request.addKinds(kind);
     return this;

@@ -1,6 +1,5 @@
 package postingengine;
 
-import com.google.protobuf.ByteString;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Deadline;
@@ -36,7 +35,7 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   private final LedgerCache ledgers;
   private final SubscribeRequest.Builder request;
   private final Deadline startDeadline;
-  private final Queue<Event> events = new ArrayDeque<>();
+  private final Queue<Delivery<Event>> events = new ArrayDeque<>();
   private Cursor cursor = Cursor.EMPTY;
   private int failures;
   private long idleMsMax = IDLE_FIRST_MS;
@@ -47,8 +46,6 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   private boolean hasResumedLease;
   /** The event that the caller is processing, or null. */
   private Event lastEvent;
-  /** In a stream of entries, the sides of the events of the last response. */
-  private ByteString sides;
   private volatile Lease lease;
   private volatile Connection connection;
   private volatile boolean isClosed;
@@ -74,6 +71,15 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   /** Returns an iterator that waits for the next event, and ends after the stream is closed. */
   @Override
   public Iterator<Event> iterator() {
+    return Delivery.values(iterateDeliveries());
+  }
+
+  /** Returns the same stream, but with each event's permanent id, flags, caller and annotation. */
+  public Iterable<Delivery<Event>> deliveries() {
+    return this::iterateDeliveries;
+  }
+
+  private Iterator<Delivery<Event>> iterateDeliveries() {
     return new Iterator<>() {
       @Override
       public boolean hasNext() {
@@ -93,12 +99,12 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
       }
 
       @Override
-      public Event next() {
+      public Delivery<Event> next() {
         if ((events.isEmpty() || lastEvent != null) && !hasNext() && events.isEmpty()) {
           throw new NoSuchElementException("the event stream is closed");
         }
-        lastEvent = events.remove();
-        return lastEvent;
+        lastEvent = events.element().value();
+        return events.remove();
       }
     };
   }
@@ -108,11 +114,6 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
     isClosed = true;
     disconnect();
     Optional.ofNullable(lease).ifPresent(Lease::close);
-  }
-
-  /** Returns the sides of the event that the iterator returned last. */
-  int lastSides() {
-    return sides.byteAt(sides.size() - events.size() - 1);
   }
 
   /** Makes the next connection start at a cursor. A group that was added later starts at its first event. */
@@ -201,13 +202,13 @@ public final class EventStream implements Iterable<Event>, AutoCloseable {
   }
 
   private void deliver(SubscribeResponse response) throws Fault {
-    sides = response.getSides();
-    if (request.getEntries() && (!response.getEntries() || 8 * sides.size() != response.getPositions().size())) {
+    if (request.getEntries() && (!response.getEntries() || 8 * response.getSides().size() != response.getPositions().size())) {
       throw Fault.ofIgnoredOption("requests for entries");
     }
     try {
-      events.addAll(Event.decodeAll(
-          response, cursor, (number, isRefusal) -> ledgers.byNumber(number, isRefusal, calls.newDeadline())));
+      List<Event> decoded =
+          Event.decodeAll(response, cursor, (number, isRefusal) -> ledgers.byNumber(number, isRefusal, calls.newDeadline()));
+      events.addAll(EventDetails.attach(decoded, response, cursor));
     } catch (PostingException error) {
       // The connection must be replaced, because its next response would skip these events.
       Status.Code code = error instanceof NotAllowedException ? Status.Code.PERMISSION_DENIED : Status.Code.UNAVAILABLE;

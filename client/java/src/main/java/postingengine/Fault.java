@@ -70,6 +70,12 @@ final class Fault extends Exception {
         + "applied this request without them: upgrade the servers, then set them in an update with a new id");
   }
 
+  /** Describes a request that an older engine applied without its owner. */
+  static Fault ofIgnoredOwner() {
+    return ofOlderServer("OWNER_IGNORED", "the engine runs a version without owners, and applied this request without "
+        + "its owner: upgrade the servers, then set the owner in an update with a new id");
+  }
+
   static Fault ofDeclinedCall(boolean hadNoEffect) {
     Fault fault = new Fault(Code.UNAVAILABLE, "the server declined a call that several requests shared", null);
     fault.hadNoEffect = hadNoEffect;

@@ -53,6 +53,14 @@ final class Fields {
     return reason;
   }
 
+  /** Rejects an empty name of an owner or a caller, which the engine would read as "none" or "any". */
+  static String name(String field, String name) {
+    if (text(field, name).isEmpty()) {
+      throw invalid(field, "must be a name", "an empty text");
+    }
+    return name;
+  }
+
   static Map<String, String> metadata(Map<String, String> pairs) {
     required("metadata", pairs).forEach((key, value) -> {
       text("metadata", key);

@@ -4,6 +4,8 @@ import com.google.protobuf.Message;
 import io.grpc.MethodDescriptor;
 import io.grpc.MethodDescriptor.MethodType;
 import io.grpc.protobuf.ProtoUtils;
+import postingengine.v1.AnnotateTransfersRequest;
+import postingengine.v1.AnnotateTransfersResponse;
 import postingengine.v1.CloseDayRequest;
 import postingengine.v1.CloseDayResponse;
 import postingengine.v1.CreateAccountsRequest;
@@ -16,6 +18,8 @@ import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetChainResponse;
 import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTotalsResponse;
+import postingengine.v1.GetTransferHistoryRequest;
+import postingengine.v1.GetTransferHistoryResponse;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.GetTransfersResponse;
 import postingengine.v1.KeepPlaceRequest;
@@ -59,6 +63,10 @@ final class Methods {
       describe("GetAccounts", GetAccountsRequest.getDefaultInstance(), GetAccountsResponse.getDefaultInstance());
   static final MethodDescriptor<GetTransfersRequest, GetTransfersResponse> GET_TRANSFERS =
       describe("GetTransfers", GetTransfersRequest.getDefaultInstance(), GetTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<AnnotateTransfersRequest, AnnotateTransfersResponse> ANNOTATE_TRANSFERS = describe(
+      "AnnotateTransfers", AnnotateTransfersRequest.getDefaultInstance(), AnnotateTransfersResponse.getDefaultInstance());
+  static final MethodDescriptor<GetTransferHistoryRequest, GetTransferHistoryResponse> GET_TRANSFER_HISTORY = describe(
+      "GetTransferHistory", GetTransferHistoryRequest.getDefaultInstance(), GetTransferHistoryResponse.getDefaultInstance());
   static final MethodDescriptor<GetChainRequest, GetChainResponse> GET_CHAIN =
       describe("GetChain", GetChainRequest.getDefaultInstance(), GetChainResponse.getDefaultInstance());
   static final MethodDescriptor<GetTotalsRequest, GetTotalsResponse> GET_TOTALS =

@@ -239,6 +239,34 @@ public class PostingClient implements AutoCloseable {
     return buildEnding(id, hold, BigDecimal.ZERO, calls.newDeadline());
   }
 
+  /**
+   * Annotates or redacts a stored transfer, which needs the role "annotate".
+   *
+   * @throws AnnotationRefusedException unless the change took effect, now or earlier
+   * @throws NotFoundException if the transfer does not exist
+   */
+  public AnnotationResult annotate(AnnotationChange change) {
+    return annotateBatch(List.of(change)).get(0).orThrow();
+  }
+
+  /**
+   * Applies up to 1000 changes, and returns one result per change, in order. Check each result.
+   *
+   * <p>If a change is invalid or its transfer does not exist, no change is applied, and the exception names that item.
+   */
+  public List<AnnotationResult> annotateBatch(List<AnnotationChange> changes) {
+    return calls.exchange(calls.newDeadline(), new AnnotationCall(changes));
+  }
+
+  /**
+   * Reads the latest 1000 changes of a transfer's annotations, and its redaction, oldest first.
+   *
+   * @throws NotFoundException if the transfer does not exist
+   */
+  public List<AnnotationRevision> annotationHistory(UUID transfer) {
+    return reads.annotationHistory(transfer, calls.newDeadline());
+  }
+
   /** Reads an account with its balances. */
   public Optional<AccountState> getAccount(UUID id) {
     return getAccounts(List.of(id)).get(0);
@@ -477,7 +505,7 @@ public class PostingClient implements AutoCloseable {
   private List<StoredTransfer> findChain(UUID id, Deadline deadline) {
     try {
       return currentReads.getChain(id, deadline);
-    } catch (NotFoundException unused) {
+    } catch (NotFoundException | NotAllowedException unused) { // A role for some owners is denied an unused id too.
       return List.of();
     }
   }

@@ -21,6 +21,7 @@ import postingengine.v1.GetBalanceAtResponse;
 import postingengine.v1.GetChainRequest;
 import postingengine.v1.GetTotalsRequest;
 import postingengine.v1.GetTotalsResponse;
+import postingengine.v1.GetTransferHistoryRequest;
 import postingengine.v1.GetTransfersRequest;
 import postingengine.v1.GetTransfersResponse;
 import postingengine.v1.GroupDay;
@@ -117,6 +118,13 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
     return decodeAll(calls.read(deadline, attempt -> attempt.call(Methods.GET_CHAIN, request)).getLegsList(), deadline);
   }
 
+  List<AnnotationRevision> annotationHistory(UUID transfer, Deadline deadline) {
+    GetTransferHistoryRequest request =
+        GetTransferHistoryRequest.newBuilder().setId(Fields.id("id", transfer)).setConsistency(consistency.encode()).build();
+    return calls.read(deadline, attempt -> attempt.call(Methods.GET_TRANSFER_HISTORY, request))
+        .getAnnotationChangesList().stream().map(AnnotationRevision::decode).toList();
+  }
+
   Totals totals(TotalsQuery query, Deadline deadline) {
     GetTotalsRequest.Builder request = query.request.clone();
     if (query.ledger != null) {
@@ -124,6 +132,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
     }
     GetTotalsResponse response = calls.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
     Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
+    Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getKnowsOwners());
     return Totals.decode(response);
   }
 
@@ -168,12 +177,19 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
     } else if (query.amountMin != null || query.amountMax != null) {
       throw Fields.invalid("ledger", "is required in a search by amount, because it gives the decimal places", null);
     }
+    boolean isAuditSearch = request.getFlagsCount() > 0 || !request.getCaller().isEmpty();
+    if (isAuditSearch && request.getFromTime() == 0) {
+      request.setFromTime(1); // Otherwise an older server would claim that the search has no filter.
+    }
     request.setConsistency(consistency.encode());
     return token -> {
       Deadline deadline = calls.newDeadline();
       ListTransfersResponse page =
           calls.read(deadline, attempt -> attempt.call(Methods.LIST_TRANSFERS, request.setPageToken(token).build()));
       Fault.requireApplied("onlyRefusals", request.getOnlyRefusals(), page.getHasOnlyRefusals());
+      Fault.requireApplied("the filters by flag and caller", isAuditSearch, page.getIsAuditSearch());
+      Fault.requireApplied("annotations", request.getAnnotationsCount() > 0,
+          page.getTransfersList().stream().allMatch(stored -> stored.getAnnotationsCount() > 0));
       return new ResultPage<>(decodeAll(page.getTransfersList(), deadline), page.getNextPageToken());
     };
   }
@@ -203,6 +219,8 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
         return response;
       });
       Fault.requireApplied("the filters by status and balance", filtersByState, page.getIsFilteredByState());
+      Fault.requireApplied("owners", request.getOwnersCount() > 0, page.getAccountsList().stream()
+          .allMatch(lookup -> request.getOwnersList().contains(lookup.getState().getAccount().getOwner())));
       List<AccountState> accounts = page.getAccountsList().stream().map(lookup -> decode(lookup, deadline)).toList();
       return new ResultPage<>(accounts, page.getNextPageToken());
     };

@@ -3,11 +3,15 @@ package postingengine;
 import java.math.BigDecimal;
 import java.time.Instant;
 import java.util.List;
+import java.util.Map;
 import postingengine.v1.Outcome;
 import postingengine.v1.ReservationState;
 
 /**
  * A transfer as it was requested, with its outcome and its current state.
+ *
+ * <p>The annotations and the caller are not components, because further components would break record patterns.
+ * {@code equals} therefore ignores them.
  *
  * @param tookEffect false if the transfer was refused
  * @param moved the amount that was moved or reserved, which can differ from the requested amount
@@ -40,9 +44,29 @@ public record StoredTransfer(
     this(transfer, outcome, tookEffect, bookedAt, moved, reversed, state, remaining, committed, duplicates, null, null);
   }
 
+  /** Returns the current pairs that {@link PostingClient#annotate} has set. */
+  public Map<String, String> annotations() {
+    return transfer.stored.getAnnotationsMap();
+  }
+
+  /** Returns the number of changes that {@link PostingClient#annotate} has applied, including a redaction. */
+  public long annotationsVersion() {
+    return Integer.toUnsignedLong(transfer.stored.getAnnotationsVersion());
+  }
+
+  /** Returns whether the description, metadata and annotations were removed. */
+  public boolean redacted() {
+    return transfer.stored.getRedacted();
+  }
+
+  /** Returns the name of the sender, or "" if it is unknown. Only a search by flag or caller reports it. */
+  public String caller() {
+    return transfer.stored.getAskedBy();
+  }
+
   static StoredTransfer decode(postingengine.v1.StoredTransfer stored, Ledger ledger, List<StoredTransfer> duplicates) {
     return new StoredTransfer(
-        Transfer.decode(stored.getTransfer(), ledger),
+        Transfer.decode(stored, ledger),
         stored.getOutcome(),
         Outcomes.tookEffect(stored.getOutcomeValue()),
         Fields.decodeTime(stored.getTimestamp()),

@@ -15,6 +15,12 @@ public final class TotalsQuery {
     return this;
   }
 
+  /** Adds an owner that the accounts may have. */
+  public TotalsQuery owner(String owner) {
+    request.addOwners(Fields.name("owners", owner));
+    return this;
+  }
+
   /** Adds a code that the accounts may have. */
   public TotalsQuery code(int code) {
     request.addCodes(Fields.code(code));

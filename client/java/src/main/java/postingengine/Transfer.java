@@ -27,12 +27,20 @@ public final class Transfer {
   private final BigDecimal amount;
   private final String ledger;
   final boolean wantsBalances;
+  /** Holds the annotations and the caller of a transfer that was read, for the methods of StoredTransfer. */
+  final postingengine.v1.StoredTransfer stored;
 
   private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger) {
     this(fields, amount, ledger, false);
   }
 
   private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger, boolean wantsBalances) {
+    this(fields, amount, ledger, wantsBalances, postingengine.v1.StoredTransfer.getDefaultInstance());
+  }
+
+  private Transfer(postingengine.v1.Transfer.Builder fields, BigDecimal amount, String ledger, boolean wantsBalances,
+      postingengine.v1.StoredTransfer stored) {
+    this.stored = stored;
     this.wantsBalances = wantsBalances;
     this.fields = fields.build();
     this.amount = amount;
@@ -225,14 +233,15 @@ public final class Transfer {
     return request.build();
   }
 
-  static Transfer decode(postingengine.v1.Transfer stored, Ledger ledger) {
+  static Transfer decode(postingengine.v1.StoredTransfer response, Ledger ledger) {
+    postingengine.v1.Transfer stored = response.getTransfer();
     postingengine.v1.Transfer.Builder fields = stored.toBuilder().clearAmount().clearLedger();
     if (!stored.getReferenceText().isEmpty()) {
       fields.clearReference(); // The bytes are only a digest of the text.
     }
     boolean hasNoAmount = stored.getKind() == TransferKind.TRANSFER_KIND_RELEASE
         || takesAllRemaining(stored.getKind()) && stored.getAmount().equals(ALL_REMAINING);
-    return new Transfer(fields, hasNoAmount ? null : ledger.decode(stored.getAmount()), ledger.code());
+    return new Transfer(fields, hasNoAmount ? null : ledger.decode(stored.getAmount()), ledger.code(), false, response);
   }
 
   Transfer asLeg(UUID id, UUID debit) {

@@ -5,12 +5,13 @@ import java.time.Instant;
 import java.util.Map;
 import java.util.UUID;
 import postingengine.v1.ListTransfersRequest;
+import postingengine.v1.TransferFlag;
 import postingengine.v1.TransferKind;
 
 /**
- * Selects transfers. It needs an account, a reference, metadata, a code or a time range, and a transfer must pass every
- * filter. A commit, release or reversal without a reference matches that of its original transfer. Each method changes
- * the query and returns it.
+ * Selects transfers. It needs an account, a reference, metadata, annotations, a code, a flag, a caller or a time range,
+ * and a transfer must pass every filter. A commit, release or reversal without a reference matches that of its original
+ * transfer. Each method changes the query and returns it.
  */
 public final class TransferQuery {
   final ListTransfersRequest.Builder request = ListTransfersRequest.newBuilder();
@@ -39,6 +40,24 @@ public final class TransferQuery {
   /** Adds pairs that the metadata of the transfers must contain. */
   public TransferQuery metadata(Map<String, String> pairs) {
     request.putAllMetadata(Fields.metadata(pairs));
+    return this;
+  }
+
+  /** Adds pairs that the current annotations of the transfers must contain. */
+  public TransferQuery annotations(Map<String, String> pairs) {
+    request.putAllAnnotations(Fields.metadata(pairs));
+    return this;
+  }
+
+  /** Adds a flag, such as TRANSFER_FLAG_FORCE. A transfer must have at least one of the added flags. */
+  public TransferQuery flag(TransferFlag flag) {
+    request.addFlags(Fields.required("flags", flag));
+    return this;
+  }
+
+  /** Selects the transfers that a caller such as "client/shop" sent, or may have sent if their caller is unknown. */
+  public TransferQuery caller(String name) {
+    request.setCaller(Fields.name("caller", name));
     return this;
   }
 

@@ -29,7 +29,8 @@ record Writes(Calls calls, LedgerCache ledgers) {
         Methods.CREATE_ACCOUNTS,
         (requests, number) -> CreateAccountsRequest.newBuilder().addAllAccounts(requests).setAttempt(number).build(),
         (response, requests) -> toResponses(response.getResultsList(), requests, (row, account) -> findIgnoredFields(
-            row, setsControls(account), account.hasDebitLimits() || account.hasCreditLimits(), account.getLimitsTimeZone())));
+            row, setsControls(account), account.hasDebitLimits() || account.hasCreditLimits(), account.getLimitsTimeZone(),
+            account.getOwner())));
     int index = 0;
     for (Account account : accounts) {
       try {
@@ -51,7 +52,7 @@ record Writes(Calls calls, LedgerCache ledgers) {
         Methods.UPDATE_ACCOUNTS,
         (updates, number) -> UpdateAccountsRequest.newBuilder().addAllUpdates(updates).setAttempt(number).build(),
         (response, updates) -> toResponses(response.getResultsList(), updates, (row, sent) -> findIgnoredFields(
-            row, setsControls, sent.hasDebitLimits() || sent.hasCreditLimits(), sent.getLimitsTimeZone())));
+            row, setsControls, sent.hasDebitLimits() || sent.hasCreditLimits(), sent.getLimitsTimeZone(), sent.getOwner())));
     call.add(change.id, update, ledger, 0);
     return requireSuccess(calls.exchange(deadline, call)).get(0);
   }
@@ -135,10 +136,13 @@ record Writes(Calls calls, LedgerCache ledgers) {
     return !account.getDebitBlock().isEmpty() || !account.getCreditBlock().isEmpty() || account.hasBalanceMax();
   }
 
-  /** Returns a fault if an older engine applied a request without its controls or velocity limits, or else null. */
-  private static Fault findIgnoredFields(AccountResult row, boolean setsControls, boolean setsLimits, String timeZone) {
+  /** Returns a fault if an older engine applied a request without its controls, limits or owner, or else null. */
+  private static Fault findIgnoredFields(
+      AccountResult row, boolean setsControls, boolean setsLimits, String timeZone, String owner) {
     if (setsControls && !row.getKnowsControls()) {
       return Fault.ofIgnoredControls();
+    } else if (!owner.isEmpty() && !row.getKnowsOwners()) {
+      return Fault.ofIgnoredOwner();
     }
     boolean ignoresLimits = setsLimits && !row.getKnowsLimits() || !timeZone.isEmpty() && !row.getKnowsLimitsTimeZone();
     return ignoresLimits ? Fault.ofIgnoredLimits() : null;
