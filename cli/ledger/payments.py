@@ -294,8 +294,10 @@ def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True
         response = server.call(server.posting.GetChain, GetChainRequest(id=transfer_id))
     except EngineStopped as error:
         cause = error.__cause__
-        is_unknown = isinstance(cause, grpc.RpcError) and status_code(cause) is grpc.StatusCode.NOT_FOUND
-        if is_unknown and not is_required:
+        code = status_code(cause) if isinstance(cause, grpc.RpcError) else None
+        is_unknown = code is grpc.StatusCode.NOT_FOUND
+        # A role for some owners is denied an unused id too.
+        if (is_unknown or code is grpc.StatusCode.PERMISSION_DENIED) and not is_required:
             return []
         advice = ". This is not final: a retry takes effect if that transfer arrives late" if is_unknown else ""
         raise EngineStopped(error.code, f"nothing was sent: {error}{advice}") from error

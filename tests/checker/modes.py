@@ -27,6 +27,8 @@ from tests.checker.known_differences import Mismatch, find_known_difference
 from tests.checker.lifecycle import histories as lifecycle
 from tests.checker.lifecycle import planted_faults as lifecycle_faults
 from tests.checker.lifecycle.runner import find_violation
+from tests.checker.owners import planted_faults as owner_faults
+from tests.checker.owners.callers import limit_callers
 from tests.checker.pins import planted_faults as pin_faults
 from tests.checker.pins import schedules as pins
 from tests.checker.placements import histories as placements
@@ -49,7 +51,7 @@ class Mode(NamedTuple):
     def check(self, scenario: Scenario, seed: int) -> History:
         """Return the first run with a violation, or else the last run, with the known differences of all runs."""
         known = set[str]()
-        for history in self.run(scenario, seed):
+        for history in self._run_with_owners(scenario, seed):
             mismatch = Mismatch(None, str(history.violation), "", list(scenario.commands()))
             if history.violation and (difference := find_known_difference(mismatch)):
                 history.violation = None
@@ -58,6 +60,10 @@ class Mode(NamedTuple):
             if history.violation is not None:
                 break
         return history
+
+    def _run_with_owners(self, scenario: Scenario, seed: int) -> Iterator[History]:
+        with limit_callers(seed):
+            yield from self.run(scenario, seed)
 
 
 def _run_lifecycle(scenario: Scenario, seed: int) -> list[History]:
@@ -122,6 +128,7 @@ PLANTED_FAULTS: Final = {
     **generated_ids.PLANTED_FAULTS,
     **interleaving_faults.PLANTED_FAULTS,
     **lifecycle_faults.PLANTED_FAULTS,
+    **owner_faults.PLANTED_FAULTS,
     **pin_faults.PLANTED_FAULTS,
     **route_faults.PLANTED_FAULTS,
 }

@@ -258,7 +258,7 @@ async def find_earlier_attempt(call: Call, id: bytes) -> list[StoredTransfer]:
     """Return the legs that are stored under a request's id, or none if the id is unused."""
     try:
         return await call.session.client.chain(id)
-    except NotFound:
+    except (NotFound, NotAllowed):  # A role for some owners is denied an unused id too.
         return []
 
 

@@ -30,6 +30,7 @@ from postingengine.v1 import event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
 from postingengine.wire import leader_greeting_number
 from tests.support.apps.console_server import console
 from tests.support.clusters.running_node import CLUSTER_ID
@@ -50,6 +51,7 @@ from tests.support.security.owned_cluster import (
     pay,
 )
 from tests.support.security.public_calls import CALLS
+from tests.support.security.roles import NODES_ONLY
 from tests.support.security.secure_cluster import shown_by
 from tests.support.security.senders import Decision, classify_post, classify_read, exchange_frames
 from tests.support.security.tokens import token
@@ -126,6 +128,11 @@ def list_denied_requests(target):
     yield "GetTotals", totals_pb2.GetTotalsRequest(owners=[owner], ledger=1)
     for accounts in ([], [account], [CARD, account]):
         yield "Subscribe", event_pb2.SubscribeRequest(accounts=accounts, from_time=0, ledgers=[1])
+    for change in ({"set": {"dispute": "open"}}, {"redact": True}):
+        yield "AnnotateTransfers", AnnotateTransfersRequest(changes=[{"id": NEW, "transfer": target.payment, **change}])
+    yield "AnnotateTransfers", AnnotateTransfersRequest(changes=[{"id": NEW, "transfer": INCOMING, "redact": True}])
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(annotations={"tag": target.text})
+    yield "ListTransfers", finding_pb2.ListTransfersRequest(flags=["TRANSFER_FLAG_FORCE"])
     yield "SplitAccount", admin.SplitAccountRequest(account=account, buckets=2)
     yield "MergeAccount", admin.MergeAccountRequest(account=target.partner)
     yield "ChangeRoles", admin.ChangeRolesRequest(grant_for_owners=[admin.OwnerGrant(role="read", owner=owner)])
@@ -158,11 +165,11 @@ def find_path(rpc):
 
 async def send(server, rpc, request):
     """Return the first response of an RPC of any shape, or its fault."""
-    call = server.channel.stream_stream(find_path(rpc))(iter([request.SerializeToString()]), timeout=30)
+    call = server.channel.unary_stream(find_path(rpc))(request.SerializeToString(), timeout=30)
     try:
         data = await call.read()
     except grpc.aio.AioRpcError as error:
-        return fault_from_rpc_error(error) or error.code()
+        return fault_from_rpc_error(error)
     finally:
         call.cancel()
     assert SECRET.encode() not in data, rpc
@@ -190,7 +197,7 @@ async def test_router_gives_the_same_response_for_another_owners_data_as_for_unu
         for (rpc, foreign), (_, missing) in zip(*map(list_denied_requests, (FOREIGN, MISSING)), strict=True):
             fault = await send(router, rpc, foreign)
             assert fault == await send(router, rpc, missing), foreign
-            assert fault == grpc.StatusCode.UNIMPLEMENTED or fault.reason == "ROLE_MISSING", (rpc, foreign, fault)
+            assert fault.reason == ("CALL_UNKNOWN" if f"AdminService/{rpc}" in NODES_ONLY else "ROLE_MISSING"), foreign
         for (rpc, foreign), (_, missing) in zip(*map(list_served_requests, (FOREIGN, MISSING)), strict=True):
             first, second = [without_clocks(MessageToDict(await send(router, rpc, sent))) for sent in (foreign, missing)]
             assert first == second, foreign
@@ -205,7 +212,7 @@ async def test_nodes_serve_no_rpc_and_name_the_router(cluster):
         for group in cluster.config.groups:
             async with connect(cluster, address=group.replicas[0].grpc) as node:
                 for rpc, request in requests:
-                    if (fault := await send(node, rpc, request)) != grpc.StatusCode.UNIMPLEMENTED:
+                    if (fault := await send(node, rpc, request)).reason != "CALL_UNKNOWN":
                         assert fault.reason == ("ROUTER_REQUIRED" if find_path(rpc) in OWNER_RULES else "ROLE_MISSING")
                         assert fault.reason == "ROLE_MISSING" or cluster.node.address in fault.message
 

@@ -23,7 +23,8 @@ from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import AccountUpdate
-from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscribeRequest
+from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
+from postingengine.v1.event_pb2 import EventKind, KeepPlaceRequest, SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest
 from tests.support.clusters.running_cluster import running, two_groups
@@ -39,6 +40,7 @@ from tests.support.security.owned_cluster import (
     OTHER_CARDS,
     OWN_HOLD,
     OWN_PAYMENT,
+    SECRET,
     UNOWNED,
     connect,
     make_id,
@@ -102,10 +104,10 @@ async def test_money_may_reach_but_never_leave_an_account_that_is_granted_only_f
         (pay(make_id("forced"), CARD, OTHER_CARDS[1], flags=["TRANSFER_FLAG_FORCE"]), POSTED),
         (pay(make_id("leg 1"), CARD, OTHER_CARDS[1], flags=["TRANSFER_FLAG_LINKED"]), DENIED),
         (pay(make_id("leg 2"), CARD, UNOWNED), DENIED),
-        (pay(make_id("invalid"), CARD, bytes(16)), "CREDIT_ACCOUNT_ZERO"),
-    ]
-    results = await describe(cards.post(*(transfer for transfer, _ in batch)))
-    assert results[:-1] == [expected for _, expected in batch[:-1]] and results[-1] != DENIED
+            ]
+    invalid = pay(make_id("invalid"), CARD, bytes(16))
+    *results, invalid_reason = await describe(cards.post(*(transfer for transfer, _ in batch), invalid))
+    assert results == [expected for _, expected in batch] and invalid_reason != DENIED
 
 
 async def test_a_grant_for_an_owner_in_one_ledger_allows_nothing_in_another(cluster):
@@ -181,9 +183,18 @@ async def test_subscriptions_are_private_and_stream_the_named_accounts(cluster, 
     request.instance = make_id("two")
     await cluster.node.posting.KeepPlace(request)
     assert await describe(cards.posting.KeepPlace(request)) == "SUBSCRIPTION_TAKEN"
-    stream = cards.posting.Subscribe(SubscribeRequest(accounts=[CARD], from_time=0), timeout=30)
-    while OWN_PAYMENT not in (await stream.read()).packed:
-        pass
+    changes = [
+        {"id": make_id("note"), "transfer": FOREIGN.hold, "set": {"case": SECRET}},
+        {"id": make_id("redaction"), "transfer": FOREIGN.hold, "redact": True},
+    ]
+    await cluster.node.posting.AnnotateTransfers(AnnotateTransfersRequest(changes=changes))
+    payments = [pay(make_id(f"last {group}"), CARD, card) for group, card in enumerate(OTHER_CARDS)]
+    await cards.post(*payments)
+    request = SubscribeRequest(accounts=[CARD], from_time=0, kinds=EventKind.values()[1:], with_refusals=True)
+    stream, received = cards.posting.Subscribe(request, timeout=30), b""
+    while not all(id in received for id in (OWN_PAYMENT, *(payment.id for payment in payments))):
+        received += (await stream.read()).SerializeToString()
+    assert SECRET.encode() not in received
     stream.cancel()
 
 
@@ -233,14 +244,14 @@ async def test_both_clients_keep_posting_after_leaders_refuse_their_direct_conne
     def post_blocking():
         with open_client(cluster, Client) as client:
             for index in range(count):
-                assert client.post(OTHER_CARDS[5], OTHER_CARDS[index % 5], 1, "EUR").posted
+                assert client.post(OTHER_CARDS[5], OTHER_CARDS[index % 5], 1, ledger="EUR").posted
                 assert client.account(CARD).owner == "cards"
 
     count = 4 * POSTS_BEFORE_UPGRADE
     await asyncio.to_thread(post_blocking)
     async with open_client(cluster, AsyncClient) as client:
         for index in range(count):
-            assert (await client.post(OTHER_CARDS[5], OTHER_CARDS[index % 5], 1, "EUR")).posted
+            assert (await client.post(OTHER_CARDS[5], OTHER_CARDS[index % 5], 1, ledger="EUR")).posted
 
 
 @pytest.mark.long
@@ -250,7 +261,7 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
         options = "--server", cluster.node.address, "--ca", files.ca, "--cert", files.cert, "--key", files.key
         result = await asyncio.to_thread(CliRunner().invoke, posting_engine, [*arguments, *map(str, options)])
         assert result.exit_code == exit_code, (result.output, result.exception)
-        return result.output
+        return result.output + str(result.exception or "")
 
     card, fees = str(UUID(bytes=CARD)), str(UUID(bytes=FEES))
     await run("operator", "accounts", "create", "name:till", "--ledger", "EUR")
@@ -260,6 +271,9 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
     await run("cards", "post", "name:till", fees, "1", "--ledger", "EUR", "--id", "name:till-fee")
     for command in (("transfer", "name:till-fee"), ("statement", card), ("transfers", "--account", card), ("totals",)):
         assert "SECRET" not in await run("cards", *command)
+    await run("cards", "post", "name:till", "name:drawer", "2", "--ledger", "EUR", "--id", "name:sale")
+    for before in ("0", "1"):
+        await run("cards", "refund", "1", "name:sale", "--refunded-before", before, "--id", f"name:refund-{before}")
     assert "owner cards" in await run("cards", "accounts", "show", "name:till")
     assert "owner: cards" in await run("cards", "accounts", "history", "name:till")
     listed = json.loads(await run("operator", "accounts", "list", "--owner", "fees", "--json"))

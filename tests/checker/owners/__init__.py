@@ -1,0 +1,1 @@
+"""Owners of accounts and limited callers, in every mode."""

@@ -1,0 +1,26 @@
+"""Faults that can be planted in the checks of owners, to show that seeds alone find them."""
+
+from collections.abc import Mapping
+from types import SimpleNamespace
+
+import numpy as np
+
+from engine.core.formats.records import Kind
+
+
+async def _confirm_all(_lanes, _placement, transfers, _deadline_s):
+    return np.ones(len(transfers), np.bool_)
+
+
+async def _accept_request(check):
+    return check._data
+
+
+PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
+    "reversal-is-checked-forwards": {
+        "engine.rpc.security.owner_scope.Kind": SimpleNamespace(RESERVE=Kind.RESERVE, REVERSE=0)
+    },
+    "dependent-names-false-accounts": {"router.post_handlers.confirm_originals": _confirm_all},
+    "request-is-not-checked": {"engine.rpc.security.owner_rules.OwnerCheck.check_request": _accept_request},
+}
+"""The replacements that plant each fault, by the dotted name of their target."""

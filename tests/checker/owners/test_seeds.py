@@ -1,0 +1,31 @@
+"""Runs existing modes on seeds with owners and limited callers, and checks that seeds alone find each planted fault."""
+
+import pytest
+
+from tests.checker.__main__ import main
+from tests.checker.modes import MODES, plant
+from tests.checker.owners.callers import COUNTS, FIRST_OWNER_SEED, INTRUDER, SERVICE
+from tests.checker.owners.planted_faults import PLANTED_FAULTS
+
+pytestmark = pytest.mark.long
+
+EXTRA_MODES = ("shared", "routes", "pins", "generated-contention", "stray-lifecycle", "direct-contention", "controls")
+FINDING_SEEDS = {}
+"""For each planted fault, a mode and a seed that finds it."""
+
+
+@pytest.mark.parametrize(
+    "mode", ["lifecycle", "contention", *(pytest.param(mode, marks=pytest.mark.extra_seed) for mode in EXTRA_MODES)]
+)
+def test_limited_callers_get_the_models_responses_and_an_intruder_gets_only_denials(mode):
+    COUNTS.clear()
+    assert main([mode, "--seed", str(FIRST_OWNER_SEED)]) == 0
+    assert COUNTS[SERVICE, "PostTransfers"] and COUNTS[INTRUDER, "PostTransfers"]
+
+
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_a_seed_finds_a_planted_fault_in_the_checks_of_owners(name):
+    mode_name, seed = FINDING_SEEDS[name]
+    with plant(name):
+        violation = MODES[mode_name].check(MODES[mode_name].generate(seed), seed).violation
+    assert "forbidden request is served" in str(violation)
