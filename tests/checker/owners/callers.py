@@ -72,7 +72,9 @@ def limit_callers(seed: int) -> Iterator[None]:
             clients[:] = [_LimitedClient(router.wire, partial(deliver, router.wire, CLIENTS), seed)]
         clients[0].note_cluster(router.config.cluster_id)
 
-    async def call(wire: Wire, caller: str, address: str, rpc: str, data: bytes, timeout_s: float, metadata: Any) -> bytes:
+    async def call(
+        wire: Wire, caller: str, address: str, rpc: str, data: bytes, timeout_s: float, metadata: Any
+    ) -> bytes:
         if caller != CLIENTS or address not in (ROUTER, OTHER_ROUTER) or rpc not in _METHODS or not clients:
             return await deliver(wire, caller, address, rpc, data, timeout_s, metadata)
         return await clients[0].call(address, rpc, data, wire.loop.time() + timeout_s)
@@ -226,7 +228,9 @@ class _LimitedClient:
     async def _command(self, send: Any, request: Any) -> bytes:
         """Add owners to account commands. A command whose owner the cluster rejects is sent again without it."""
         is_creation = isinstance(request, api.CreateAccountsRequest)
-        field, response_type = ("accounts", api.CreateAccountsResponse) if is_creation else ("updates", api.UpdateAccountsResponse)
+        field, response_type = (
+            ("accounts", api.CreateAccountsResponse) if is_creation else ("updates", api.UpdateAccountsResponse)
+        )
         commands = getattr(request, field)
         accounts = [command.id if is_creation else command.account for command in commands]
         for account, command in zip(accounts, commands, strict=True):
@@ -236,7 +240,9 @@ class _LimitedClient:
         data = request.SerializeToString()
         if not is_creation and accounts and OWN not in map(self._choose_owner, accounts):
             await self._intrude(send, data)
-        response = response_type.FromString(await send(SERVICE if not is_creation and self._owned.issuperset(accounts) else "", data))
+        response = response_type.FromString(
+            await send(SERVICE if not is_creation and self._owned.issuperset(accounts) else "", data)
+        )
         for account, command, result in zip(accounts, commands, response.results, strict=True):
             if command.owner and took_effect(result.outcome):
                 self._owned.add(account)

@@ -10,8 +10,9 @@ from tests.checker.owners.planted_faults import PLANTED_FAULTS
 pytestmark = pytest.mark.long
 
 EXTRA_MODES = ("shared", "routes", "pins", "generated-contention", "stray-lifecycle", "direct-contention", "controls")
-FINDING_SEEDS = {}
-"""For each planted fault, a mode and a seed that finds it."""
+FIRST_SEEDS = {"request-is-not-checked": 30_001, "reversal-is-checked-forwards": 30_005}
+"""The first seed to try for the faults that the first seed with owners does not find."""
+TRIED_SEEDS_MAX = 20
 
 
 @pytest.mark.parametrize(
@@ -25,7 +26,11 @@ def test_limited_callers_get_the_models_responses_and_an_intruder_gets_only_deni
 
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_a_seed_finds_a_planted_fault_in_the_checks_of_owners(name):
-    mode_name, seed = FINDING_SEEDS[name]
-    with plant(name):
-        violation = MODES[mode_name].check(MODES[mode_name].generate(seed), seed).violation
-    assert "forbidden request is served" in str(violation)
+    mode, first_seed = MODES["contention"], FIRST_SEEDS.get(name, FIRST_OWNER_SEED)
+    for seed in range(first_seed, first_seed + TRIED_SEEDS_MAX):
+        with plant(name):
+            history = mode.check(mode.generate(seed), seed)
+        if "forbidden request is served" in str(history.violation):
+            assert mode.check(history.scenario, seed).violation is None
+            return
+    pytest.fail(f"no seed finds {name}")

@@ -99,11 +99,13 @@ async def _write_history(cluster: Running) -> None:
         pay(INCOMING, FEES, CARD, 3),
     )
     assert outcomes == [1] * 6
-    await cluster.post(pay(make_id(f"{SECRET}-stray"), *foreign, 1, "REVERSE", followed=OWN_PAYMENT, description=SECRET))
+    await cluster.post(
+        pay(make_id(f"{SECRET}-stray"), *foreign, 1, "REVERSE", followed=OWN_PAYMENT, description=SECRET)
+    )
 
 
 def _build_roles() -> ChangeRolesRequest:
-    operator_roles = ("admin", "read", "post", "force", "accounts", "operate", "audit")
+    operator_roles = ("admin", "read", "post", "force", "accounts", "annotate", "operate", "audit")
     mixed, other = (spiffe_uri(CLUSTER_ID, client_name(name)) for name in CALLERS[1:])
     return ChangeRolesRequest(
         policy="enforced",

@@ -23,13 +23,13 @@ from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from engine.rpc.security.certificates import client_name
 from engine.rpc.security.owner_rules import OWNER_RULES
 from engine.rpc.tcp_transport import frames
+from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from postingengine import AsyncClient, token_credentials
 from postingengine.read_frames import METHOD_NUMBERS, READS_MAGIC, STREAM_READS, encode_requests
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import event_pb2, finding_pb2, history_pb2, totals_pb2
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.account_pb2 import Account, AccountUpdate
-from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest
 from postingengine.wire import leader_greeting_number
 from tests.support.apps.console_server import console
@@ -199,7 +199,9 @@ async def test_router_gives_the_same_response_for_another_owners_data_as_for_unu
             assert fault == await send(router, rpc, missing), foreign
             assert fault.reason == ("CALL_UNKNOWN" if f"AdminService/{rpc}" in NODES_ONLY else "ROLE_MISSING"), foreign
         for (rpc, foreign), (_, missing) in zip(*map(list_served_requests, (FOREIGN, MISSING)), strict=True):
-            first, second = [without_clocks(MessageToDict(await send(router, rpc, sent))) for sent in (foreign, missing)]
+            first, second = [
+                without_clocks(MessageToDict(await send(router, rpc, sent))) for sent in (foreign, missing)
+            ]
             assert first == second, foreign
     assert (await cluster.node.posting.KeepPlace(cursor)).places
     # No denial has claimed the id.
@@ -222,7 +224,11 @@ async def test_binary_connections_to_routers_and_leaders_serve_nothing_of_anothe
     ports += [(group.replicas[0].callers, leader_greeting_number(group.group, 1)) for group in cluster.config.groups]
 
     async def exchange(caller, address, number, rpc, request):
-        greeting, message, classify = frames.encode_greeting(CLUSTER_ID, number), request.SerializeToString(), classify_post
+        greeting, message, classify = (
+            frames.encode_greeting(CLUSTER_ID, number),
+            request.SerializeToString(),
+            classify_post,
+        )
         if rpc != "StreamTransfers":
             greeting, classify = READS_MAGIC + greeting[len(READS_MAGIC) :], classify_read
             message = encode_requests(METHOD_NUMBERS[find_path(rpc)], 1, [30], [message])
@@ -230,7 +236,11 @@ async def test_binary_connections_to_routers_and_leaders_serve_nothing_of_anothe
         response = await asyncio.to_thread(exchange_frames, address, files, greeting, message)
         return classify(response) if isinstance(response, bytes) else response
 
-    framed = [pair for pair in list_denied_requests(FOREIGN) if pair[0] == "StreamTransfers" or find_path(pair[0]) in METHOD_NUMBERS]
+    framed = [
+        pair
+        for pair in list_denied_requests(FOREIGN)
+        if pair[0] == "StreamTransfers" or find_path(pair[0]) in METHOD_NUMBERS
+    ]
     assert {find_path(rpc) for rpc, _ in framed} >= set(METHOD_NUMBERS) and STREAM_READS in OWNER_RULES
     async with requiring_no_change(cluster):
         for address, number in ports:
@@ -267,7 +277,10 @@ def list_http_requests(target):
         "GET /v1/days": ("", {}),
         "POST /v1/days/{day}/close": ("2026-01-01", {}),
         "GET /v1/days/{day}/report": ("2026-01-01", {}),
-        "POST /v1/payments": ("", {"id": new, "sources": [card, account], "credit": own_sides["credit"], "amount": "1", "ledger": "EUR"}),
+        "POST /v1/payments": (
+            "",
+            {"id": new, "sources": [card, account], "credit": own_sides["credit"], "amount": "1", "ledger": "EUR"},
+        ),
         "POST /v1/payments/{payment}/commit": (hold, {"id": new}),
         "POST /v1/payments/{payment}/release": (hold, {"id": new}),
         "POST /v1/transfers": ("", leg, leg | {"balances": True}),
@@ -279,7 +292,10 @@ def list_http_requests(target):
         "POST /v1/holds/{hold}/adjust": (hold, *with_amount),
         "POST /v1/chains": ("", {"transfers": [leg | own_sides | {"id": "name:first"}, leg]}),
         "POST /v1/batches": ("", {"transfers": [leg]}),
-        "POST /v1/splits": ("", {"id": new, "debit": account, "amount": "1", "ledger": "EUR", "parts": [{"credit": card, "share": "1"}]}),
+        "POST /v1/splits": (
+            "",
+            {"id": new, "debit": account, "amount": "1", "ledger": "EUR", "parts": [{"credit": card, "share": "1"}]},
+        ),
         "GET /v1/transfers": ("", {"account": account}, {"reference": target.text}),
         "GET /v1/transfers/{transfer}": (payment, {}),
         "GET /v1/transfers/{transfer}/history": (payment, {}),
@@ -294,12 +310,16 @@ def list_http_requests(target):
 async def gateway(cluster):
     ca, address = shown_by(cluster.config, client_name("cards")).ca, cluster.config.routers[0].tokens
     sessions = SessionPool(
-        lambda signed, _: AsyncClient(address, credentials=token_credentials(signed, ca)), needs_tokens=True, sessions_max=2
+        lambda signed, _: AsyncClient(address, credentials=token_credentials(signed, ca)),
+        needs_tokens=True,
+        sessions_max=2,
     )
     application = Gateway(sessions, Readiness([address], lambda: None), ())
     headers = {"Authorization": f"Bearer {token(sub=CARDS)}"}
     try:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(application), base_url="http://gateway", headers=headers) as http:
+        async with httpx.AsyncClient(
+            transport=httpx.ASGITransport(application), base_url="http://gateway", headers=headers
+        ) as http:
             yield http
     finally:
         await sessions.close()
@@ -314,7 +334,10 @@ async def test_every_http_route_gives_the_same_response_for_another_owners_data_
                 method, path = re.sub(r"\{\w+\}", parameter, route).split()
                 for fields in inputs:
                     response = await http.request(method, path, **{"params" if method == "GET" else "json": fields})
-                    assert response.status_code in (200, 403) and not LEAKS.search(response.text), (route, response.text)
+                    assert response.status_code in (200, 403) and not LEAKS.search(response.text), (
+                        route,
+                        response.text,
+                    )
                     texts.append((route, response.status_code, re.sub(r'"at":"[^"]*"', "", response.text)))
                     served |= {route} if response.is_success else set()
     assert responses[FOREIGN] == responses[MISSING]
@@ -343,7 +366,9 @@ async def test_no_console_page_shows_another_owners_data(cluster, monkeypatch):
     monkeypatch.setattr(Console, "application", lambda self: routes.extend((app := build(self)).routes) or app)
     folder = shown_by(cluster.config, client_name("cards")).ca.parent.parent
     async with requiring_no_change(cluster), console(folder) as served:
-        operator, browser = (served.shown(shown_by(cluster.config, client_name(name)).context) for name in ("operator", "cards"))
+        operator, browser = (
+            served.shown(shown_by(cluster.config, client_name(name)).context) for name in ("operator", "cards")
+        )
         await operator.until(f"/account/{UUID(bytes=FOREIGN.account)}", SECRET)
         # The stream at /events repeats the sections of /now.
         paths = [route.path for route in routes if route.path not in ("/static", "/events")]
@@ -362,7 +387,12 @@ async def test_no_console_page_shows_another_owners_data(cluster, monkeypatch):
                 statuses.append([page.status for page in pages])
             assert statuses[0] == statuses[1], path
         card, incoming = UUID(bytes=CARD), UUID(bytes=INCOMING)
-        own_paths = f"/account/{card}", f"/account/{card}/history", f"/transfer/{incoming}", f"/transfer/{UUID(bytes=OWN_PAYMENT)}"
+        own_paths = (
+            f"/account/{card}",
+            f"/account/{card}/history",
+            f"/transfer/{incoming}",
+            f"/transfer/{UUID(bytes=OWN_PAYMENT)}",
+        )
         for path in (*own_paths, "/find?q=wallet:*", "/account-list?status=active", "/trial-balance?by=account"):
             page = await browser.get(path)
             assert page.status == 200 and "wallet:card" in page.text and not LEAKS.search(page.text), (path, page.text)

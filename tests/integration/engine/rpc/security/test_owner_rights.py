@@ -104,7 +104,7 @@ async def test_money_may_reach_but_never_leave_an_account_that_is_granted_only_f
         (pay(make_id("forced"), CARD, OTHER_CARDS[1], flags=["TRANSFER_FLAG_FORCE"]), POSTED),
         (pay(make_id("leg 1"), CARD, OTHER_CARDS[1], flags=["TRANSFER_FLAG_LINKED"]), DENIED),
         (pay(make_id("leg 2"), CARD, UNOWNED), DENIED),
-            ]
+    ]
     invalid = pay(make_id("invalid"), CARD, bytes(16))
     *results, invalid_reason = await describe(cards.post(*(transfer for transfer, _ in batch), invalid))
     assert results == [expected for _, expected in batch] and invalid_reason != DENIED
