@@ -35,7 +35,7 @@ from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.simulation.groups.node import RouterNode
 from tests.simulation.groups.wire import CLIENTS, Wire
 
-FIRST_OWNER_SEED: Final = 30_000
+FIRST_OWNER_SEED: Final = 50_001
 """The first seed with owners. Lower seeds have none, because tests rely on their timing."""
 SERVICE, INTRUDER = CLIENTS, "intruder"
 """The service has the name that the journal records for the other requests."""
@@ -130,13 +130,14 @@ class _LimitedClient:
             return await self._command(send, request)
         accounts = [request.account] if rpc in ACCOUNT_READS else list(request.ids) if rpc == "GetAccounts" else []
         ids = [request.id] if rpc in TRANSFER_READS else list(request.ids) if rpc == "GetTransfers" else []
+        ids += [change.transfer for change in request.changes] if rpc == "AnnotateTransfers" else []
         if rpc == "ListAccounts" and not request.page_token:
             await self._search_as_intruder(send, request)
-        is_hidden = all(id in self._accounts_by_transfer for id in ids)
+        is_known = all(id in self._accounts_by_transfer for id in ids)
         sides = [account for id in ids for pair in self._attempted_accounts.get(id, ()) for account in pair]
-        if (accounts or ids) and is_hidden and OWN not in map(self._choose_owner, (*accounts, *sides)):
+        if (accounts or ids) and is_known and OWN not in map(self._choose_owner, (*accounts, *sides)):
             await self._intrude(send, data)
-        is_allowed = is_hidden and self._owned.issuperset((*accounts, *sides)) and rpc != "GetChain"
+        is_allowed = is_known and self._owned.issuperset((*accounts, *sides)) and rpc != "GetChain"
         response = await send(SERVICE if (accounts or ids) and is_allowed and not _is_stale(request) else "", data)
         if rpc == "GetAccounts" and not (request.only_balances or request.return_partial_success):
             for account in (result.state.account for result in api.GetAccountsResponse.FromString(response).accounts):

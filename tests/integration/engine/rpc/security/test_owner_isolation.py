@@ -286,6 +286,8 @@ def list_http_requests(target):
         "POST /v1/transfers": ("", leg, leg | {"balances": True}),
         "POST /v1/transfers/{transfer}/reversals": (payment, *with_amount),
         "POST /v1/transfers/{transfer}/refunds": (payment, with_amount[0]),
+        "POST /v1/transfers/{transfer}/annotations": (payment, {"id": new, "set": {"dispute": "open"}}),
+        "POST /v1/transfers/{transfer}/redaction": (payment, {"id": new}),
         "POST /v1/holds": ("", leg),
         "POST /v1/holds/{hold}/commit": (hold, *with_amount),
         "POST /v1/holds/{hold}/release": (hold, *dependents),
@@ -380,6 +382,7 @@ async def test_no_console_page_shows_another_owners_data(cluster, monkeypatch):
                 texts = [*ids, target.text, f"wallet:{target.text}", f"tag={target.text}"]
                 urls = [path.replace("{id}", id) for id in ids] if "{id}" in path else [path, f"{path}?by=account"]
                 urls += [f"{path}?q={text}" for text in texts] if path == "/find" else []
+                urls += [f"{path}?{query}" for query in ("flag=force", f"account={ids[0]}")] * (path == "/transfers")
                 pages = [await browser.get(url) for url in urls]
                 for url, page in zip(urls, pages, strict=True):
                     typed = url.rpartition("q=")[2] if "q=" in url else next((id for id in ids if id in url), "\0")
