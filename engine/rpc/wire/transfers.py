@@ -339,6 +339,12 @@ def encode_records(records: TransferColumns, item_count: int, group: int, read_t
     return [data[start:end] for start, end in pairwise(offsets.tolist())]
 
 
+def extend_record(message: bytes, fields: bytes) -> bytes:
+    """Return a result of `encode_records` with further serialized fields of its StoredTransfer."""
+    body = message[3:] + fields  # Each result starts with its tag and a length that is padded to two bytes.
+    return encode_field_header(1, len(body)) + body
+
+
 def _pack_texts(rows: Words, read_texts: ReadTexts) -> tuple[Bytes, npt.NDArray[np.int64]]:
     """Return the arguments `texts` and `text_lengths` of `_write_transfers`."""
     keys, lengths = find_text_keys(rows), np.zeros((len(rows), 2), np.int64)

@@ -1,6 +1,7 @@
 """Logs the entries of annotations in this group and, through PeerService.LogAnnotations, in other groups."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, TypeAlias, cast
 
@@ -29,6 +30,7 @@ from engine.rpc.faults import (
 )
 from engine.rpc.groups.group_client import GroupClient
 from engine.rpc.upgrade_gate.levels import LEVEL_10
+from engine.rpc.upgrade_gate.peer_gate import PeerGate
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import Caller
 
@@ -52,8 +54,7 @@ class AnnotationLog:
     def __init__(self, replica: ReplicaCore) -> None:
         self._replica, self._window = replica, asyncio.Semaphore(RECORDS_IN_FLIGHT_MAX)
         self._get_client: Callable[[int], GroupClient] | None = None
-        self._upgraded_groups = set[int]()
-        """The other groups that have confirmed the format level of annotations."""
+        self._peer_gates = defaultdict[int, PeerGate](PeerGate)
 
     def connect(self, get_client: Callable[[int], GroupClient]) -> None:
         """Set the function that returns the client for another group's leader."""
@@ -68,10 +69,13 @@ class AnnotationLog:
             raise CallFailed(replica.not_leader_fault())
         replica.gate.require(FEATURE, LEVEL_10)
 
-    async def require_upgraded(self, groups: Collection[int], epoch: int, deadline_s: float) -> None:
-        """Check that other groups may log annotations, so that no change is decided whose copies would be refused."""
+    async def probe_groups(self, groups: Collection[int], epoch: int, deadline_s: float) -> None:
+        """Send an empty request to each group whose gate is not known to allow annotations, and raise its refusal.
+
+        Call this first, so that no change is decided whose copies would be refused.
+        """
         unknown_groups: dict[int, list[PeerEntry]] = {
-            group: [] for group in groups if group not in self._upgraded_groups
+            group: [] for group in groups if not self._peer_gates[group].allows(LEVEL_10)
         }
         for result in (await self.send(unknown_groups, epoch, deadline_s)).values():
             if isinstance(result, Fault):
@@ -134,7 +138,7 @@ class AnnotationLog:
             data = await self._get_client(group).call(LOG_ANNOTATIONS, request.SerializeToString(), deadline_s)
         except CallFailed as error:
             return _explain_peer_fault(group, error.fault)
-        self._upgraded_groups.add(group)
+        self._peer_gates[group].note_reported(LEVEL_10)
         return LogAnnotationsResponse.FromString(data)
 
 

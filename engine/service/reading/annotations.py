@@ -9,15 +9,13 @@ import numpy.typing as npt
 from engine.core import annotations
 from engine.core.formats.records import Words
 from engine.core.formats.texts import decode_pairs
-from engine.rpc.wire.fields import encode_field_header
+from engine.rpc.wire.transfers import extend_record
 from engine.storage.annotations.annotation_store import AnnotationStore, list_transfer_keys
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
 from postingengine.v1.annotation_pb2 import AnnotationRevision
 from postingengine.v1.transfer_pb2 import StoredTransfer
 
 REVISIONS_MAX: Final = 1000
-_MESSAGE_HEADER_BYTES: Final = 3
-"""The size of the tag and the padded length with which `encode_records` starts each message."""
 
 
 def add_annotations(messages: list[bytes], items: npt.NDArray[np.int64], rows: Words, store: AnnotationStore) -> None:
@@ -32,8 +30,7 @@ def add_annotations(messages: list[bytes], items: npt.NDArray[np.int64], rows: W
                 annotations_version=state.version,
                 redacted=state.is_redacted,
             )
-            body = messages[item][_MESSAGE_HEADER_BYTES:] + fields.SerializeToString()
-            messages[item] = encode_field_header(1, len(body)) + body
+            messages[item] = extend_record(messages[item], fields.SerializeToString())
 
 
 def clear_redacted(items: Sequence[OpenReservation | OpenLeg], store: AnnotationStore) -> None:
