@@ -537,7 +537,7 @@ class PageQueries:
                 return None if calls.is_partial else entries
         raise ValueError(
             f"the period has more than {DOWNLOADED_ENTRIES_MAX:,} lines: choose a shorter period, or use "
-            "`posting-engine statement`"
+            "`posting-engine statement ACCOUNT`"
         )
 
     def list_accounts(

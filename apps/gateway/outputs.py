@@ -535,7 +535,7 @@ class HistoryStep(Struct):
     kind: str
     """Its operation."""
     step: str
-    """The processing step, as in the output of `posting-engine transfer`."""
+    """The processing step, as in the output of `posting-engine transfer ID`."""
     outcome: str | None
     """The outcome, if this step produced one."""
     amount: Amount | None

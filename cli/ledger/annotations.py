@@ -48,7 +48,7 @@ def annotate(
     """Set or remove the annotations of a stored transfer.
 
     Annotations are searchable pairs that you can change at any time, even in a closed day. Pairs that you do not name
-    stay unchanged. `posting-engine transfer` shows each change with its caller and time.
+    stay unchanged. `posting-engine transfer ID` shows each change with its caller and time.
 
     Example: `posting-engine annotate name:sale-1 --set dispute=open`
     """
