@@ -12,6 +12,7 @@ TEST: Final = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
 ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/admin/administration.py": "has replicas change",
+    "router/annotations.py": "annotates transfers",
     "router/reading/fan_out.py": "reads",
     "router/cross_group/id_claims.py": "claims ids",
     "router/posting/local_posts.py": "posts",

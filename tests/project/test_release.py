@@ -35,8 +35,9 @@ def test_every_package_and_manifest_has_the_version_of_the_server() -> None:
 
 
 def test_only_the_table_of_releases_names_commits() -> None:
-    # A commit is a word of hexadecimal digits and letters, unless the word is part of a UUID, a version or a path.
-    commit = re.compile(r"(?<![\w+/.-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})(?![\w-])")
+    # A commit is a word of hexadecimal digits and letters, unless the word is part of a UUID, a version, a path or
+    # an event id.
+    commit = re.compile(r"(?<![\w+/.@-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,12}|[0-9a-f]{40})(?![\w-])")
     table_row = re.compile(r"^\| \d+\.\d+\.\d+ \|.*", re.MULTILINE)
     upgrading = ROOT / "UPGRADING.md"
     assert "e1690eda" in commit.findall("".join(table_row.findall(upgrading.read_text())))

@@ -320,7 +320,7 @@ async def gateway(cluster):
     headers = {"Authorization": f"Bearer {token(sub=CARDS)}"}
     try:
         async with httpx.AsyncClient(
-            transport=httpx.ASGITransport(application), base_url="http://gateway", headers=headers
+            transport=httpx.ASGITransport(application), base_url="http://gateway.example", headers=headers
         ) as http:
             yield http
     finally:

@@ -42,8 +42,10 @@ def test_account_scan_terminates_if_the_table_grows_concurrently(tmp_path: Path)
 
     with opened(tmp_path / "data") as machine:
         apply_all(machine, [*History(1, ACCOUNTS).first_records()])
-        ledger_state: Any = Growing(machine.ledger_state.account_rows())
+        replica: Any = SimpleNamespace(
+            machine=SimpleNamespace(ledger_state=Growing(machine.ledger_state.account_rows()))
+        )
         found = account_search._scan_account_table(
-            ledger_state, ListAccountsRequest(), -1, 100, machine.ledger_state.next_position
+            replica, ListAccountsRequest(), -1, 100, machine.ledger_state.next_position
         )
     assert (len(found.positions), found.resume_after) == (ACCOUNTS, None)
