@@ -1,7 +1,7 @@
 """Sends each kind of read, and compares the response with the model."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from itertools import accumulate
 from typing import Any
 
@@ -298,14 +298,18 @@ class ReadChecker:
         order = [(transfer.applied_ns, transfer.leg.id) for transfer in transfers if transfer.is_posted]
         require_equal("order of a search", order, sorted(order, key=lambda pair: pair[0], reverse=read.newest))
 
-    async def check_audit_searches(self) -> None:
-        """Search for all overrides and for the only caller's transfers, also those that recovery workers finished."""
+    async def check_audit_searches(self, imported_ids: Set[str]) -> None:
+        """Search for all overrides and for the only caller's transfers, also those that recovery workers finished.
+
+        No caller has sent an imported transfer, so only the search for overrides can list it.
+        """
         overrides = Flag.FORCE, Flag.LIMIT_EXEMPT
         for flags, caller in ((overrides, ""), ((), CLIENTS), ((), "nobody")):
             request = finding_pb2.ListTransfersRequest(flags=flags, caller=caller)
             listed = await self._read_pages(request, "transfers", 0)
             posted = [transfer.leg for transfer in self._model.transfers.values() if transfer.is_posted]
-            expected = Counter(leg.id for leg in posted if leg.flags & sum(flags) or caller == CLIENTS)
+            sent_ids = self._model.transfers.keys() - imported_ids if caller == CLIENTS else ()
+            expected = Counter(leg.id for leg in posted if leg.flags & sum(flags) or leg.id in sent_ids)
             observed = Counter(name_of(stored.transfer.id) for stored in listed if flags or stored.asked_by)
             unknown = Counter(name_of(stored.transfer.id) for stored in listed if not (flags or stored.asked_by))
             require_equal("audit search", dict(observed + (unknown & expected)), dict(expected))

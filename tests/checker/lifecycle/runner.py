@@ -105,7 +105,8 @@ class _Run:
             await consumer.consume(self._choose_router())
             consumer.compare(batches)
         await ReportChecker(self._cluster, ROUTER, self._writes.model).check()
-        await ReadChecker(self._cluster, ROUTER, self._writes.model).check_audit_searches()
+        imported_ids = {leg.id for item in self._imported if isinstance(item, tuple) for leg in item}
+        await ReadChecker(self._cluster, ROUTER, self._writes.model).check_audit_searches(imported_ids)
 
     def _choose_router(self) -> str:
         return self._cluster.rng.choice((ROUTER, OTHER_ROUTER))
