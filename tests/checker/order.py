@@ -3,6 +3,9 @@
 The order must respect real time. Two steps of one batch keep their order if either can affect the other's outcome
 (`batch_contract`). A known difference overrules the model for one step, and the search then continues, so that a known
 difference cannot hide an unknown one later in the same run.
+
+With `unique_ids`, an attempt that ends in a fault may still have claimed its ids. Another transfer with such an id then
+gets a conflict although the model has not stored the id, and only the claiming chain may post under that id afterwards.
 """
 
 import math
@@ -11,7 +14,7 @@ from functools import cache, partial
 from typing import Final, NamedTuple
 
 from chaos.generator import operations
-from chaos.generator.operations import Transfer
+from chaos.generator.operations import Chain, Transfer
 from chaos.serial_order import Conclusion, Span, find_serial_order
 from tests.checker.batch_contract import are_ordered, list_limited_resources
 from tests.checker.history import CheckedRead, History, Step, StepItem, to_command
@@ -34,7 +37,7 @@ def check_order(history: History, predict: Predictor = predict_response) -> None
             spans,
             rules.initial_state,
             partial(rules.apply, allows_known=allows_known),
-            fingerprint=lambda state: state.snapshot.fingerprint,
+            fingerprint=lambda state: (state.snapshot.fingerprint, state.claims),
             attempts_max=ATTEMPTS_MAX,
         )
         if result.conclusion is Conclusion.SERIALIZABLE:
@@ -54,6 +57,8 @@ def check_order(history: History, predict: Predictor = predict_response) -> None
 class _State(NamedTuple):
     snapshot: Snapshot
     known: frozenset[str] = frozenset()
+    claims: frozenset[tuple[str, Chain]] = frozenset()
+    """The ids that a failed attempt has evidently claimed, each with the chain of that attempt."""
 
 
 class _Rules:
@@ -64,6 +69,8 @@ class _Rules:
         self.initial_state = _State(self._model.take_snapshot())
         self._current: Snapshot | None = None
         self._list_races = cache(partial(_list_races, [step for step in history.steps if step.response is not None]))
+        failed = [request for request in history.requests if request.faults and history.scenario.unique_ids]
+        self._failed_chains = [(request.start_s, step.chain) for request in failed for step in request.steps]
 
     def predict(self, state: _State, step: Step) -> str:
         if state.snapshot is not self._current:
@@ -72,8 +79,12 @@ class _Rules:
         return self._predict(self._model, step.item)
 
     def apply(self, state: _State, step: Step, *, allows_known: bool) -> _State | None:
+        if step.response.startswith(POSTED) and _is_claimed_by_another(state, step.chain):
+            return None
         expected = self.predict(state, step)
         if not agrees(step.response, expected):
+            if step.chain and (claimed_state := self._lose_claim(state, step)):
+                return claimed_state
             if not allows_known:
                 return None
             mismatch = Mismatch(to_command(step.item), step.response, expected, self._commands, self._list_races(step))
@@ -86,6 +97,28 @@ class _Rules:
             self._model.apply(step.chain, is_refused=True)
         self._current = self._current or self._model.take_snapshot()
         return state._replace(snapshot=self._current)
+
+    def _lose_claim(self, state: _State, step: Step) -> _State | None:
+        """Return the state after a chain's conflict with the claim of a failed attempt, or None if no claim fits."""
+        for start_s, chain in self._failed_chains:
+            ids = {leg.id for leg in chain} & {leg.id for leg in step.chain}
+            if not ids or chain == step.chain or start_s >= step.end_s or _is_claimed_by_another(state, chain):
+                continue
+            self._model.restore(state.snapshot)
+            if not ids.isdisjoint(self._model.transfers):
+                continue
+            self._model.apply(chain, is_refused=True)
+            if agrees(step.response, self._predict(self._model, step.item)):
+                self._model.restore(state.snapshot)
+                if other_legs := tuple(leg for leg in step.chain if leg.id not in ids):
+                    self._model.apply(other_legs, is_refused=True)
+                self._current = self._model.take_snapshot()
+                return state._replace(snapshot=self._current, claims=state.claims | {(name, chain) for name in ids})
+        return None
+
+
+def _is_claimed_by_another(state: _State, chain: Chain) -> bool:
+    return any(holder != chain and leg.id == name for name, holder in state.claims for leg in chain)
 
 
 def _list_races(steps: list[Step], step: Step) -> list[tuple[Command, Command]]:
