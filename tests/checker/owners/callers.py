@@ -1,11 +1,13 @@
 """Gives the accounts of any scenario owners, and sends its requests as callers that are limited to those owners.
 
 1. Each account has an intended owner. Most get it at their creation, and the others with an update of the scenario.
+   The first four accounts cover all owners, so that every seed has the accounts for each attempt of the intruder.
 2. The caller `SERVICE` has every role for every owner. It sends each request whose owners and originals the cluster has
    acknowledged, and must never be denied. The mode's own model checks its responses.
 3. Before that, the caller `INTRUDER` sends the parts of the request that its grants forbid, and must be denied. Its
    transfers have the scenario's ids with another code, so a stored outcome or claim gives the scenario a conflict.
-4. After a transfer, the intruder tries to reverse or commit it.
+4. After an account command, the intruder tries to read the statement of another owner's account.
+5. After a transfer, the intruder tries to reverse or commit it, and to pay a fee and take it back in one chain.
 """
 
 import random
@@ -13,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 from unittest import mock
 
@@ -41,6 +44,7 @@ SERVICE, INTRUDER = CLIENTS, "intruder"
 """The service has the name that the journal records for the other requests."""
 OWN, CREDITED, FOREIGN = OWNERS = "cards", "fees", "bank"
 """The owners for which the intruder has every role, may only credit, and has no role."""
+OWNER_DRAWS: Final = (OWN, *OWNERS)
 ROLES: Final = Roles(1, Policy.ENFORCED, (Grant("operator", Role.ADMIN),)).with_owner_grants(
     [
         *(OwnerGrant(SERVICE, role, 0, owner) for role in PER_OWNER_ROLES for owner in OWNERS),
@@ -48,6 +52,7 @@ ROLES: Final = Roles(1, Policy.ENFORCED, (Grant("operator", Role.ADMIN),)).with_
         *(OwnerGrant(INTRUDER, role, 0, CREDITED, credit_only=True) for role in CREDIT_ROLES),
     ]
 )
+LATE_OWNER_CHANCE: Final = 0.15
 INTRUSION_S_MAX: Final = 0.1
 ACCOUNT_READS: Final = ("ListEntries", "GetBalanceAt", "ListTransfers", "ListAccountChanges")
 TRANSFER_READS: Final = ("GetTransferHistory", "GetChain")
@@ -111,6 +116,7 @@ class _LimitedClient:
 
     def __init__(self, wire: Wire, deliver: Any, seed: int) -> None:
         self.wire, self._deliver, self._seed, self._cluster_id = wire, deliver, seed, ""
+        self._owners, self._first_owners = dict[bytes, str](), random.Random(f"owners {seed}").sample(OWNER_DRAWS, 4)
         self._owned, self._created_with_owner = set[bytes](), set[bytes]()
         self._accounts_by_transfer = dict[bytes, tuple[bytes, bytes]]()
         self._attempted_accounts = dict[bytes, set[tuple[bytes, bytes]]]()
@@ -127,7 +133,11 @@ class _LimitedClient:
         if rpc == "PostTransfers":
             return await self._post(send, data)
         if rpc in ("CreateAccounts", "UpdateAccounts"):
-            return await self._command(send, request)
+            response = await self._command(send, request)
+            for account in [account for account, owner in self._owners.items() if owner != OWN][-1:]:
+                statement = api.ListEntriesRequest(account=account).SerializeToString()
+                await self._intrude(partial(self._send, router, "ListEntries", deadline_s), statement)
+            return response
         accounts = [request.account] if rpc in ACCOUNT_READS else list(request.ids) if rpc == "GetAccounts" else []
         ids = [request.id] if rpc in TRANSFER_READS else list(request.ids) if rpc == "GetTransfers" else []
         ids += [change.transfer for change in request.changes] if rpc == "AnnotateTransfers" else []
@@ -146,7 +156,18 @@ class _LimitedClient:
         return response
 
     def _choose_owner(self, account: bytes) -> str:
-        return random.Random(f"owner {self._seed} {account.hex()}").choice((OWN, *OWNERS))
+        if account not in self._owners:
+            drawn = random.Random(f"owner {self._seed} {account.hex()}").choice(OWNER_DRAWS)
+            self._owners[account] = self._first_owners.pop() if self._first_owners else drawn
+        return self._owners[account]
+
+    def _gets_owner_late(self, account: bytes) -> bool:
+        """Return whether an account is created without its owner, which the intruder's first accounts never are."""
+        is_needed = self._choose_owner(account) != FOREIGN and account in islice(self._owners, len(OWNER_DRAWS))
+        return not is_needed and random.Random(f"late {self._seed} {account.hex()}").random() < LATE_OWNER_CHANCE
+
+    def _list_owned(self, owner: str) -> list[bytes]:
+        return sorted(account for account in self._owned if self._owners[account] == owner)
 
     async def _send(self, router: str, rpc: str, deadline_s: float, caller: str, data: bytes) -> bytes:
         """Send a request as a limited caller, or without access control if `caller` is empty."""
@@ -213,9 +234,14 @@ class _LimitedClient:
         dependent = original._replace(id=b"intruder" * 2, kind=kind, followed=original.id, amount=1, flags=0)
         dependent = dependent._replace(timeout_or_version=0)
         attempts = [dependent] if self._is_forbidden(dependent) else []
-        own_accounts = tuple(sorted(account for account in self._owned if self._choose_owner(account) == OWN)[:2])
+        own_accounts = tuple(self._list_owned(OWN)[:2])
         if len(own_accounts) == 2 and own_accounts not in self._attempted_accounts[original.id]:
             attempts.append(dependent._replace(id=b"INTRUDER" * 2, debit=own_accounts[0], credit=own_accounts[1]))
+        for payer, payee in zip(own_accounts[:1], self._list_owned(CREDITED), strict=False):
+            # The intruder may pay this fee, so only the direction of the reversal forbids the chain.
+            refund = dependent._replace(id=b"refund.." * 2, kind=Kind.REVERSE, debit=payer, credit=payee)
+            fee = refund._replace(id=b"fee....." * 2, kind=Kind.POST, followed=bytes(16), flags=Flag.LINKED)
+            attempts += [fee, refund._replace(followed=fee.id)]
         await self._post_as_intruder(send, attempts)
 
     async def _post_as_intruder(self, send: Any, legs: list[Any]) -> None:
@@ -235,7 +261,7 @@ class _LimitedClient:
         commands = getattr(request, field)
         accounts = [command.id if is_creation else command.account for command in commands]
         for account, command in zip(accounts, commands, strict=True):
-            is_late = random.Random(f"late {self._seed} {account.hex()}").random() < 0.15
+            is_late = self._gets_owner_late(account)
             if not is_late if is_creation else len(commands) == 1 and account not in self._owned and not command.redact:
                 command.owner = self._choose_owner(account)
         data = request.SerializeToString()
