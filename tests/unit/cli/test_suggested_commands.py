@@ -56,8 +56,8 @@ def test_every_command_suggested_in_a_message_parses(words: str) -> None:
         shlex.split(words),
     )
     while isinstance(command, click.Group) and left[:1] != ["--help"]:
-        if not left and command.invoke_without_command:
-            return
+        if command.invoke_without_command and (not left or left[0].startswith("-")):
+            break
         assert left, f"{NAMED[words]}: `{words}` does nothing by itself"
         found = command.get_command(context, left[0])
         assert found is not None, f"{NAMED[words]}: there is no command {left[0]}"

@@ -225,19 +225,19 @@ class OneByOne:
     def __init__(self, request: bytes) -> None:
         self.request = request
 
-    async def serve(self, _: Context, post: PostBatch, short_handler: object) -> None:
-        for timeout_ms in (70_000, 0):
+    async def serve(self, _: Context, post: PostBatch, short_handler: object = None) -> None:
+        for timeout_ms in (700, 0):
             await post(NumberedBatch(1, self.request, timeout_ms))
 
 
 async def test_streamed_batch_uses_the_caller_timeout_or_the_default_deadline() -> None:
     directory = Directory(placement(1), placement(1))
     buckets = NoSplits(directory)  # type: ignore[arg-type]
-    posting = PostHandlers(directory, LimitsConfig(post_deadline_ms_default=900_000), buckets)  # type: ignore[arg-type]
+    posting = PostHandlers(directory, LimitsConfig(post_deadline_ms_default=9000), buckets)  # type: ignore[arg-type]
     stream = OneByOne(PostTransfersRequest(packed=row("t1", debit=A1, credit=A2)).SerializeToString())
     await posting.stream_transfers(stream, Context())  # type: ignore[arg-type]
     timed, by_default = directory.clients[0].left_s
-    assert timed <= 70 < by_default <= 900
+    assert timed <= 0.7 < by_default <= 9
 
 
 @pytest.mark.quick_cases(1)
