@@ -240,6 +240,11 @@ class EventPublisher:
         while True:
             applied_count, read_s = self._feed.applied.count, loop.time()
             events = await self._feed.read(reader, cursor)
+            if (events.texts or events.annotations) and not knows_redactions:
+                self._require_fresh()
+                await self._catch_up()
+                knows_redactions = True
+                continue  # Read the page again, because its texts may predate a redaction that is applied by now.
             cursor, as_of_ns = events.cursor, events.as_of_ns or as_of_ns
             reached_end = events.is_end and not is_at_end and cursor.position > start_position
             is_at_end |= events.is_end
@@ -247,9 +252,6 @@ class EventPublisher:
                 self._require_fresh()
                 sides = await self._read_sides(reader, events) if isinstance(reader, EntryReader) else None
                 origins = await self._feed.read_origins() if events.packed else []
-                if events.texts and not knows_redactions:
-                    await self._catch_up()
-                    knows_redactions = True
                 response = self._build_response(events, as_of_ns, sides, origins)
                 _hide_account_events(response, events, await self._redactions.find_account_events(events))
                 await context.write(_serialize_response(response, events))
@@ -361,7 +363,10 @@ class EventPublisher:
             booked=[BookingTime(event=index, time=time_ns) for index, time_ns in events.booked],
             next=[self._to_group_position(events.cursor)],
             as_of=as_of_ns,
-            texts=[_build_event_texts(event_index, texts) for event_index, texts in sorted(events.texts.items())],
+            texts=[
+                _build_event_texts(index, texts, is_redacted=index in events.redacted)
+                for index, texts in sorted(events.texts.items())
+            ],
             limits=limits,
             controls=controls,
             annotations=[
@@ -408,7 +413,7 @@ def _hide_account_events(response: SubscribeResponse, events: JournalEvents, ind
             hide_account_texts(controls.changes)
 
 
-def _build_event_texts(event_index: int, texts: ResolvedReference) -> EventTexts:
+def _build_event_texts(event_index: int, texts: ResolvedReference, *, is_redacted: bool) -> EventTexts:
     return EventTexts(
         event=event_index,
         reference_text=texts.reference_text,
@@ -416,6 +421,7 @@ def _build_event_texts(event_index: int, texts: ResolvedReference) -> EventTexts
         metadata=dict(texts.metadata) if texts.metadata else None,
         replaces_metadata=texts.replaces_metadata,
         new_description=texts.new_description,
+        redacted=is_redacted,
     )
 
 

@@ -11,7 +11,8 @@ is reported separately.
 
 An event is permanently identified by its group, its position and the cluster that logged it (`event_origins`). Its
 contents depend only on its block, and for an EXPIRE on one earlier block, so every replica reads it identically every
-time. The publisher then hides redacted texts.
+time. Only a redaction changes an event: `attach_texts` omits a redacted transfer's texts, and the publisher hides those
+of a redacted account.
 """
 
 import contextlib
@@ -160,6 +161,8 @@ class JournalEvents(NamedTuple):
     """(event index, booking time in nanoseconds) for each event that was not booked at its timestamp in `packed`."""
     annotations: tuple[tuple[int, Revision], ...] = ()
     """(event index, change) for each ANNOTATE event."""
+    redacted: frozenset[int] = frozenset()
+    """The indexes of the events whose description or metadata a transfer's redaction hides. All are in `texts`."""
 
 
 class EventReader:
@@ -292,18 +295,24 @@ def _last_words(rows: Words) -> npt.NDArray[np.uint64]:
 def attach_texts(events: JournalEvents, texts: StoredTexts) -> JournalEvents:
     """Return the events with their descriptions, text references and metadata attached.
 
-    The reference field of each event is also restored to the value that the caller sent.
+    The reference field of each event is also restored to the value that the caller sent. The events of a redacted
+    transfer, including its expiry, keep only that reference.
     """
-    rows = as_words(events.packed)
-    texts_by_reference = texts.read_row_texts(rows)
-    if not texts_by_reference:
+    stored_rows = as_words(events.packed)
+    rows = texts.hide_redacted(stored_rows)
+    references, texts_by_reference = rows[:, REFERENCE : REFERENCE + 2], texts.read_row_texts(rows)
+    redacted = frozenset[int]()
+    if rows is not stored_rows:
+        is_hidden = (references != stored_rows[:, REFERENCE : REFERENCE + 2]).any(axis=1)
+        redacted = frozenset(np.flatnonzero(is_hidden).tolist())
+    if not (texts_by_reference or redacted):
         return events
-    references, event_texts = rows[:, REFERENCE : REFERENCE + 2], dict[int, ResolvedReference]()
+    event_texts = {event: ResolvedReference(references[event].tobytes(), "", "") for event in redacted}
     for event in np.flatnonzero(may_have_texts(references)).tolist():
         text = texts_by_reference.get(references[event].tobytes())
         if text is not None:
             event_texts[event] = text
-    return events._replace(packed=texts.restore_references(rows).tobytes(), texts=event_texts)
+    return events._replace(packed=texts.restore_references(rows).tobytes(), texts=event_texts, redacted=redacted)
 
 
 class _EventCollector:
