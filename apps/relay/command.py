@@ -95,6 +95,10 @@ def relay() -> None:
     commit, release or reversal. Events from different groups may arrive out of order by as much as a whole backlog,
     even for one account. To receive each account's entries in order, pass --entries to a webhook, Kafka or NATS relay.
 
+    After a redaction, the PostgreSQL relay clears its copies of the texts. The other relays cannot change what they
+    have delivered, so they send an event that names the redacted account or transfer. With --kind, name update-account
+    and redact to receive those events. A relay with --entries sends none.
+
     In a checkout, `make relay` installs the dependencies. Elsewhere, use `pip install 'posting-engine[relay]'` for
     PostgreSQL and webhooks, and the extras [kafka], [nats] and [parquet] for the other targets.
 
@@ -396,7 +400,8 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     """Export transfers and accounts to Parquet files.
 
     Files are written below FOLDER, partitioned by ledger and booking day. Each file appears complete and never changes,
-    and each event appears once. You may move or delete the files.
+    and each event appears once. You may move or delete the files. FOLDER/redactions lists the accounts and transfers
+    whose texts you must clear from earlier files.
 
     DuckDB reads 'FOLDER/transfers/**/*.parquet' and pandas reads FOLDER/transfers. Spark requires a folder that was
     started with --ids text.

@@ -38,6 +38,7 @@ from apps.relay.state import acquire_file_lock
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.files import sync_file
 from engine.host.paths import exists
+from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subject, is_redaction
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Ledger
 
 BUFFERED_ROWS_MAX: Final = 500_000
@@ -117,6 +118,15 @@ def _build_account_row(event: Event) -> tuple[Any, ...]:
     )
 
 
+def _build_redaction_row(event: Event) -> tuple[Any, ...]:
+    """Return the row that names a redacted transfer or account, whose texts earlier files may still have."""
+    accounts = (event.debit, event.credit) if event.kind is EventKind.REDACT else (None, None)
+    return (
+        *(get_event_subject(event), event.kind.name, *accounts),
+        *(to_datetime(event.timestamp), event.asked_by, event.group, event.position),
+    )
+
+
 TABLES: Final = {
     "transfers": ParquetTable(tuple(one for one in TRANSFER_COLUMNS if one != LEDGER_COLUMN), _build_transfer_row),
     "refusals": ParquetTable(tuple(one for one in REFUSAL_COLUMNS if one != LEDGER_COLUMN), _build_refusal_row),
@@ -126,6 +136,10 @@ TABLES: Final = {
             *("timestamp", "asked_by", "group", "position", "reference_text", "description", *METADATA_COLUMNS),
         ),
         _build_account_row,
+    ),
+    "redactions": ParquetTable(
+        ("id", "kind", "debit_account", "credit_account", "timestamp", "asked_by", "group", "position"),
+        _build_redaction_row,
     ),
 }
 
@@ -300,13 +314,18 @@ def _partition_rows(batch: EventBatch) -> RowsByPartition:
     """Convert a batch of events to Parquet rows, grouped by table, ledger and day."""
     rows: RowsByPartition = {}
     for event in batch:
-        is_transfer = event.kind in TRANSFER_KINDS or event.kind is EventKind.EXPIRE
-        if event.kind is EventKind.SETTINGS or (is_refusal(event) and not is_transfer):
-            continue
-        table = "refusals" if is_refusal(event) else "transfers" if is_transfer else "accounts"
         day = event.booked_at.date().isoformat()
-        rows.setdefault((table, event.ledger, day), []).append((*TABLES[table].build_row(event), event.event_id))
+        for table in _list_tables(event):
+            rows.setdefault((table, event.ledger, day), []).append((*TABLES[table].build_row(event), event.event_id))
     return rows
+
+
+def _list_tables(event: Event) -> list[str]:
+    """Return the tables that get a row for an event."""
+    if event.kind in TRANSFER_KINDS or event.kind is EventKind.EXPIRE:
+        return ["refusals" if is_refusal(event) else "transfers"]
+    tables = ["accounts"] if event.kind in ACCOUNT_EVENT_KINDS and not is_refusal(event) else []
+    return [*tables, "redactions"] if is_redaction(event) else tables
 
 
 def _build_arrow_table(table: ParquetTable, rows: list[tuple[Any, ...]], state: ParquetState) -> pa.Table:

@@ -125,6 +125,12 @@ SET_LOOKED_UP_SQL: Final = sql.SQL(
     sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in LOOKED_UP_COLUMNS.values()),
 )
 CLEAR_NAMES_SQL: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
+CLEAR_TRANSFER_TEXTS_SQL: Final = """
+    UPDATE {} SET description = NULL, metadata = NULL
+    WHERE (id, debit_account, credit_account) IN (SELECT * FROM unnest(%b::uuid[], %b::uuid[], %b::uuid[]))
+        AND (description IS NOT NULL OR metadata IS NOT NULL)
+"""
+"""Clears the texts of redacted transfers. The accounts are compared too, because two payments can share an id."""
 NAME_LOOKUP_BUDGET_S: Final = 0.5
 """Time spent on account name lookups per batch. It is limited because events wait during the lookups."""
 NAME_LOOKUP_TIMEOUT_S: Final = 15.0
@@ -514,6 +520,11 @@ class PostgresSink(Sink):
             _upsert_accounts(connection, rows.accounts)
         if updated_accounts := [event.debit for event in events if event.kind is EventKind.UPDATE_ACCOUNT]:
             connection.execute(CLEAR_NAMES_SQL, [to_id_parameters(updated_accounts)])
+        if redacted := [
+            (event.followed, event.debit, event.credit) for event in events if event.kind is EventKind.REDACT
+        ]:
+            for table in ("transfers", "refusals"):
+                connection.execute(CLEAR_TRANSFER_TEXTS_SQL.format(table), [*map(list, zip(*redacted, strict=True))])
         if rows.remaining:
             connection.execute(SET_REMAINING_SQL, _to_query_arrays(rows.remaining))
         if rows.expired:

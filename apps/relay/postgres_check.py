@@ -38,7 +38,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.event_stream import read_batches_until
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes
 from postingengine.account_settings import CONTROLS, list_changed_controls
-from postingengine.events import Place, places_of
+from postingengine.events import Place, cursor_of, places_of
 
 # Each transfer row is compared with its event, up to the copy's cursor. Entries derive from transfers, and their
 # numbers and running balances derive from earlier entries, so SQL queries verify those inside the database.
@@ -53,6 +53,9 @@ The remaining amounts of reservations are compared as totals per account.
 """
 IMMUTABLE_ACCOUNT_FIELDS: Final = ("reference", "reference_text", "created_at")
 GROUP_INDEX, DEBIT_ACCOUNT_INDEX = COMPARED_COLUMNS.index("group_number"), COMPARED_COLUMNS.index("debit_account")
+TEXTS_SLICE: Final = slice(COMPARED_COLUMNS.index("description"), len(COMPARED_COLUMNS))
+"""The last compared columns, which a transfer's redaction clears."""
+INCOMPLETE_MESSAGE: Final = "the comparison is incomplete"
 ENTRY_MISMATCHES_SQL: Final = """
     WITH reused AS (
         SELECT id FROM transfers GROUP BY id HAVING count(*) > 1
@@ -170,15 +173,17 @@ def compare_rows(
     transfer_count = mismatch_count = expired_count = 0
     reported_mismatches = list[RowMismatch]()
     end = {group: place.position for group, place in places.items()}
+    pending_redactions = _PendingRedactions(client, places, timeout_s)
     kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
     with closing(client.event_batches(since_ns, kinds=kinds, wait_s=timeout_s)) as batches:
-        for batch in read_batches_until(batches, end, timeout_s, "the comparison is incomplete"):
+        for batch in read_batches_until(batches, end, timeout_s, INCOMPLETE_MESSAGE):
+            pending_redactions.expire()
             relayed_events = [event for event in batch if event.position < end.get(batch.group, 0)]
             events = [event for event in relayed_events if event.kind is not EventKind.CREATE_ACCOUNT]
             creation_events = [event for event in relayed_events if event.kind is EventKind.CREATE_ACCOUNT]
             transfers = [event for event in events if event.kind is not EventKind.EXPIRE]
             for mismatch in (
-                *_find_transfer_mismatches(connection, events),
+                *_find_transfer_mismatches(connection, events, pending_redactions),
                 *_find_creation_mismatches(connection, creation_events),
             ):
                 mismatch_count += 1
@@ -203,7 +208,37 @@ def compare_rows(
     return RowComparisonResult(transfer_count, mismatch_count, reported_mismatches[:REPORTED_MISMATCHES_MAX])
 
 
-def _find_transfer_mismatches(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Iterable[RowMismatch]:
+class _PendingRedactions:
+    """The transfers that were redacted after the copy's cursor, so that only the copy still has their texts."""
+
+    def __init__(self, client: Client, places: Mapping[int, Place], timeout_s: float) -> None:
+        self._client, self._places, self._timeout_s = client, places, timeout_s
+        self._transfers = set[tuple[int, bytes]]()
+        self._is_current = False
+
+    def expire(self) -> None:
+        """Note that newer events were read, which may show a redaction that is not listed yet."""
+        self._is_current = False
+
+    def includes(self, event: Event) -> bool:
+        """Return whether the event's group redacted its transfer after the copy's cursor. Raises `Fault`."""
+        if not self._is_current:
+            end = fetch_end_positions(self._client, self._timeout_s, INCOMPLETE_MESSAGE)
+            end = {group: end[group] for group in self._places}
+            stream = self._client.event_batches(
+                cursor_of(self._places), kinds=[EventKind.REDACT], wait_s=self._timeout_s
+            )
+            with closing(stream):
+                for batch in read_batches_until(stream, end, self._timeout_s, INCOMPLETE_MESSAGE):
+                    self._transfers.update((redaction.group, redaction.followed) for redaction in batch)
+                    self._places = {group: batch.places[group] for group in end}
+            self._is_current = True
+        return (event.group, event.id) in self._transfers
+
+
+def _find_transfer_mismatches(
+    connection: "psycopg.Connection[Any]", events: Iterable[Event], pending_redactions: _PendingRedactions
+) -> Iterable[RowMismatch]:
     """Yield the mismatches between transfer or expiry events and their rows in `transfers`."""
     ids = {event.id for event in events}
     with connection.cursor(binary=True) as cursor:
@@ -218,6 +253,8 @@ def _find_transfer_mismatches(connection: "psycopg.Connection[Any]", events: Ite
         expected_row: tuple[Any, ...] = build_transfer_row(event)
         if row is not None and event.kind is EventKind.EXPIRE:
             row, expected_row = row[-1:], (to_datetime(event.timestamp),)
+        elif row is not None and event.redacted and any(row[TEXTS_SLICE]) and pending_redactions.includes(event):
+            expected_row = expected_row[: TEXTS_SLICE.start]
         if row is None:
             yield RowMismatch(event.id, "transfer", MISSING, PRESENT)
         elif row[: len(expected_row)] != expected_row:

@@ -17,8 +17,8 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_for_terminal
 from engine.redaction import redact_urls
-from operations.common.event_stream import is_from_lost_history, read_batches_until
-from postingengine import Client, Event, EventBatch, Fault
+from operations.common.event_stream import ANNOTATION_EVENT_KINDS, is_from_lost_history, read_batches_until
+from postingengine import Client, Event, EventBatch, EventKind, Fault
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted
 from postingengine.subscriptions import TAKEN
@@ -32,6 +32,8 @@ SUBSCRIPTION_RELEASE_S: Final = 12.0
 """Time after which the engine has released the subscription of a relay that was killed."""
 IDLE_CHECKPOINT_INTERVAL_S: Final = 10.0
 """Interval at which an idle sink receives an empty batch, so that it can save the cursor."""
+RELAYED_KINDS: Final = (*(kind for kind in EventKind if kind not in ANNOTATION_EVENT_KINDS), EventKind.REDACT)
+"""The kinds that a relay requests unless its filter names kinds or entries. REDACT tells the target what to clear."""
 
 
 class SinkUnavailable(Exception):
@@ -119,6 +121,11 @@ class Relay:
         """Whether the relay has reached both the engine and the destination, and has told the operator that it is
         running.
         """
+        self._adds_redactions = not (options.get("kinds") or options.get("entries"))
+        self._is_engine_older = False
+        """Whether a replica of an earlier release has rejected the kind REDACT. No transfer can be redacted until that
+        replica is upgraded.
+        """
 
     def run(self, *, once: bool = False, timeout_s: float = math.inf) -> None:
         """Relay events indefinitely or, with `once`, up to the current end of the journal.
@@ -130,8 +137,8 @@ class Relay:
         while True:
             try:
                 with closing(self._sink):
-                    self._relay_events(once=once)
-                return
+                    if self._relay_events(once=once):
+                        return
             except EventRejected as rejection:
                 self._last_progress_s = monotonic()
                 self._back_off(str(rejection), delay_s_min=min(rejection.retry_after_s, self._timeout_s))
@@ -142,23 +149,28 @@ class Relay:
                     raise EngineStopped(
                         ExitCode.UNREACHABLE, f"{INCOMPLETE_RUN_MESSAGE}: {fault.told.message}"
                     ) from fault
+                if fault.field == "kinds" and self._adds_redactions and not self._is_engine_older:
+                    self._is_engine_older = True
+                    sleep(BACKOFF_S_MIN)
+                    continue
                 if not fault.told.is_transient:
                     raise _build_refusal_error(fault) from fault
                 reason = f"cannot read events from the engine: {fault}"
                 self._back_off(reason, self._check_retry_deadline(reason))
 
-    def _relay_events(self, *, once: bool) -> None:
+    def _relay_events(self, *, once: bool) -> bool:
+        """Relay one stream of events. Return False if the stream must be opened again, with the kind REDACT."""
         cursor = self._open_sink()
         self._sink.cluster = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
         end_places = _fetch_end_places(self._client, self._timeout_s, "no events were relayed") if once else {}
         _require_cursor_within_journal(cursor, end_places)
         end = {group: place.position for group, place in end_places.items()}
         last_write_s = -math.inf if cursor is None else monotonic()
-        options = (
-            Wanted(**self._event_options, wait_s=max(self._timeout_s, SUBSCRIPTION_RELEASE_S))
-            if once
-            else self._event_options
-        )
+        options = self._event_options.copy()
+        if once:
+            options["wait_s"] = max(self._timeout_s, SUBSCRIPTION_RELEASE_S)
+        if self._adds_redactions and not self._is_engine_older:
+            options["kinds"] = RELAYED_KINDS
         with closing(self._client.event_batches(self._begin if cursor is None else cursor, **options)) as batches:
             for batch in read_batches_until(batches, end, self._timeout_s, INCOMPLETE_RUN_MESSAGE) if once else batches:
                 if not (once or self._has_reported_start):
@@ -171,6 +183,10 @@ class Relay:
                     or self._sink.has_buffered_events
                     or monotonic() - last_write_s >= IDLE_CHECKPOINT_INTERVAL_S
                 ):
+                    # Check before the cursor is saved, because an upgraded replica may have skipped a redaction.
+                    if self._is_engine_older and batch.as_of and self._accepts_redaction_kind():
+                        self._is_engine_older = False
+                        return False
                     self._write(batch)
                     last_write_s = monotonic()
                     if batch.worked_on is not None:  # The engine stores the cursor.
@@ -179,7 +195,22 @@ class Relay:
                         self._record_progress()
                 if is_end:
                     self._sink.finish()
-                    return
+                    break
+        return True
+
+    def _accepts_redaction_kind(self) -> bool:
+        """Return whether the engine now accepts a subscription to redactions. Raises `Fault`."""
+        ledgers, accounts = self._event_options.get("ledgers", ()), self._event_options.get("accounts", ())
+        batches = self._client.event_batches(
+            ledgers=ledgers, accounts=accounts, kinds=[EventKind.REDACT], wait_s=BACKOFF_S_MAX
+        )
+        try:
+            with closing(batches):
+                return not any(place.was_away for place in next(batches).places.values())
+        except Fault as fault:
+            if fault.field != "kinds":
+                raise
+            return False
 
     def _write(self, batch: EventBatch) -> None:
         delivered_before = self._sink.delivered_count

@@ -3,7 +3,7 @@
 import fcntl
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
@@ -59,12 +59,7 @@ class RelayStateFile:
 
     def save(self, cursor: str, dead_letter: DeadLetter | None = None) -> None:
         """Save the cursor and an optional dead letter in one transaction. Raises `SinkUnavailable`."""
-        database = self._database
-        if database is None:
-            raise SinkUnavailable(
-                f"the relay's cursor cannot be saved, because the state file {self._path} is not open: report this as "
-                "a bug; events since the last saved cursor may be delivered again"
-            )
+        database = self._require_open()
         with _translate_sqlite_errors(self._path):
             # Sync a dead letter to disk, because the engine will not redeliver the event if it stores the cursor.
             if dead_letter is not None:
@@ -76,6 +71,29 @@ class RelayStateFile:
                     database.execute("INSERT INTO place VALUES (?)", [cursor])
             if dead_letter is not None:
                 database.execute("PRAGMA synchronous = NORMAL")
+
+    def rewrite_dead_letters(self, id: str, rewrite: Callable[[bytes], bytes]) -> None:
+        """Replace the body of each dead letter that mentions `id`, and overwrite the old body on disk.
+
+        Raises `SinkUnavailable`.
+        """
+        database = self._require_open()
+        with _translate_sqlite_errors(self._path):
+            database.create_function("rewrite", 1, rewrite)
+            database.execute("PRAGMA secure_delete = ON")
+            with database:
+                statement = "UPDATE dead SET body = rewrite(body) WHERE instr(body, ?)"
+                changed_count = database.execute(statement, [id.encode()]).rowcount
+            if changed_count:
+                database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def _require_open(self) -> sqlite3.Connection:
+        if self._database is None:
+            raise SinkUnavailable(
+                f"the relay's cursor cannot be saved, because the state file {self._path} is not open: report this as "
+                "a bug; events since the last saved cursor may be delivered again"
+            )
+        return self._database
 
     def close(self) -> None:
         """Close the file and release the lock."""

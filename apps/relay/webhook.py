@@ -8,6 +8,7 @@ import os
 from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
+from functools import partial
 from pathlib import Path
 from time import monotonic, sleep
 from typing import Final
@@ -21,7 +22,9 @@ from apps.relay.state import RelayStateFile, build_dead_letter
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from engine.redaction import HIDDEN, redact_address
-from operations.common.envelope import CONTENT_TYPE, encode_envelope, format_event_id
+from operations.common.envelope import CONTENT_TYPE, encode_envelope, format_event_id, hide_envelope_texts
+from operations.common.event_stream import get_event_subject, is_redaction
+from operations.common.values import id_text
 from postingengine import EventBatch
 
 RESPONSE_TIMEOUT_S: Final = 15.0
@@ -179,6 +182,9 @@ class WebhookSink(Sink):
             id, body, letter = format_event_id(event, self.cluster), encode_envelope(event, self.cluster), None
             if id == self._last_ids.get(event.group):
                 continue
+            if is_redaction(event):  # Otherwise `relay retry` would deliver the texts after their redaction.
+                subject = id_text(get_event_subject(event))
+                self._state.rewrite_dead_letters(subject, partial(hide_envelope_texts, redaction=event))
             try:
                 self._receiver.send(id, body)
             except EventRejected as rejection:

@@ -4,10 +4,11 @@ import json
 from collections.abc import Callable
 from typing import Any, Final
 
-from operations.common.event_stream import ACCOUNT_EVENT_KINDS
+from engine.rpc.messages.redacted_texts import REDACTED_TEXT
+from operations.common.event_stream import ACCOUNT_EVENT_KINDS, get_event_subject
 from operations.common.values import format_timestamp, id_text
 from postingengine import AMOUNT_ALL, NO_LIMIT, AccountFlag, Event, EventKind, Flag
-from postingengine.account_settings import list_changed_controls
+from postingengine.account_settings import CONTROLS, list_changed_controls
 from postingengine.events import CLUSTER_ID_PREFIX_LENGTH
 from postingengine.ids import NO_ID
 
@@ -35,7 +36,7 @@ def encode_envelope(event: Event, cluster: str) -> bytes:
         "id": format_event_id(event, cluster),
         "source": SOURCE_PREFIX + (event.cluster_id or cluster),
         "type": f"postingengine.v1.{event.kind.name.lower()}",
-        "subject": id_text(event.account if event.kind in ACCOUNT_EVENT_KINDS else event.id),
+        "subject": id_text(get_event_subject(event)),
         "time": f"{event.booked_at:%Y-%m-%dT%H:%M:%S.%fZ}",
         "datacontenttype": "application/json",
         "data": build_event_data(event),
@@ -44,7 +45,38 @@ def encode_envelope(event: Event, cluster: str) -> bytes:
         del fields["subject"]
     if event.entry is not None:
         fields |= {"type": f"postingengine.v1.entry.{event.kind.name.lower()}", "subject": id_text(event.entry.account)}
+    return _encode_json(fields)
+
+
+def _encode_json(fields: dict[str, Any]) -> bytes:
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def hide_envelope_texts(body: bytes, redaction: Event) -> bytes:
+    """Return a stored envelope as the engine would deliver its event after `redaction`.
+
+    The envelope of another account or transfer is returned unchanged.
+    """
+    fields = json.loads(body)
+    data, subject = fields["data"], id_text(get_event_subject(redaction))
+    hidden = dict(data)
+    if redaction.kind is EventKind.REDACT:
+        transfer = data.get("followed" if "annotation" in data else "id")
+        key = transfer, data.get("debit_account"), data.get("credit_account")
+        if key != (subject, id_text(redaction.debit), id_text(redaction.credit)):
+            return body
+        if "annotation" in data:
+            return _encode_json(
+                fields | {"data": data | {"annotation": data["annotation"] | {"set": {}, "remove": []}}}
+            )
+        hidden["description"] = None
+        hidden.pop("metadata", None)
+    elif data.get("account") == subject:
+        description = "description" if data["kind"] == EventKind.CREATE_ACCOUNT.name else "new_description"
+        names = description, *(setting.name for setting in CONTROLS if not setting.is_amount)
+        hidden |= {name: REDACTED_TEXT for name in names if data.get(name)}
+        hidden |= {"metadata": {"redacted": REDACTED_TEXT}} if data.get("metadata") else {}
+    return body if hidden == data else _encode_json(fields | {"data": hidden | {"redacted": True}})
 
 
 def parse_kind_and_subject(body: bytes) -> tuple[str, str]:
@@ -83,7 +115,7 @@ def build_event_data(event: Event) -> dict[str, object]:
                 "effective_at": format_timestamp(event.effective_at),
             }
             fields |= {name: str(balance) for name, balance in get_event_balances(event).items()}
-            fields |= get_entry_fields(event, str)
+            fields |= get_entry_fields(event, str) | get_annotation_fields(event)
     fields |= {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
     return fields | {"event_id": event.event_id}
 
@@ -101,6 +133,13 @@ def get_metadata_fields(event: Event) -> dict[str, object]:
     """
     fields: dict[str, object] = {"metadata": dict(event.metadata)} if event.metadata or event.replaces_metadata else {}
     return fields if event.new_description is None else fields | {"new_description": event.new_description}
+
+
+def get_annotation_fields(event: Event) -> dict[str, object]:
+    """Return the field `annotation` if the event changes a transfer's annotations."""
+    if (change := event.annotation) is None:
+        return {}
+    return {"annotation": {"version": change.version, "set": dict(change.set), "remove": list(change.remove)}}
 
 
 def get_entry_fields(event: Event, format_number: Callable[[int], object] = int) -> dict[str, object]:

@@ -9,7 +9,7 @@ from typing import Final
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import Server, underlying_fault
-from postingengine import Client, Event, EventBatch, EventKind, Fault
+from postingengine import Client, Event, EventBatch, EventKind, Fault, IdBytes
 from postingengine.events import Place, places_of
 from postingengine.following import Begin, Wanted
 from postingengine.ids import new_id
@@ -98,6 +98,20 @@ class _GroupEventBuffer:
 
 ACCOUNT_EVENT_KINDS: Final = frozenset({EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT})
 """The event kinds that describe an account rather than a transfer."""
+ANNOTATION_EVENT_KINDS: Final = frozenset({EventKind.ANNOTATE, EventKind.REDACT})
+"""The event kinds that change the stored transfer `followed`. The engine sends them only if a filter names them."""
+
+
+def get_event_subject(event: Event) -> IdBytes:
+    """Return the id of the account or the transfer that an event concerns."""
+    if event.kind in ANNOTATION_EVENT_KINDS:
+        return event.followed
+    return event.account if event.kind in ACCOUNT_EVENT_KINDS else event.id
+
+
+def is_redaction(event: Event) -> bool:
+    """Return whether an event reports that its subject, which is an account or a transfer, was redacted."""
+    return event.kind is EventKind.REDACT or (event.controls is not None and event.controls.redacted and event.posted)
 
 
 def describe_missing_subscription(server: Server, name: str) -> str:
