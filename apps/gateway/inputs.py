@@ -153,7 +153,7 @@ class NewAccountUpdate(Input, kw_only=True):
     """The owner for an account that has none. It can never be changed or removed."""
     redact: bool = False
     """Remove the name, description, metadata and blocks from all reads and searches of accounts. It requires `closed`,
-    and is the only update that a closed account accepts. The journal and past events keep those texts."""
+    and is the only update that a closed account accepts. The journal and its backups keep those texts."""
 
 
 class TransferChange(Input, kw_only=True):
@@ -555,7 +555,7 @@ class EventQuery(Input):
     ledger: list[LedgerCode] = []
     """Only events of one of these ledgers. Required if your `read` role is limited to some ledgers."""
     kind: list[EventKindName] = []
-    """Only events of one of these kinds."""
+    """Only events of one of these kinds. The default is all kinds except `annotate` and `redact`."""
     code: list[Code] = []
     """Only events with one of these codes."""
     refusals: bool = False

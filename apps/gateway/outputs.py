@@ -627,7 +627,8 @@ class Event(Struct):
     id: Uuid
     """The id of the request. For `expire`, the id of the hold. For `settings`, all zeros."""
     kind: str
-    """A transfer's operation, or `expire`, `create_account`, `update_account` or `settings`."""
+    """A transfer's operation, or `expire`, `create_account`, `update_account`, `settings`, `annotate` or `redact`.
+    After `redact`, delete your copies of the description, metadata and annotations of the transfer `original`."""
     outcome: str
     """Whether the request took effect, or why it was refused."""
     account: Uuid | None
@@ -672,7 +673,9 @@ class Event(Struct):
     adjusted_by: SignedAmount | None
     """For an `adjust`, whose `amount` is the hold's new total, the difference from the old total."""
     original: Uuid | None
-    """The hold or transfer that was committed, released, adjusted or reversed."""
+    """The hold or transfer that was committed, released, adjusted, reversed, annotated or redacted."""
+    annotation: AnnotationChange | None
+    """The change that an `annotate` made."""
     caller: str | None
     """The caller's authenticated name, or a network address if the cluster is not secure."""
     booked_at: Time

@@ -52,6 +52,8 @@ EventKindName: TypeAlias = Literal[
     "create_account",
     "update_account",
     "settings",
+    "annotate",
+    "redact",
 ]
 FlagName: TypeAlias = Literal["balancing_debit", "balancing_credit", "remainder", "force", "late", "limit_exempt"]
 SideName: TypeAlias = Literal["debit", "credit"]

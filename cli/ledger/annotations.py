@@ -104,7 +104,7 @@ def _submit(server: Server, change: AnnotationChange, *, as_json: bool) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"nothing was changed, because {explain_refusal(result)}")
 
 
-def _format_change(change: AnnotationRevision) -> str:
+def format_change(change: AnnotationRevision) -> str:
     """Describe an annotation change. A change without contents belongs to a transfer that was redacted later."""
     if change.redact:
         return "redact"
@@ -120,7 +120,7 @@ def print_changes(changes: Iterable[AnnotationRevision]) -> None:
             str(change.version),
             change.asked_by,
             id_text(change.id),
-            _format_change(change),
+            format_change(change),
         )
         for change in changes
     ]

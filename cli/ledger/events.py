@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from cli.ledger.annotations import format_change
 from engine.core.format_pin import is_pin
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import escape_json_for_terminal
@@ -24,6 +25,7 @@ from operations.common.connection import (
     warn_truncated,
 )
 from operations.common.envelope import (
+    get_annotation_fields,
     get_changed_controls,
     get_changed_limits,
     get_entry_fields,
@@ -32,6 +34,7 @@ from operations.common.envelope import (
 )
 from operations.common.event_stream import (
     ACCOUNT_EVENT_KINDS,
+    ANNOTATION_EVENT_KINDS,
     describe_missing_subscription,
     events_until_now,
     forget_subscription,
@@ -217,6 +220,10 @@ def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | Non
     if event.kind in ACCOUNT_EVENT_KINDS:
         fields += [id_text(event.account), _format_account_status(server, event)]
         fields += [f"by {event.asked_by}"] if event.asked_by else []
+    elif event.kind in ANNOTATION_EVENT_KINDS:
+        fields.append(f"transfer {id_text(event.followed)}")
+        fields += [] if event.annotation is None else [format_change(event.annotation)]
+        fields += [f"by {event.asked_by}"] if event.asked_by else []
     else:
         amount = format_requested_amount(event.amount, server.scale(event.ledger))
         fields += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
@@ -230,6 +237,8 @@ def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | Non
     if names and not names.keys().isdisjoint(_get_account_ids(event)):  # Names come after the ids, which scripts parse.
         fields.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _get_account_ids(event))})")
     fields += [text for text in (event.reference.text, event.description, format_metadata(event.metadata)) if text]
+    if event.kind not in ACCOUNT_EVENT_KINDS and event.redacted:
+        fields.append("(redacted)")
     if event.kind not in ACCOUNT_EVENT_KINDS and (overrides := list_overrides(event.flags)):
         fields.append(f"[{' and '.join(overrides)}{f' by {event.asked_by}' if event.asked_by else ''}]")
     if not event.posted:
@@ -295,6 +304,7 @@ def _event_to_json(event: Event) -> dict[str, object]:
         "cursor": event.cursor,
         **({"redacted": True} if event.redacted else {}),
         **get_entry_fields(event),
+        **get_annotation_fields(event),
         **get_event_balances(event),
         **get_changed_limits(event),
         **get_changed_controls(event),

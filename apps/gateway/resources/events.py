@@ -26,6 +26,7 @@ from apps.gateway import inputs, outputs
 from apps.gateway.incoming import IncomingRequest
 from apps.gateway.operations import Call, Operation
 from apps.gateway.problems import ProblemError, invalid_field, problem_of_fault
+from apps.gateway.resources.annotations import render_change
 from apps.gateway.sessions import Session
 from apps.gateway.values import (
     format_amount,
@@ -38,6 +39,7 @@ from apps.gateway.values import (
     parse_time,
 )
 from operations.common.account_changes import name_balance_limit
+from operations.common.event_stream import ANNOTATION_EVENT_KINDS
 from postingengine import (
     AMOUNT_ALL,
     NO_LIMIT,
@@ -228,7 +230,8 @@ async def _wait_for_disconnect(receive: Receive) -> None:
 
 async def _render_event(session: Session, event: Event) -> outputs.Event:
     is_transfer, is_account = event.kind in _TRANSFER_EVENT_KINDS, event.kind in _ACCOUNT_EVENT_KINDS
-    has_ledger = (is_transfer or is_account) and event.ledger != 0
+    names_transfer = is_transfer or event.kind in ANNOTATION_EVENT_KINDS
+    has_ledger = (names_transfer or is_account) and event.ledger != 0
     ledger = await session.ledger_by_number(
         event.ledger, may_exist=has_ledger and event.outcome is not Outcome.LEDGER_UNKNOWN
     )
@@ -239,8 +242,8 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         kind=event.kind.name.lower(),
         outcome=event.outcome.name,
         account=format_id(event.account) if is_account else None,
-        debit=format_id(event.debit) if is_transfer else None,
-        credit=format_id(event.credit) if is_transfer else None,
+        debit=format_id(event.debit) if names_transfer else None,
+        credit=format_id(event.credit) if names_transfer else None,
         amount=format_amount(event.amount, ledger.scale) if is_transfer and event.amount != AMOUNT_ALL else None,
         ledger=ledger.code if has_ledger else None,
         code=event.code,
@@ -260,7 +263,8 @@ async def _render_event(session: Session, event: Event) -> outputs.Event:
         credit_limits=_render_changed_limits(event.credit_limits, ledger.scale),
         controls=_render_controls(controls, ledger.scale) or None,
         adjusted_by=format_amount(event.adjusted_by, ledger.scale) if event.kind is EventKind.ADJUST else None,
-        original=format_optional_id(event.followed) if is_transfer else None,
+        original=format_optional_id(event.followed) if names_transfer else None,
+        annotation=None if event.annotation is None else render_change(event.annotation),
         caller=event.asked_by or None,
         booked_at=format_time(event.timestamp),
         effective_at=format_time(event.effective_at if is_transfer else event.timestamp),

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -493,6 +494,40 @@ def test_events_resume_after_the_last_event_id(books: Books) -> None:
         assert books.get("/v1/events", 400, after=cursor, duration_s=0)["field"] == "after"
     assert books.http.get("/v1/events", headers={"Last-Event-ID": "0:1"}).json()["field"] == "Last-Event-ID"
     assert books.http.get("/v1/events", params={"duration_s": 0}).text.startswith("id: 0:")
+
+
+def test_overrides_are_found_by_flag_and_caller_and_shown_in_events(books: Books) -> None:
+    for name, flags in (("plain", []), ("forced", ["force"]), ("exempt", ["limit_exempt"])):
+        books.post("/v1/transfers", books.payment(name, "1", flags=flags))
+    overrides = [(books.uuid("forced"), ["force"]), (books.uuid("exempt"), ["limit_exempt"])]
+    search = partial(books.read_all, "/v1/transfers", account=books.id("shop"))
+    found = search(flag=["force", "limit_exempt"])
+    assert [(transfer["id"], transfer["flags"]) for transfer in found] == overrides
+    assert [transfer["id"] for transfer in search(flag="force", caller=found[0]["caller"])] == [books.uuid("forced")]
+    assert search(flag="force", caller="client/nobody") == []
+    filters = {"account": books.id("shop"), "kind": "post", "from": "1970-01-01T00:00:00Z"}
+    with books.http.stream("GET", "/v1/events", params=filters) as response:
+        events = list(islice(read_events(response), 3))
+    assert [(event["id"], event["flags"]) for event in events] == [(books.uuid("plain"), []), *overrides]
+
+
+def test_events_name_an_annotated_or_redacted_transfer_and_then_omit_its_texts(books: Books) -> None:
+    def read(kind: str) -> Any:
+        filters = {"account": books.id("shop"), "kind": kind, "from": "1970-01-01T00:00:00Z"}
+        with books.http.stream("GET", "/v1/events", params=filters) as response:
+            return next(read_events(response))
+
+    books.post("/v1/transfers", books.payment("sale", "1", description="Dana", reference="order-1"))
+    books.post(f"/v1/transfers/{books.id('sale')}/annotations", {"id": books.id("note"), "set": {"note": "Dana"}})
+    before, annotation = read("post"), read("annotate")
+    assert (annotation["original"], annotation["annotation"]["set"]) == (books.uuid("sale"), {"note": "Dana"})
+    books.post(f"/v1/transfers/{books.id('sale')}/redaction", {"id": books.id("redaction")})
+    after, redaction = read("post"), read("redact")
+    assert (before["description"], before["redacted"], before["reference"]) == ("Dana", False, "order-1")
+    assert after == before | {"description": None, "redacted": True, "cursor": after["cursor"]}
+    assert read("annotate")["annotation"]["set"] == {}
+    named = [redaction[field] for field in ("original", "debit", "credit", "ledger")]
+    assert named == [*map(books.uuid, ("sale", "customer", "shop")), "EUR"]
 
 
 def test_sse_stream_without_a_start_position_sends_its_first_cursor_in_a_data_message(books: Books) -> None:
