@@ -57,6 +57,7 @@ nav:
       - recipes/opening-balances.md
       - recipes/migration.md
       - recipes/events-to-database.md
+      - recipes/personal-data.md
       - recipes/month-end.md
       - recipes/back-office.md
   - Operating:
