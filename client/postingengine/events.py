@@ -180,12 +180,12 @@ class Event(Extended, _Event):
     debit_balance: int | None = None
     """The debit account's posted balance after the transfer, in minor units.
 
-    None unless `balances` was requested and the account exists.
+    None unless `balances` was requested, the account exists and the caller may read it.
     """
     credit_balance: int | None = None
     """The credit account's posted balance after the transfer, in minor units.
 
-    None unless `balances` was requested and the account exists.
+    None unless `balances` was requested, the account exists and the caller may read it.
     """
     debit_limits: Limits | None = None
     """For an account event, the debit velocity limits that it sets, in minor units. `NO_LIMIT` removes a limit."""

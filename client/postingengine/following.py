@@ -16,6 +16,7 @@ from postingengine.events import EventBatch, EventKind, Place, cursor_of, places
 from postingengine.faults import (
     ErrorStatus,
     Fault,
+    NotAllowed,
     NotFound,
     Unavailable,
     decode_rpc_error,
@@ -229,7 +230,12 @@ class EventStreams:
 
         async def read() -> None:
             for account, time in remaining_lookups:
-                balance = await self._read_balance(account, time, until_s)
+                try:
+                    balance = await self._read_balance(account, time, until_s)
+                except NotAllowed:
+                    if not wanted.get("accounts"):
+                        raise
+                    continue  # The caller may read the named accounts, so this is another owner's account.
                 if balance is not None:
                     balances[account, time] = balance
 

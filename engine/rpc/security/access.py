@@ -219,15 +219,21 @@ class AccessControl:
         """Return a caller's name as the command line accepts it, which is without the cluster's id."""
         return name.removeprefix(self._cluster_uri_prefix)
 
-    def record_owner_denial(self, name: str, role: Role, subject: str = "") -> Fault:
+    def record_owner_denial(self, name: str, role: Role, subject: str = "", remedy: str = "") -> Fault:
         """Count and log that a role does not cover `subject`, and return the fault that enforcement would use."""
-        subject = subject or "an account or transfer of this request, or that id is not in use"
-        problem = f"{self.shorten_name(name)} lacks the role {role} for {subject}"
-        self._count_denial(name, role, problem)
+        self._count_denial(name, role, self._describe_owner_problem(name, role, subject))
+        return self.build_owner_denial(name, role, subject, remedy)
+
+    def build_owner_denial(self, name: str, role: Role, subject: str, remedy: str = "") -> Fault:
+        """Return the fault for a role that does not cover `subject`. The default remedy is a further grant."""
         command = f"posting-engine roles grant {shlex.quote(self.shorten_name(name))} {role} --owner OWNER"
-        return Fault(
-            PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}; an administrator can grant it with `{command}`"
-        )
+        remedy = remedy or f"an administrator can grant it with `{command}`"
+        problem = self._describe_owner_problem(name, role, subject)
+        return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}; {remedy}")
+
+    def _describe_owner_problem(self, name: str, role: Role, subject: str) -> str:
+        subject = subject or "an account or transfer of this request, or that id is not in use"
+        return f"{self.shorten_name(name)} lacks the role {role} for {subject}"
 
     def may_post_anything(self, name: str) -> bool:
         """Return whether the caller may post any transfer, so that its batches need no inspection."""

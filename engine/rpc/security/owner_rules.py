@@ -105,9 +105,9 @@ class OwnerCheck:
                 raise
 
 
-def _require(scope: OwnerScope, conditions: Iterable[object], problem: str = "") -> None:
+def _require(scope: OwnerScope, conditions: Iterable[object], problem: str = "", remedy: str = "") -> None:
     if not all(conditions):
-        raise CallFailed(scope.deny(problem))
+        raise CallFailed(scope.deny(problem, remedy))
 
 
 # Accounts.
@@ -115,7 +115,7 @@ def _require(scope: OwnerScope, conditions: Iterable[object], problem: str = "")
 
 async def _check_creations(scope: OwnerScope, request: posting.CreateAccountsRequest) -> None:
     is_granted = (scope.rights.covers_owner(account.owner, account.ledger) for account in request.accounts)
-    _require(scope, is_granted, "the owner of each new account: give it an owner that the role covers")
+    _require(scope, is_granted, "the owner of each new account", "give it an owner that the role covers")
 
 
 async def _hide_existing_accounts(
@@ -192,7 +192,7 @@ async def _narrow_to_owners(scope: OwnerScope, search: ListAccountsRequest | Get
         _require(scope, (rights.covers_owner(owner, ledger) for owner in search.owners), "these owners")
         return
     ledgers, *others = set(ledgers_by_owner.values())
-    _require(scope, [not others], "these owners in the same ledgers: name one owner or one ledger")
+    _require(scope, [not others], "these owners in the same ledgers", "name one owner or one ledger")
     search.visible_ledgers[:] = sorted(ledgers - {ALL_LEDGERS})
 
 
@@ -268,7 +268,7 @@ async def _filter_history(
 async def _check_balances(scope: OwnerScope, request: posting.GetTransferBalancesRequest) -> None:
     transfers = [stored.transfer for same_id in await _require_transfers(scope, request.ids) for stored in same_id]
     accounts = [account for transfer in transfers for account in (transfer.debit_account, transfer.credit_account)]
-    _require(scope, await scope.covers_accounts(accounts), "both accounts of each transfer: read one balance instead")
+    _require(scope, await scope.covers_accounts(accounts), "both accounts of each transfer", "read one balance instead")
 
 
 async def _check_annotations(scope: OwnerScope, request: AnnotateTransfersRequest) -> None:
@@ -293,12 +293,12 @@ async def hide_balances(scope: OwnerScope, request: bytes, response: bytes) -> b
         if not (covers_debit and covers_credit):
             balances = message.results[item].balances
             balances.Clear()
-            balances.fault.CopyFrom(fault_to_status(scope.deny("both accounts: read one balance instead")))
+            balances.fault.CopyFrom(fault_to_status(scope.deny("both accounts", "read one balance instead")))
     return message.SerializeToString() if scope.is_enforced else response
 
 
 async def _check_transfer_search(scope: OwnerScope, search: ListTransfersRequest) -> None:
-    _require(scope, [search.account], "a search of all accounts: name an account")
+    _require(scope, [search.account], "a search of all accounts", "name an account")
     await _check_account(scope, search)
     search.visible_ledgers[:] = sorted(scope.rights.list_ledgers() - {ALL_LEDGERS})
 
@@ -307,7 +307,7 @@ async def _check_transfer_search(scope: OwnerScope, search: ListTransfersRequest
 
 
 async def _check_subscription(scope: OwnerScope, request: SubscribeRequest) -> None:
-    _require(scope, [request.accounts], "the events of all accounts: name the accounts")
+    _require(scope, [request.accounts], "the events of all accounts", "name the accounts")
     _require(scope, await scope.covers_accounts(request.accounts))
     if ALL_LEDGERS not in (ledgers := scope.rights.list_ledgers()):
         _require(scope, [ledgers.issuperset(request.ledgers)], "these ledgers")
@@ -326,7 +326,7 @@ def _build_private_suffix(scope: OwnerScope) -> str:
 async def _make_subscription_private(scope: OwnerScope, request: KeepPlaceRequest) -> None:
     if not 1 <= len(name := request.subscription) <= PRIVATE_NAME_CHARACTERS_MAX:
         message = f"a private subscription's name must have 1 to {PRIVATE_NAME_CHARACTERS_MAX} characters"
-        scope.deny("this subscription: shorten its name")
+        scope.deny("this subscription", "shorten its name")
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, f"{message}; got {name[:80]!r}", field="subscription"))
     request.subscription += _build_private_suffix(scope)
 

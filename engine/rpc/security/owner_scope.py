@@ -65,6 +65,9 @@ _TELLING_CONFLICTS: Final = (
 _IS_TELLING_CONFLICT: Final = np.isin(np.arange(1 << 16), _TELLING_CONFLICTS)
 _BALANCING_CREDIT: Final = np.uint64(Flag.BALANCING_CREDIT) << FLAGS_SHIFT
 _ID_BYTES: Final = 16
+_PAYER: Final = "the account that the money would leave, or that account does not exist"
+_PAYEE: Final = "the account that the money would reach, or that account does not exist"
+_ORIGINAL: Final = "the original transfer, or no transfer with that id and these accounts exists"
 
 
 class OwnerScope:
@@ -79,9 +82,9 @@ class OwnerScope:
         self.is_enforced = access.policy is Policy.ENFORCED
         self._denial: Fault | None = None
 
-    def deny(self, problem: str = "") -> Fault:
+    def deny(self, problem: str = "", remedy: str = "") -> Fault:
         """Count the call as denied, at most once, and return its fault. `problem` must not describe stored data."""
-        self._denial = self._denial or self._access.record_owner_denial(self.name, self.role, problem)
+        self._denial = self._denial or self._access.record_owner_denial(self.name, self.role, problem, remedy)
         return self._denial
 
     @property
@@ -138,18 +141,17 @@ class OwnerScope:
         is_valid = np.ones(len(transfers), np.bool_)
         is_valid[[fault.item or 0 for fault in invalid]] = False
         check = _BatchCheck(self, self._directory, transfers, self._deadline_s)
-        denied_by_role = {Role.POST: await check.mask_denied(self.rights, is_valid)}
-        denied_by_role[Role.POST] |= await check.mask_denied_dependents(
-            is_valid & ~denied_by_role[Role.POST], confirm_originals
-        )
+        denied_by_role = {Role.POST: (denied := await check.mask_denied(self.rights, is_valid))}
+        is_allowed = is_valid & ~(denied[_PAYER] | denied[_PAYEE])
+        denied[_ORIGINAL] = await check.mask_denied_dependents(is_allowed, confirm_originals)
         if (is_forced := is_valid & (transfers[:, LAST_WORD] & np.uint64(FORCE_FLAGS_MASK) != 0)).any():
             force_rights = self._access.get_owner_rights(self.name, Role.FORCE)
             denied_by_role[Role.FORCE] = await check.mask_denied(force_rights, is_forced)
-        causes = [
-            (self._access.record_owner_denial(self.name, role), is_denied)
-            for role, is_denied in denied_by_role.items()
-            if is_denied.any()
-        ]
+        causes = list[tuple[Fault, Mask]]()
+        for role, denied in denied_by_role.items():
+            if subjects := [subject for subject, is_denied in denied.items() if is_denied.any()]:
+                self._access.record_owner_denial(self.name, role, subjects[0])
+                causes += [(self._access.build_owner_denial(self.name, role, key), denied[key]) for key in subjects]
         if not self.is_enforced:
             return []
         if check.lookup_fault is not None:
@@ -187,8 +189,8 @@ class _BatchCheck:
         """The transfers whose lookups have failed. They are neither allowed nor denied."""
         self.lookup_fault: Fault | None = None
 
-    async def mask_denied(self, rights: OwnerRights, is_selected: Mask) -> Mask:
-        """Return the selected transfers whose money would leave or reach an account that `rights` do not allow."""
+    async def mask_denied(self, rights: OwnerRights, is_selected: Mask) -> dict[str, Mask]:
+        """Return the selected transfers whose payer `rights` do not allow, and those whose payee they do not allow."""
         (items,) = (is_selected & ~_mask_ledgers(rights, self._ledgers)).nonzero()
         ids = self._transfers[items, DEBIT:AMOUNT].reshape(-1, 2)
         keys, faults = await self._directory.look_up(ids, self._deadline_s)
@@ -197,13 +199,17 @@ class _BatchCheck:
             self._fail(items[is_failed], next(iter(faults.values())))
         is_reversal, ledgers = self._kinds[items] == Kind.REVERSE, self._ledgers[items]
         payers, payees = np.where(is_reversal, keys[1::2], keys[::2]), np.where(is_reversal, keys[::2], keys[1::2])
-        is_allowed = _mask_owned(rights.keys, payers, ledgers) & _mask_owned(rights.credit_keys, payees, ledgers)
+        may_pay, may_receive = (
+            _mask_owned(rights.keys, payers, ledgers),
+            _mask_owned(rights.credit_keys, payees, ledgers),
+        )
         # The amount that such a transfer moves would reveal the balance of an account that may only be credited.
         if (reads_payee := self._transfers[items, LAST_WORD] & _BALANCING_CREDIT != 0).any():
-            is_allowed &= ~reads_payee | _mask_owned(rights.keys, payees, ledgers)
-        is_denied = np.zeros(len(self._transfers), np.bool_)
-        is_denied[items] = ~is_allowed
-        return is_denied & ~self.is_unchecked
+            may_receive &= ~reads_payee | _mask_owned(rights.keys, payees, ledgers)
+        is_denied = np.zeros((2, len(self._transfers)), np.bool_)
+        is_denied[:, items] = ~may_pay, ~may_receive
+        is_denied &= ~self.is_unchecked
+        return {_PAYER: is_denied[0], _PAYEE: is_denied[1]}
 
     async def mask_denied_dependents(self, is_allowed: Mask, confirm_originals: ConfirmOriginals) -> Mask:
         """Return the allowed commits, releases, adjustments and reversals whose accounts are not their original's.

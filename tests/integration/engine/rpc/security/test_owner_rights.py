@@ -110,6 +110,24 @@ async def test_money_may_reach_but_never_leave_an_account_that_is_granted_only_f
     assert results == [expected for _, expected in batch] and invalid_reason != DENIED
 
 
+async def test_a_denial_names_the_part_of_the_transfer_that_no_grant_covers(cards):
+    results = await cards.post(
+        pay(make_id("wrong payer"), FOREIGN.account, CARD),
+        pay(make_id("wrong payee"), CARD, FOREIGN.account),
+        pay(make_id("wrong hold"), CARD, FEES, 1, "COMMIT", followed=FOREIGN.hold),
+    )
+    for result, subject in zip(results, ("would leave", "would reach", "the original transfer"), strict=True):
+        assert subject in result.fault.message
+
+
+async def test_events_with_balances_omit_only_the_balances_of_other_owners(cluster):
+    async with open_client(cluster, AsyncClient) as client:
+        async for event in client.events(0, accounts=[UUID(bytes=CARD)], balances=True):
+            if event.id == UUID(bytes=INCOMING):
+                break
+    assert event.debit_balance is None and event.credit_balance is not None
+
+
 async def test_a_grant_for_an_owner_in_one_ledger_allows_nothing_in_another(cluster):
     async with connect(cluster, "other") as other:
         for ledger in (1, 2):
@@ -222,8 +240,8 @@ async def test_a_router_of_the_previous_release_reads_roles_without_the_grants_f
     address = cluster.config.groups[0].replicas[0].grpc
     async with channel_to(address, shown_by(cluster.config, router_name(0)).credentials) as channel:
         description = await Node(address, channel).admin.DescribeCluster(admin.DescribeClusterRequest())
-    assert b"owner" not in description.roles and CARDS.encode() not in description.roles
-    assert decode_roles(description.roles_with_owners).with_owner_grants(()) == decode_roles(description.roles)
+    assert not any(text in description.roles for text in (b"owner", b"annotate", CARDS.encode()))
+    assert decode_roles(description.roles_with_owners).without_new_features() == decode_roles(description.roles)
 
 
 async def test_the_asyncio_client_searches_and_adds_up_only_the_callers_accounts(cluster):
