@@ -12,7 +12,7 @@ from operations.common.output import json_option, print_json, print_table
 from operations.common.values import format_timestamp, id_text
 from operations.options.common import ID, with_server
 from operations.options.texts import build_pairs_option, format_metadata
-from postingengine import AnnotationChange, InvalidItem
+from postingengine import AnnotationChange, InvalidItem, annotations
 from postingengine.annotations import VERSION_MAX, decode_annotation_result, encode_annotation_changes
 from postingengine.ids import new_id_bytes
 from postingengine.v1.annotation_pb2 import AnnotationRevision
@@ -104,7 +104,7 @@ def _submit(server: Server, change: AnnotationChange, *, as_json: bool) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"nothing was changed, because {explain_refusal(result)}")
 
 
-def format_change(change: AnnotationRevision) -> str:
+def format_change(change: AnnotationRevision | annotations.AnnotationRevision) -> str:
     """Describe an annotation change. A change without contents belongs to a transfer that was redacted later."""
     if change.redact:
         return "redact"
