@@ -6,6 +6,19 @@ from typing import Final
 
 IDLE_SLEEP_S_MAX: Final = 1.0
 """The interval of a periodic task in an idle replica."""
+EARLY_TIMER_SHARE: Final = 0.01
+"""The fraction of an interval by which a timer may fire early without causing a second round."""
+
+
+def compute_aligned_delay_s(interval_s: float) -> float:
+    """Return the time until the event loop's clock next reaches a multiple of `interval_s`, which must be positive."""
+    margin_s = EARLY_TIMER_SHARE * interval_s
+    return interval_s + margin_s - (asyncio.get_running_loop().time() + margin_s) % interval_s
+
+
+async def sleep_aligned(interval_s: float) -> None:
+    """Sleep for up to `interval_s`, so that periodic tasks whose intervals divide each other share one wake-up."""
+    await asyncio.sleep(compute_aligned_delay_s(interval_s))
 
 
 class Activity:
@@ -13,20 +26,29 @@ class Activity:
 
     def __init__(self) -> None:
         self.count = 0
-        self._next_event: asyncio.Future[None] | None = None
+        self._waiters: list[asyncio.Future[bool]] = []
+        self._timer: asyncio.TimerHandle | None = None
 
     def record(self) -> None:
         """Count a record or a role change, and wake the tasks that wait for one."""
         self.count += 1
-        if self._next_event is not None:
-            self._next_event.set_result(None)
-            self._next_event = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._wake(True)
 
-    async def wait(self, timeout_s: float) -> bool:
-        """Wait for the next record or role change, and return whether it came in time."""
-        event = self._next_event = self._next_event or asyncio.get_running_loop().create_future()
-        await asyncio.wait((event,), timeout=timeout_s)
-        return event.done()
+    def wait(self) -> "asyncio.Future[bool]":
+        """Wait up to `IDLE_SLEEP_S_MAX` for the next record or role change, and return whether it came."""
+        loop = asyncio.get_running_loop()
+        if self._timer is None:
+            self._timer = loop.call_later(compute_aligned_delay_s(IDLE_SLEEP_S_MAX), self._wake, False)
+        self._waiters.append(waiter := loop.create_future())
+        return waiter
+
+    def _wake(self, is_active: bool) -> None:
+        waiters, self._waiters, self._timer = self._waiters, [], None
+        for waiter in waiters:
+            if not waiter.done():
+                waiter.set_result(is_active)
 
 
 class IdleSleep:
@@ -37,7 +59,7 @@ class IdleSleep:
         self._activity, self._is_idle, self._seen_count = activity, is_idle, -1
 
     async def __call__(self, interval_s: float) -> None:
-        """Sleep for `interval_s`. After an idle round, sleep for `IDLE_SLEEP_S_MAX` unless something happens."""
+        """Sleep for `interval_s`. After an idle round, sleep for up to `IDLE_SLEEP_S_MAX` if nothing happens."""
         seen_count, self._seen_count = self._seen_count, self._activity.count
-        if seen_count != self._seen_count or not self._is_idle() or await self._activity.wait(IDLE_SLEEP_S_MAX):
+        if seen_count != self._seen_count or not self._is_idle() or await self._activity.wait():
             await asyncio.sleep(interval_s)

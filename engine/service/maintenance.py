@@ -14,9 +14,10 @@ from engine.core.settings_change import DeleteCursor, encode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import NS_PER_S
 from engine.replication.interface import HealthSeverity, ReplicaHealth
+from engine.replication.raft.settings import TIMER_RESOLUTION_S
 from engine.rpc.faults import CallFailed
 from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL, is_too_old
-from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep
+from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep, compute_aligned_delay_s
 from engine.service.health.health_monitors import QuorumMonitor
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
@@ -125,7 +126,8 @@ class Maintenance:
             )
             replica.log.truncate_below(replica.machine.synced_log_index)
             if self._loop.time() >= space_s or replica.batcher.map_budget.needs_measurement:
-                space_s = self._loop.time() + SPACE_CHECK_INTERVAL_S
+                # The margin lets an idle tick measure even if its timer fires slightly early.
+                space_s = self._loop.time() + compute_aligned_delay_s(SPACE_CHECK_INTERVAL_S) - TIMER_RESOLUTION_S
                 await self._measure_space()
             replica.log.report_health(self._health_problem())
 

@@ -52,7 +52,7 @@ from engine.rpc.tcp_transport.frames import (
     encode_greeting,
 )
 from engine.rpc.tcp_transport.server import ReplicaTransportServer
-from engine.service.activity import IdleSleep
+from engine.service.activity import IdleSleep, sleep_aligned
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import build_owner_fault, with_placement_check
 from engine.service.api.direct_reads import DirectReads
@@ -212,7 +212,7 @@ class ReadinessReporter:
                 if published_conditions.get(name) != is_true:
                     await self._server.set_health_condition(name, is_met=is_true)
             published_conditions = conditions
-            await asyncio.sleep(READINESS_POLL_INTERVAL_S)
+            await sleep_aligned(READINESS_POLL_INTERVAL_S)
 
     def _has_caught_up(self, status: LogStatus) -> bool:
         """Return whether this replica could take over as leader, which needs both its log and its applied state to be

@@ -15,6 +15,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.inspection import records_folder
 from engine.replication.wal.scrub import scrub_segments as log_again
 from engine.rpc.faults import CallFailed
+from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.health.data_marker import format_recovery_advice, write_data_markers
 from engine.service.replica import Replica
@@ -50,7 +51,7 @@ class DataFolderMonitor:
             while await asyncio.to_thread(is_same_file, identity, identity_file.fileno()):
                 if self._replica.before_first_record is not None and self._has_own_data():
                     self._write_markers()
-                await asyncio.sleep(FOLDER_CHECK_INTERVAL_S)
+                await sleep_aligned(FOLDER_CHECK_INTERVAL_S)
         problem = f"the data folder {self._folder} was removed, unmounted or exchanged while this replica ran"
         remedy = f"bring it back and start again, or, if it is lost, {format_recovery_advice(self._replica.identity)}"
         self._replica.fail(EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}"))

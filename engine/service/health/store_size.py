@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from engine.config import STORE_MAP_BYTES_MAX
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.storage.environment import address_space_bytes_max, data_file_bytes
 from engine.storage.folder import STORE_FOLDER, VIEWS_FOLDER
@@ -121,7 +122,7 @@ class StoreSizeWatch:
     async def _run(self) -> None:
         while True:
             await self.poll()
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S)
 
     def _measure(self) -> StoreSize:
         store, read_models = self._data_folder / STORE_FOLDER, self._data_folder / VIEWS_FOLDER

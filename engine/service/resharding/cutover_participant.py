@@ -24,6 +24,7 @@ from engine.core.settings_change import (
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.rpc.upgrade_gate.levels import LEVEL_10
+from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.replica import Replica
 
@@ -220,7 +221,7 @@ class StalledCutoverMonitor:
         pause = self._replica.cross_group_pause
         while True:
             is_announced = self._replica.machine.ledger_state.pending_cutover is not None
-            await asyncio.sleep(POLL_INTERVAL_S if is_announced else IDLE_POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S if is_announced else IDLE_POLL_INTERVAL_S)
             if self._replica.is_leader and (overdue_attempt := pause.overdue_attempt()) is not None:
                 await self.resolve_attempt(overdue_attempt)
 

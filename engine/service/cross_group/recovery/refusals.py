@@ -26,6 +26,7 @@ from engine.core.cross_group.states import State, TransactionState
 from engine.core.formats.records import RECORD_BYTES, Words
 from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.rpc.faults import MILLISECOND_NS, CallFailed
+from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import PerGroupTasks, cancel_and_wait, start_background_task
 from engine.service.cross_group.recovery.worker import RecoverableTransaction
 from engine.service.cross_group.reused_ids.worker import LOOKUP_IDS_MAX, GroupLookup
@@ -81,7 +82,7 @@ class RefusalReporter:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
+            await sleep_aligned(CHECK_INTERVAL_S)
             try:
                 if self._replica.is_leader:
                     await self.check_refusals()

@@ -33,6 +33,7 @@ from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.messages.message_codec import ID_BYTES
 from engine.rpc.tcp_transport.frames import ANNOUNCE_IDS, READ_FINGERPRINTS
+from engine.service.activity import compute_aligned_delay_s
 from engine.service.background_tasks import PerGroupTasks
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.reused_ids.findings import ComparisonCursor, ReusedIdFindings, is_in_effect
@@ -178,7 +179,8 @@ class ReusedIdDetector:
     async def _run(self) -> None:
         while True:
             try:
-                pause_s = CATCH_UP_PAUSE_S * len(self._others()) if await self._run_round() else self._every_s
+                has_more = await self._run_round()
+                pause_s = CATCH_UP_PAUSE_S * len(self._others()) if has_more else compute_aligned_delay_s(self._every_s)
             except Exception:
                 LOG.exception("the search for reused ids failed; retrying in %d s", REFRESH_INTERVAL_S)
                 pause_s = REFRESH_INTERVAL_S
