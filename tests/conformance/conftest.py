@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from functools import cache
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import pytest
 
-from postingengine import Account, Client, Transfer, Unavailable
+from postingengine import Account, Client, EventKind, Transfer, Unavailable, new_id
 from postingengine.testing import Engine
 from tests.conformance import drivers
 from tests.conformance.driver import CALL_TIMEOUT_MS, Driver, Json
@@ -124,6 +125,38 @@ def outage(cluster: Cluster, observer: Client, account_in_group: dict[int, bytes
     yield {"router": cluster.router} | {name: str(id) for name, id in accounts.items()}
     cluster.start(*cluster.replicas_of(1))
     cluster.until_level()
+
+
+@pytest.fixture(scope="class")
+def restored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Json]:
+    """The variables of `restore.yml`. The restored cluster has a transfer from the backup, and one of its own."""
+    folder, bank, shop = tmp_path_factory.mktemp("restore"), new_id(), new_id()
+
+    def post_and_list_ids(cluster: Cluster, count: int) -> list[str]:
+        """Post a transfer, and return the ids of the shop's events followed by those of its entries."""
+        with Client(cluster.router, timeout_s=CALL_TIMEOUT_MS / 1000) as client:
+            client.create_accounts([Account(bank, "EUR"), Account(shop, "EUR")]).results()
+            assert client.post(bank, shop, 100, ledger="EUR").posted
+            ids = []
+            for entries in (False, True):
+                with closing(client.events(0, accounts=[shop], kinds=[EventKind.POST], entries=entries)) as events:
+                    ids += [event.event_id for event in islice(events, count)]
+            return ids
+
+    with closing(Cluster(folder / "first", replicas=1)) as first:
+        first.start(*first.nodes, *first.routers)
+        first.until_level()
+        old_event, old_entry = post_and_list_ids(first, 1)
+        assert run("backup", str(folder / "archive"), "--folder", str(first.folder)).returncode == 0
+        earlier_ids = post_and_list_ids(first, 2)
+    assert run("restore", str(folder / "archive"), "--to", str(folder / "second"), "--replicas", "1").returncode == 0
+    with closing(Cluster.of(folder / "second")) as second:
+        second.start(*second.nodes, *second.routers)
+        second.until_level()
+        _, new_event, _, new_entry = post_and_list_ids(second, 2)
+        assert not {new_event, new_entry} & set(earlier_ids)
+        ids = {"old_event": old_event, "old_entry": old_entry, "new_event": new_event, "new_entry": new_entry}
+        yield {"router": second.router, "shop": str(shop)} | ids
 
 
 @pytest.fixture(scope="class")

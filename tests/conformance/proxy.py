@@ -12,12 +12,12 @@ from postingengine.v1.posting_service_pb2 import CreateAccountsResponse, ListEnt
 from postingengine.v1.totals_pb2 import GetTotalsResponse
 from tests.support.ports import free_address
 
-POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers")
+POSTING_METHODS: Final = ("/PostTransfers", "/StreamTransfers", "/AnnotateTransfers")
 NEWER_RESPONSE_FIELDS: Final = {
-    "CreateAccounts": (CreateAccountsResponse, ["knows_controls"]),
-    "UpdateAccounts": (UpdateAccountsResponse, ["knows_controls"]),
+    "CreateAccounts": (CreateAccountsResponse, ["knows_controls", "knows_owners"]),
+    "UpdateAccounts": (UpdateAccountsResponse, ["knows_controls", "knows_owners"]),
     "ListAccounts": (ListAccountsResponse, ["is_filtered_by_state"]),
-    "ListTransfers": (ListTransfersResponse, ["has_only_refusals"]),
+    "ListTransfers": (ListTransfersResponse, ["has_only_refusals", "is_audit_search"]),
     "ListEntries": (ListEntriesResponse, ["is_newest_first"]),
     "GetTotals": (GetTotalsResponse, ["knows_lines", "codes", "levels"]),
 }
@@ -32,7 +32,7 @@ class LossyProxy(grpc.GenericRpcHandler):
     def __init__(self, router: str) -> None:
         self.address = free_address()
         self.losses_left: float = 0
-        """The number of responses to posts that the proxy will still lose. It may be infinite."""
+        """The number of responses to posts and annotations that the proxy will still lose. It may be infinite."""
         self.is_older_release = False
         """Whether the responses are missing `NEWER_RESPONSE_FIELDS`."""
         self._channel = grpc.insecure_channel(router, NO_HTTP_PROXY)

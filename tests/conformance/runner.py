@@ -19,7 +19,9 @@ STEP_OPTIONS: Final = {
     *("expect", "outcome", "cause", "parts", "replayed", "retry", "without"),
     *("select", "save", "by", "only", "except", "copies"),
 }
-SUCCESSES: Final = {"create_account": "ACCOUNT_CREATED", "update_account": "ACCOUNT_UPDATED"}
+SUCCESSES: Final = {"create_account": "ACCOUNT_CREATED", "update_account": "ACCOUNT_UPDATED", "annotate": "APPLIED"}
+EXACT_FIELDS: Final = {"metadata", "annotations", "set"}
+"""The maps that must have no further keys, so that a scenario can check that a pair is gone."""
 
 
 class ExactLoader(yaml.SafeLoader):
@@ -39,7 +41,10 @@ def load_scenarios(topic: str) -> list[Json]:
 
 def _project(actual: Any, expected: Any) -> Any:
     if isinstance(actual, dict) and isinstance(expected, dict) and expected.keys() <= actual.keys():
-        return {name: _project(actual[name], value) for name, value in expected.items()}
+        return {
+            name: actual[name] if name in EXACT_FIELDS else _project(actual[name], value)
+            for name, value in expected.items()
+        }
     if isinstance(actual, list) and isinstance(expected, list) and len(actual) == len(expected):
         return [_project(*pair) for pair in zip(actual, expected, strict=True)]
     is_part = isinstance(actual, str) and isinstance(expected, str) and expected[:1] == "~" and expected[1:] in actual

@@ -77,7 +77,7 @@ def variables(cluster: Cluster, accounts: Accounts, observer: Client, scenario: 
     return accounts._asdict() | addresses | {"promo": promo, "empty": empty, "code": next(UNUSED_CODES)}
 
 
-@for_each_scenario(*RELEASED_TOPICS, "options", "faults")
+@for_each_scenario(*RELEASED_TOPICS, "options", "faults", "annotations", "audits")
 def test_scenario(request: pytest.FixtureRequest, client: str, scenario: Json, variables: Json) -> None:
     run_scenario(request, variables)
 
@@ -100,6 +100,14 @@ class TestAfterTheEndOfADay:
     @for_each_scenario("days")
     def test_scenario(self, request: pytest.FixtureRequest, client: str, scenario: Json, ended_day: Json) -> None:
         run_scenario(request, ended_day)
+
+
+class TestAfterARestore:
+    """The scenarios that share a cluster that has lost its last transfer."""
+
+    @for_each_scenario("restore")
+    def test_scenario(self, request: pytest.FixtureRequest, client: str, scenario: Json, restored: Json) -> None:
+        run_scenario(request, restored)
 
 
 class TestDuringAnOutage:

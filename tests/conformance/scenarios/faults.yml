@@ -26,6 +26,18 @@
     - {post: {transfer: $pay}, replayed: true}
     - balances: {$shop: 10.00}
 
+- name: an annotation whose response is lost applies once
+  steps:
+    - post: {transfer: [$pay, $bank, $shop, 10.00]}
+    - connect: {servers: [$proxy]}
+    - proxy: {losses_left: 1}
+    - {annotate: {id: $new, original: $pay, set: {dispute: open}}, replayed: true}
+    - connect: {servers: [$proxy], timeout_ms: 3000}
+    - proxy: {losses_left: 1000000}
+    - {annotate: &won {id: $won, original: $pay, set: {dispute: won}}, expect: {error: unknown_outcome, ids: [$won]}}
+    - connect: {servers: [$router]}
+    - {annotate: *won, expect: {outcome: APPLIED, replayed: true, version: 2}}
+
 - name: a client reports an earlier release that ignored a field
   steps:
     - proxy: {is_older_release: true}
@@ -34,6 +46,10 @@
     - {update_account: {account: $shop, debit_block: Court order}, expect: *ignored}
     - {update_account: {account: $shop, debit_block: ""}, expect: *ignored}
     - {update_account: {account: $shop, no_overdraft: true}, expect: *ignored}
+    - {create_account: {id: $new, owner: cards}, expect: *ignored}
+    - {update_account: {account: $alice, owner: cards}, expect: *ignored}
+    - {search: {account: $shop, flags: [FORCE]}, expect: *ignored}
+    - {search: {account: $shop, caller: client/shop}, expect: *ignored}
     - {find_accounts: {overdrawn: true}, expect: *ignored}
     - {search: {account: $shop, only_refusals: true}, expect: *ignored}
     - {statement: {account: $shop, newest_first: true}, expect: *ignored}

@@ -75,8 +75,8 @@
     - chain:
         transfers:
           - [$fee, $bank, $shop, 0.10]
-          - [$hold, $promo, $shop, 5.00, {kind: RESERVE, flags: BALANCING_DEBIT}]
-          - [$second, $alice, $shop, 5.00, {kind: RESERVE, flags: REMAINDER}]
+          - [$hold, $promo, $shop, 5.00, {kind: RESERVE, flags: [BALANCING_DEBIT]}]
+          - [$second, $alice, $shop, 5.00, {kind: RESERVE, flags: [REMAINDER]}]
           - [$other, $bank, $shop, 7.00, {kind: RESERVE}]
       by: reference
     - {commit_from: {id: $new, hold: $fee}, expect: {error: invalid}}

@@ -9,6 +9,7 @@ import (
 	"io"
 	"log"
 	"os"
+	"sort"
 	"strconv"
 	"strings"
 	"time"
@@ -25,6 +26,7 @@ type transferFields struct {
 	Amount, Ledger, Reference, Description string
 	Code                                   uint16
 	Linked, Balances                       bool
+	Flags                                  []string
 	Metadata                               pe.Metadata
 	EffectiveAt                            time.Time `json:"effective_at"`
 	ExpiresAfterMs                         int64     `json:"expires_after_ms"`
@@ -75,6 +77,10 @@ type command struct {
 	DelayMs                                      int64  `json:"delay_ms"`
 	FailFast                                     bool   `json:"fail_fast"`
 	StrictOrder                                  bool   `json:"strict_order"`
+	Owner, Caller                                string
+	Owners, Flags, Remove                        []string
+	Set, Annotations                             pe.Metadata
+	ExpectedVersion                              *uint32 `json:"expected_version"`
 }
 
 var (
@@ -83,6 +89,10 @@ var (
 	statuses        = map[string]pe.AccountStatus{
 		"ACTIVE": pe.StatusActive, "FROZEN": pe.StatusFrozen, "CLOSED": pe.StatusClosed,
 		"DEBITS_BLOCKED": pe.StatusDebitsBlocked, "CREDITS_BLOCKED": pe.StatusCreditsBlocked,
+	}
+	flagsByName = map[string]pe.TransferFlags{"FORCE": pe.Force, "LATE": pe.Late, "LIMIT_EXEMPT": pe.LimitExempt}
+	eventKinds  = map[string]pe.Kind{
+		"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust, "ANNOTATE": pe.KindAnnotate, "REDACT": pe.KindRedact,
 	}
 )
 
@@ -143,7 +153,7 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "new_ids_for":
 		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return client.NewIDFor(ctx, c.Account) })}, nil
 	case "create_account":
-		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata()}
+		account := pe.Account{ID: c.ID, Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata(), Owner: c.Owner}
 		account.BalanceMax, account.DebitLimits.DayMax = parseLimit(c.BalanceMax), parseLimit(c.DayMax)
 		if c.DebitBlock != nil {
 			account.DebitBlock = *c.DebitBlock
@@ -163,7 +173,7 @@ func (c command) run(ctx context.Context) (object, error) {
 		change := pe.AccountChange{
 			ID: c.ID, Description: c.Description, Metadata: c.Metadata, Frozen: c.Frozen, Close: c.Closed, Redact: c.Redact,
 			DebitBlock: c.DebitBlock, CreditBlock: c.CreditBlock, BalanceMax: parseLimit(c.BalanceMax),
-			DebitLimits: pe.Limits{DayMax: parseLimit(c.DayMax)},
+			DebitLimits: pe.Limits{DayMax: parseLimit(c.DayMax)}, Owner: c.Owner,
 		}
 		if c.NoOverdraft {
 			change.AddBalanceLimit = pe.DebitsMustNotExceedCredits
@@ -209,8 +219,23 @@ func (c command) run(ctx context.Context) (object, error) {
 		return c.split(ctx)
 	case "refund":
 		return c.refund(ctx)
+	case "annotate":
+		return c.annotate(ctx)
 	}
 	return c.read(ctx)
+}
+
+func (c command) annotate(ctx context.Context) (object, error) {
+	result, err := client.Annotate(ctx, pe.AnnotationChange{
+		ID: c.ID, Transfer: c.Original.ID, Set: c.Set, Remove: c.Remove, ExpectedVersion: c.ExpectedVersion, Redact: c.Redact,
+	})
+	if err != nil && !hasOutcome(err) {
+		return nil, err
+	}
+	if err == nil && result.Outcome != pe.AnnotationApplied {
+		return nil, errors.New("Annotate returned no error for " + string(result.Outcome))
+	}
+	return object{"id": result.ID, "outcome": result.Outcome, "replayed": result.Replayed, "version": result.Version}, nil
 }
 
 func (c command) split(ctx context.Context) (object, error) {
@@ -317,9 +342,13 @@ func (c command) read(ctx context.Context) (object, error) {
 			return object{"transfers": nil}, ignoreNotFound(err)
 		}
 		return object{"transfers": convert(legs, formatStored)}, nil
+	case "annotation_history":
+		changes, err := client.AnnotationHistory(ctx, c.ID)
+		return object{"changes": convert(changes, formatChange)}, err
 	case "search":
 		query := pe.TransferQuery{Account: c.Account, Reference: c.Reference, Ledger: c.Ledger, WithRefusals: c.Refusals}
 		query.Metadata, query.OnlyRefusals = c.metadata(), c.OnlyRefusals
+		query.Annotations, query.Flags, query.Caller = c.Annotations, parseFlags(c.Flags), c.Caller
 		if c.Code != 0 {
 			query.Codes, query.From = []uint16{c.Code}, c.Since
 		}
@@ -329,14 +358,14 @@ func (c command) read(ctx context.Context) (object, error) {
 		transfers, err := client.FindTransfers(ctx, query).Collect()
 		return object{"transfers": convert(transfers, formatStored)}, err
 	case "find_accounts":
-		query := pe.AccountQuery{Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata(), PageSize: 1}
+		query := pe.AccountQuery{Name: c.Name, Ledger: c.Ledger, Metadata: c.metadata(), Owners: c.Owners, PageSize: 1}
 		query.Statuses = convert(c.Statuses, func(name string) pe.AccountStatus { return statuses[name] })
 		query.Overdrawn, query.BalanceMin, query.BalanceMax = c.Overdrawn, parseLimit(c.BalanceMin), parseLimit(c.BalanceMax)
 		states, err := client.FindAccounts(ctx, query).Collect()
 		return object{"accounts": convert(states, func(state *pe.AccountState) object {
 			return object{
 				"id": state.ID, "name": state.Name, "ledger": state.Ledger, "posted": state.Balance,
-				"description": state.Description, "metadata": state.Metadata, "redacted": state.Redacted,
+				"description": state.Description, "metadata": state.Metadata, "redacted": state.Redacted, "owner": state.Owner,
 				"debit_block": state.DebitBlock, "credit_block": state.CreditBlock, "balance_max": state.BalanceMax,
 			}
 		})}, err
@@ -378,7 +407,7 @@ func (c command) connect() (err error) {
 }
 
 func (c command) totals(ctx context.Context) (object, error) {
-	query := pe.TotalsQuery{Name: c.Name, At: c.At, ByCode: c.ByCode}
+	query := pe.TotalsQuery{Name: c.Name, At: c.At, ByCode: c.ByCode, Owners: c.Owners}
 	if c.Code != 0 {
 		query.Codes = []uint16{c.Code}
 	}
@@ -395,7 +424,7 @@ func (c command) totals(ctx context.Context) (object, error) {
 
 func (c command) events(ctx context.Context) (object, error) {
 	query := pe.EventQuery{Cursor: c.Cursor, From: time.Unix(0, 0), Accounts: []pe.ID{c.Account}, Kinds: []pe.Kind{pe.KindPost}}
-	if kind, isListed := map[string]pe.Kind{"UPDATE_ACCOUNT": pe.KindUpdateAccount, "ADJUST": pe.KindAdjust}[c.Kind]; isListed {
+	if kind, isListed := eventKinds[c.Kind]; isListed {
 		query.Kinds = []pe.Kind{kind}
 	}
 	query.Subscription = c.Subscription
@@ -406,8 +435,12 @@ func (c command) events(ctx context.Context) (object, error) {
 			"debit": event.Debit, "credit": event.Credit, "ledger": event.Ledger, "code": event.Code,
 			"reference": event.Reference, "description": event.Description, "effective_at": formatTime(event.EffectiveAt),
 			"metadata": event.Metadata, "new_description": event.NewDescription, "adjusted_by": event.AdjustedBy,
-			"controls": formatControls(event.Controls),
+			"controls": formatControls(event.Controls), "event_id": event.EventID, "flags": formatFlags(event.Flags),
+			"caller": event.Caller, "redacted": event.Redacted, "original": event.Original, "annotation": nil,
 		})
+		if event.Annotation != nil {
+			events[len(events)-1]["annotation"] = formatChange(*event.Annotation)
+		}
 		if event.Kind == pe.KindUpdateAccount && !event.ReplacesMetadata {
 			events[len(events)-1]["metadata"] = nil
 		}
@@ -427,6 +460,7 @@ func (c command) entries(ctx context.Context) (object, error) {
 	query := pe.EventQuery{Cursor: c.Cursor, From: time.Unix(0, 0), Accounts: c.Sources}
 	err := client.Entries(ctx, query, func(entry pe.AccountEntry) error {
 		fields := object{"id": entry.Event.ID, "account": entry.Account, "side": entry.Side, "change": entry.Change, "cursor": entry.Cursor}
+		fields["event_id"] = entry.EventID
 		if entries = append(entries, fields); len(entries) == c.Count {
 			return errEnoughEvents
 		}
@@ -466,11 +500,37 @@ func (f transferFields) parse() pe.Transfer {
 		ID: f.ID, Debit: f.Debit, Credit: f.Credit, Amount: pe.Decimal(f.Amount), Ledger: f.Ledger,
 		Reference: f.Reference, Description: f.Description, Code: f.Code, EffectiveAt: f.EffectiveAt,
 		ExpiresAfter: time.Duration(f.ExpiresAfterMs) * time.Millisecond, Metadata: f.Metadata, WithBalances: f.Balances,
+		Flags: parseFlags(f.Flags),
 	}
 	if f.Linked {
-		transfer.Flags = pe.Linked
+		transfer.Flags |= pe.Linked
 	}
 	return transfer
+}
+
+func parseFlags(names []string) (flags pe.TransferFlags) {
+	for _, name := range names {
+		flags |= flagsByName[name]
+	}
+	return flags
+}
+
+func formatFlags(flags pe.TransferFlags) []string {
+	names := []string{}
+	for name, flag := range flagsByName {
+		if flags&flag != 0 {
+			names = append(names, name)
+		}
+	}
+	sort.Strings(names)
+	return names
+}
+
+func formatChange(change pe.AnnotationRevision) object {
+	return object{
+		"id": change.ID, "version": change.Version, "set": change.Set, "remove": append([]string{}, change.Remove...),
+		"redact": change.Redact, "caller": change.Caller,
+	}
 }
 
 func hasOutcome(err error) bool {
@@ -536,6 +596,8 @@ func formatStored(stored *pe.StoredTransfer) object {
 		"remaining": stored.Remaining, "ledger": stored.Ledger, "code": stored.Code, "reference": stored.Reference,
 		"description": stored.Description, "expires_after_ms": stored.ExpiresAfter.Milliseconds(), "metadata": stored.Metadata,
 		"total": stored.AdjustedAmount, "expires_at": formatTime(stored.AdjustedDeadline),
+		"annotations": stored.Annotations, "annotations_version": stored.AnnotationsVersion, "redacted": stored.Redacted,
+		"caller": stored.Caller,
 	}
 }
 

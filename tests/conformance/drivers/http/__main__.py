@@ -49,6 +49,7 @@ def format_time(text: str) -> str:
 
 def format_stored(transfer: Json) -> Json:
     fields = transfer | {"kind": transfer["kind"].upper(), "moved": transfer["amount"]}
+    fields["description"] = transfer["description"] or ""
     hold = transfer["hold"]
     if hold is None:
         return fields
@@ -85,6 +86,7 @@ def parse_events(stream: HTTPResponse) -> Iterator[Json]:
             continue
         if "data" in fields:
             event = json.loads(fields["data"])
+            event |= {"flags": [flag.upper() for flag in event["flags"]], "description": event["description"] or ""}
             yield event | {"kind": event["kind"].upper(), "cursor": fields["id"], "controls": format_controls(event)}
         fields = {}
 
@@ -140,7 +142,7 @@ class Commands:
         return self._call(f"{path}/updates", {"expected_version": state["version"], **unchanged, **fields})
 
     def post(self, transfer: Json) -> Json:
-        return self._call("/v1/transfers", transfer)
+        return self._call("/v1/transfers", transfer | {"flags": [flag.lower() for flag in transfer.get("flags", ())]})
 
     def reserve(self, transfer: Json) -> Json:
         return self._call("/v1/holds", transfer)
@@ -192,6 +194,13 @@ class Commands:
     def reverse(self, original: Json, **fields: str) -> Json:
         return self._call(f"/v1/transfers/{quote(original['id'], safe='')}/reversals", fields)
 
+    def annotate(self, original: Json, *, redact: bool = False, **fields: object) -> Json:
+        path = f"/v1/transfers/{quote(original['id'], safe='')}/{'redaction' if redact else 'annotations'}"
+        return self._call(path, fields) | {"outcome": "APPLIED"}  # Any other outcome is a problem response.
+
+    def annotation_history(self, id: str) -> Json:
+        return {"changes": self._call(f"/v1/transfers/{quote(id, safe='')}/history")["annotation_changes"]}
+
     def balance(self, account: str, **options: str) -> Json:
         state = self._find(f"/v1/accounts/{quote(account, safe='')}?{urlencode(options)}")
         if state is None:
@@ -235,13 +244,16 @@ class Commands:
         found = self._find(f"/v1/transfers/{quote(id, safe='')}/chain")
         return {"transfers": found and [format_stored(leg) for leg in found["transfers"]]}
 
-    def search(self, since: str = "", **criteria: str) -> Json:
+    def search(self, since: str = "", **criteria: Any) -> Json:
+        criteria["annotation"] = ["=".join(pair) for pair in criteria.pop("annotations", {}).items()]
+        criteria["flag"] = [flag.lower() for flag in criteria.pop("flags", ())]
         criteria |= {"from": since} if since else {}
         return {"transfers": [format_stored(item) for item in self._list("/v1/transfers", criteria)]}
 
     def find_accounts(self, **criteria: object) -> Json:
         criteria["status"] = [name.lower() for name in criteria.pop("statuses", ())]
-        texts = ("name", "debit_block", "credit_block")
+        criteria["owner"] = criteria.pop("owners", ())
+        texts = ("name", "debit_block", "credit_block", "owner")
         accounts = self._list("/v1/accounts", criteria)
         return {"accounts": [account | {name: account[name] or "" for name in texts} for account in accounts]}
 
@@ -254,7 +266,8 @@ class Commands:
         return {"revisions": revisions}
 
     def totals(self, *, by_code: bool = False, **criteria: object) -> Json:
-        return self._call(f"/v1/totals?{urlencode(criteria | {'by': 'code' if by_code else 'ledger'})}")
+        criteria |= {"by": "code" if by_code else "ledger", "owner": criteria.pop("owners", ())}
+        return self._call(f"/v1/totals?{urlencode(criteria, doseq=True)}")
 
     def statement(self, account: str, **options: bool) -> Json:
         entries = self._list(f"/v1/accounts/{quote(account, safe='')}/statement", options)

@@ -52,6 +52,7 @@ public class Driver {
     String id, debit, credit, amount, ledger, reference = "", description = "";
     int code;
     boolean linked, balances;
+    List<String> flags = List.of();
     Map<String, String> metadata = Map.of();
     @SerializedName("effective_at") String effectiveAt;
     @SerializedName("expires_after_ms") long expiresAfterMs;
@@ -61,6 +62,9 @@ public class Driver {
           .withReference(reference).withDescription(description).withCode(code).withMetadata(metadata);
       transfer = effectiveAt == null ? transfer : transfer.withEffectiveAt(Instant.parse(effectiveAt));
       transfer = balances ? transfer.withBalances() : transfer;
+      for (String flag : flags) {
+        transfer = transfer.withFlag(TransferFlag.valueOf("TRANSFER_FLAG_" + flag));
+      }
       return linked ? transfer.withFlag(TransferFlag.TRANSFER_FLAG_LINKED) : transfer;
     }
   }
@@ -109,6 +113,10 @@ public class Driver {
     @SerializedName("delay_ms") long delayMs;
     @SerializedName("fail_fast") boolean failFast;
     @SerializedName("strict_order") boolean strictOrder;
+    String owner, caller;
+    List<String> owners = List.of(), flags = List.of(), remove = List.of();
+    Map<String, String> set = Map.of(), annotations = Map.of();
+    @SerializedName("expected_version") Long expectedVersion;
     transient PostingClient client;
 
     Map<String, Object> respond() {
@@ -168,6 +176,8 @@ public class Driver {
             : client.releaseFrom(Ids.parse(id), hold));
         case "split" -> formatChain(() -> client.postChain(split()));
         case "refund" -> formatChain(this::refund);
+        case "annotate" -> annotate();
+        case "annotation_history" -> object("changes", client.annotationHistory(Ids.parse(id)).stream().map(Driver::formatChange).toList());
         case "balance" -> object("balance", (async ? await(client.getBalanceAsync(Ids.parse(account))) : client.getBalance(Ids.parse(account)))
             .map(Driver::formatBalance).orElse(null));
         case "balance_at" -> object("posted", client.getBalanceAt(Ids.parse(account), Instant.parse(at), Basis.valueOf("BASIS_" + basis)));
@@ -225,6 +235,7 @@ public class Driver {
       settings = creditBlock == null ? settings : settings.withCreditBlock(creditBlock);
       settings = balanceMax == null ? settings : settings.withBalanceMax(new BigDecimal(balanceMax));
       settings = dayMax == null ? settings : settings.withDebitLimits(parseLimits());
+      settings = owner == null ? settings : settings.withOwner(owner);
       return client.createAccount(noOverdraft ? settings.withFlag(rule) : settings);
     }
 
@@ -234,6 +245,7 @@ public class Driver {
       change = metadata == null ? change : change.metadata(metadata);
       change = frozen == null ? change : change.frozen(frozen);
       change = dayMax == null ? change : change.debitLimits(parseLimits());
+      change = owner == null ? change : change.owner(owner);
       change = closed ? change.close() : change;
       change = redact ? change.redact() : change;
       change = noOverdraft ? change.addBalanceLimit(AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS) : change;
@@ -247,6 +259,25 @@ public class Driver {
         change = balanceMax.equals("none") ? change.removeBalanceMax() : change.balanceMax(new BigDecimal(balanceMax));
       }
       return client.updateAccount(client.getAccount(Ids.parse(account)).orElseThrow(), change);
+    }
+
+    Map<String, Object> annotate() {
+      AnnotationChange change = new AnnotationChange(Ids.parse(id), Ids.parse(original.id));
+      set.forEach(change::set);
+      remove.forEach(change::remove);
+      if (expectedVersion != null) {
+        change.expectedVersion(expectedVersion);
+      }
+      AnnotationResult result;
+      try {
+        result = client.annotate(redact ? change.redact() : change);
+        if (!result.tookEffect()) {
+          throw new AssertionError("the call returned instead of throwing: " + result);
+        }
+      } catch (AnnotationRefusedException refusal) {
+        result = refusal.result();
+      }
+      return object("id", result.id(), "outcome", result.outcome(), "replayed", result.replayed(), "version", result.version());
     }
 
     VelocityLimits parseLimits() {
@@ -278,8 +309,11 @@ public class Driver {
       EventQuery query = new EventQuery();
       sources.forEach(query::account);
       try (EntryStream stream = client.entries(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
-        return object("entries", StreamSupport.stream(stream.spliterator(), false).limit(count).map(entry -> object("id", entry.event().id(),
-            "account", entry.account(), "side", entry.side(), "change", entry.change(), "cursor", entry.cursor())).toList());
+        return object("entries", StreamSupport.stream(stream.deliveries().spliterator(), false).limit(count).map(delivery -> {
+          AccountEntry entry = delivery.value();
+          return object("id", entry.event().id(), "account", entry.account(), "side", entry.side(), "change", entry.change(),
+              "cursor", entry.cursor(), "event_id", delivery.eventId());
+        }).toList());
       }
     }
 
@@ -349,6 +383,11 @@ public class Driver {
       query = metadata == null ? query : query.metadata(metadata);
       query = code == 0 ? query : query.code(code).from(Instant.parse(since));
       query = ledger == null ? query : query.ledger(ledger);
+      query = caller == null ? query : query.caller(caller);
+      query = query.annotations(annotations);
+      for (String flag : flags) {
+        query.flag(TransferFlag.valueOf("TRANSFER_FLAG_" + flag));
+      }
       query = onlyRefusals ? query.onlyRefusals() : query;
       return client.findTransfers(refusals ? query.withRefusals() : query);
     }
@@ -359,6 +398,7 @@ public class Driver {
       query = metadata == null ? query : query.metadata(metadata);
       query = overdrawn ? query.overdrawn() : query;
       query.balanceBetween(balanceMin, balanceMax == null ? null : new BigDecimal(balanceMax));
+      owners.forEach(query::owner);
       for (String status : statuses) {
         query.status(AccountStatus.valueOf("ACCOUNT_STATUS_" + status));
       }
@@ -366,7 +406,9 @@ public class Driver {
     }
 
     Map<String, Object> totals() {
-      TotalsQuery query = name == null ? new TotalsQuery().code(code) : new TotalsQuery().name(name);
+      TotalsQuery query = name == null ? new TotalsQuery() : new TotalsQuery().name(name);
+      query = code == 0 ? query : query.code(code);
+      owners.forEach(query::owner);
       query = byCode ? query.byCode() : query;
       Totals totals = client.totals(at == null ? query : query.at(Instant.parse(at)));
       return object(
@@ -379,7 +421,7 @@ public class Driver {
       query = subscription == null ? query : query.subscription(subscription);
       try (EventStream stream = client.events(cursor == null ? query.from(Instant.EPOCH) : query.after(cursor))) {
         return object("events",
-            StreamSupport.stream(stream.spliterator(), false).limit(count).map(Driver::formatEvent).toList());
+            StreamSupport.stream(stream.deliveries().spliterator(), false).limit(count).map(Driver::formatEvent).toList());
       }
     }
   }
@@ -456,7 +498,7 @@ public class Driver {
     return object("id", account.id(), "name", account.name(), "ledger", account.ledger(), "posted", state.balance(),
         "description", account.description(), "metadata", account.metadata(), "redacted", state.redacted(),
         "debit_block", account.debitBlock(), "credit_block", account.creditBlock(),
-        "balance_max", account.balanceMax().orElse(null));
+        "balance_max", account.balanceMax().orElse(null), "owner", account.owner());
   }
 
   static Map<String, Object> formatControls(ControlChanges controls) {
@@ -482,7 +524,8 @@ public class Driver {
         "remaining", stored.remaining(), "ledger", transfer.ledger(), "code", transfer.code(),
         "reference", transfer.reference(), "description", transfer.description(),
         "expires_after_ms", transfer.expiresAfter().toMillis(), "metadata", transfer.metadata(),
-        "total", stored.adjustedAmount(), "expires_at", stored.adjustedDeadline());
+        "total", stored.adjustedAmount(), "expires_at", stored.adjustedDeadline(), "annotations", stored.annotations(),
+        "annotations_version", stored.annotationsVersion(), "redacted", stored.redacted(), "caller", stored.caller());
   }
 
   static Map<String, Object> formatEntry(Entry entry) {
@@ -491,13 +534,22 @@ public class Driver {
         "metadata", entry.metadata());
   }
 
-  static Map<String, Object> formatEvent(Event event) {
+  static Map<String, Object> formatChange(AnnotationRevision change) {
+    return object("id", change.id(), "version", change.version(), "set", change.set(), "remove", change.remove(),
+        "redact", change.redact(), "caller", change.caller());
+  }
+
+  static Map<String, Object> formatEvent(Delivery<Event> delivery) {
+    Event event = delivery.value();
     boolean keepsMetadata = event.kind() == EventKind.EVENT_KIND_UPDATE_ACCOUNT && !event.replacesMetadata();
     return object("id", event.id(), "kind", event.kind(), "amount", event.amount(), "cursor", event.cursor(),
         "debit", event.debit(), "credit", event.credit(), "ledger", event.ledger(), "code", event.code(),
         "reference", event.reference(), "description", event.description(), "effective_at", event.effectiveAt(),
         "metadata", keepsMetadata ? null : event.metadata(), "new_description", event.newDescription(),
-        "adjusted_by", event.adjustedBy(), "controls", formatControls(event.controls()));
+        "adjusted_by", event.adjustedBy(), "controls", formatControls(event.controls()), "event_id", delivery.eventId(),
+        "flags", delivery.flags().stream().map(flag -> flag.name().replace("TRANSFER_FLAG_", "")).sorted().toList(),
+        "caller", delivery.caller(), "redacted", delivery.redacted(), "original", event.original(),
+        "annotation", delivery.annotation().map(Driver::formatChange).orElse(null));
   }
 
   /** Builds a JSON object from alternating names and values, with the values in the protocol's forms. */
@@ -510,7 +562,7 @@ public class Driver {
       } else if (value instanceof Instant time) {
         value = time.truncatedTo(ChronoUnit.SECONDS).toString();
       } else if (value instanceof Enum<?> constant) {
-        value = constant.name().replaceFirst("^(OUTCOME|TRANSFER_KIND|EVENT_KIND|ENTRY_SIDE|RESERVATION_STATE)_", "");
+        value = constant.name().replaceFirst("^(OUTCOME|ANNOTATION_OUTCOME|TRANSFER_KIND|EVENT_KIND|ENTRY_SIDE|RESERVATION_STATE)_", "");
       }
       object.put((String) namesAndValues[index], value);
     }

@@ -18,6 +18,7 @@ from postingengine import (
     Account,
     AccountFlag,
     AccountStatus,
+    AnnotationRevision,
     AsyncClient,
     Basis,
     Client,
@@ -50,11 +51,15 @@ def parse_id(text: str) -> uuid.UUID:
     return parse_named_id(text) if text.startswith(NAMED_PREFIXES) else uuid.UUID(text)
 
 
+def parse_flags(names: list[str]) -> Flag:
+    return Flag(sum(Flag[name] for name in names))
+
+
 def parse_transfer(fields: Json) -> Json:
     """Return the arguments that `post`, `reserve` and `Transfer` share."""
     parsers = {"id": parse_id, "debit": parse_id, "credit": parse_id, "amount": Decimal}
     parsers |= {"effective_at": datetime.fromisoformat, "metadata": dict, "balances": bool}
-    parsers |= {"code": int, "kind": Kind.__getitem__, "flags": Flag.__getitem__}
+    parsers |= {"code": int, "kind": Kind.__getitem__, "flags": parse_flags}
     return {name: parsers.get(name, str)(value) for name, value in fields.items()}
 
 
@@ -101,11 +106,17 @@ def format_results(results: list[Result]) -> Json:
     return {"results": [format_result(result) for result in results]}
 
 
+def format_change(change: AnnotationRevision) -> Json:
+    return change._asdict() | {"id": str(change.id), "set": dict(change.set), "caller": change.asked_by}
+
+
 def format_stored(stored: StoredTransfer) -> Json:
     transfer = stored.transfer
     fields = {name: str(getattr(transfer, name)) for name in ("id", "debit", "credit")}
     fields |= {"kind": transfer.kind.name, "moved": format_amount(stored.moved), "outcome": stored.outcome.name}
-    fields["metadata"] = dict(transfer.metadata)
+    fields |= {"metadata": dict(transfer.metadata), "description": transfer.description, "caller": stored.asked_by}
+    fields |= {"annotations": dict(stored.annotations), "annotations_version": stored.annotations_version}
+    fields["redacted"] = stored.redacted
     if transfer.kind == Kind.RESERVE:
         fields["state"] = stored.reservation_state.name
         fields |= {"committed": format_amount(stored.committed), "remaining": format_amount(stored.remaining)}
@@ -250,6 +261,14 @@ class Commands:
         ids = [parse_id(original[name]) for name in ("id", "debit", "credit")]
         return format_result(method(*ids, *amount, ledger=original["ledger"], id=parse_id(id), **options))
 
+    def annotate(self, id: str, original: Json, *, redact: bool = False, **fields: Any) -> Json:
+        method = self.client.redact_transfer if redact else self.client.annotate
+        result = method(parse_id(original["id"]), id=parse_id(id), **fields)
+        return result._asdict() | {"id": str(result.id), "outcome": result.outcome.name}
+
+    def annotation_history(self, id: str) -> Json:
+        return {"changes": [format_change(change) for change in self.client.history(parse_id(id)).annotation_changes]}
+
     def balance(self, account: str, consistency: str = "linearizable") -> Json:
         (balance,) = self.client.balances([parse_id(account)], consistency=Consistency(consistency))
         if balance is None:
@@ -273,6 +292,7 @@ class Commands:
         with closing(self.client.events(cursor or 0, accounts=[*map(parse_id, sources)], entries=True)) as stream:
             entries = [
                 {"id": str(event.id), "cursor": event.cursor, "account": str(event.entry.account)}
+                | {"event_id": event.event_id}
                 | {"side": event.entry.side.name, "change": format_amount(event.entry.change)}
                 for event in islice(stream, count)
             ]
@@ -303,6 +323,8 @@ class Commands:
 
     def search(self, account: str | None = None, code: int = 0, since: str = "", **criteria: Any) -> Json:
         criteria |= {"account": parse_id(account)} if account else {}
+        if "flags" in criteria:
+            criteria["flags"] = parse_flags(criteria["flags"])
         if code:
             criteria = {"codes": [code], "from_time": datetime.fromisoformat(since)}
         return {"transfers": [format_stored(stored) for stored in self.client.find_transfers(**criteria)]}
@@ -321,6 +343,7 @@ class Commands:
                 "credit_block": state.credit_block,
                 "balance_max": format_maximum(state.balance_max),
                 "redacted": state.redacted,
+                "owner": state.owner,
             }
             for state in self.client.find_accounts(**criteria)
         ]
@@ -333,9 +356,9 @@ class Commands:
         ]
         return {"revisions": revisions}
 
-    def totals(self, name: str = "", code: int = 0, at: str = "", *, by_code: bool = False) -> Json:
+    def totals(self, name: str = "", code: int = 0, at: str = "", *, by_code: bool = False, **filters: Any) -> Json:
         time, by = datetime.fromisoformat(at) if at else None, "code" if by_code else "ledger"
-        totals = self.client.totals(name=name, codes=[code] if code else [], at=time, by=by)
+        totals = self.client.totals(name=name, codes=[code] if code else [], at=time, by=by, **filters)
         codes = [format_total(line.total) | {"code": line.code} for line in totals.codes]
         return {"ledgers": [format_total(total) for total in totals.ledgers.values()], "codes": codes}
 
@@ -368,6 +391,13 @@ class Commands:
                     "new_description": event.new_description,
                     "adjusted_by": format_amount(event.adjusted_by),
                     "controls": format_controls(event.controls or ControlChanges()),
+                    "event_id": event.event_id,
+                    "description": event.description,
+                    "flags": [flag.name for flag in Flag(event.flags)] if kind == "POST" else [],
+                    "caller": event.asked_by,
+                    "redacted": event.redacted,
+                    "original": str(event.followed),
+                    "annotation": event.annotation and format_change(event.annotation),
                 }
                 for event in islice(stream, count)
             ]

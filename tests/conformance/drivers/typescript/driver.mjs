@@ -38,7 +38,7 @@ function formatRevision({ version, askedBy, created, change: { id, ...settings }
   return { version, caller: askedBy, changed, debit_block: (created ?? settings).debitBlock ?? null };
 }
 
-function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata, effective_at, balances, linked }) {
+function parseTransfer({ id, debit, credit, amount, ledger, reference, description, metadata, effective_at, balances, linked, flags = [] }) {
   return {
     id: parseId(id),
     debit: parseId(debit),
@@ -46,9 +46,10 @@ function parseTransfer({ id, debit, credit, amount, ledger, reference, metadata,
     amount: minorUnits(amount, SCALE),
     ledger: LEDGERS[ledger],
     referenceText: reference,
+    description,
     metadata,
     balances,
-    flags: linked ? ["LINKED"] : [],
+    flags: linked ? [...flags, "LINKED"] : flags,
     effectiveAt: effective_at && new Date(effective_at),
   };
 }
@@ -57,13 +58,17 @@ function postDependent(client, { op, id, original, amount }) {
   return client[op](parseTransfer(original), { id: parseId(id), ...(amount && { amount: minorUnits(amount, SCALE) }) });
 }
 
-function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, reservationState, committed, remaining, ...adjusted }) {
+function formatStored({ id, kind, debit, credit, moved, outcome, metadata = {}, reservationState, committed, remaining, ...rest }) {
+  const { description = "", annotations = {}, annotationsVersion = 0, redacted = false, askedBy = "" } = rest;
+  const details = { description, annotations, annotations_version: annotationsVersion, redacted, caller: askedBy };
   const reservation = reservationState && { state: reservationState, committed: format(committed), remaining: format(remaining) };
-  const adjustment = { total: adjusted.adjustedAmount, expires_at: formatTime(adjusted.adjustedDeadline) };
-  return { id, kind, debit, credit, moved: format(moved), outcome, metadata, ...reservation, ...adjustment };
+  const adjustment = { total: rest.adjustedAmount, expires_at: formatTime(rest.adjustedDeadline) };
+  return { id, kind, debit, credit, moved: format(moved), outcome, metadata, ...details, ...reservation, ...adjustment };
 }
 
-function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, metadata }) {
+const formatChange = ({ askedBy, ...change }) => ({ ...change, caller: askedBy });
+
+function formatEntry({ id, side, amount, balance, effectiveAt, referenceText, metadata = {} }) {
   const effective_at = formatTime(effectiveAt);
   return { id, side, amount: format(amount), balance: format(balance), effective_at, reference: referenceText, metadata };
 }
@@ -100,13 +105,13 @@ const commandsFor = (client) => ({
     connected = new PostingClient(servers, { timeoutMs: timeout_ms, failFast: fail_fast, ca, token: token && (async () => token) });
     return {};
   },
-  create_account({ id, ledger, no_overdraft, metadata, ...controls }) {
+  create_account({ id, ledger, no_overdraft, metadata, owner, ...controls }) {
     const flags = no_overdraft ? ["DEBITS_MUST_NOT_EXCEED_CREDITS"] : [];
-    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags, metadata, ...parseControls(controls) });
+    return client.createAccount({ id: parseId(id), ledger: LEDGERS[ledger], flags, metadata, owner, ...parseControls(controls) });
   },
-  async update_account({ id, account, description, metadata, frozen, closed, redact, no_overdraft, ...controls }) {
+  async update_account({ id, account, description, metadata, frozen, closed, redact, no_overdraft, owner, ...controls }) {
     const addBalanceLimit = no_overdraft ? "DEBITS_MUST_NOT_EXCEED_CREDITS" : undefined;
-    const change = { id, description, metadata, frozen, closed, redact, addBalanceLimit, ...parseControls(controls) };
+    const change = { id, description, metadata, frozen, closed, redact, addBalanceLimit, owner, ...parseControls(controls) };
     return client.updateAccount(await client.account(account), change);
   },
   async new_ids_for({ account, count }) {
@@ -146,6 +151,10 @@ const commandsFor = (client) => ({
     const reversals = refundInProportion(chains.flat(), minorUnits(amount, SCALE), options);
     return { results: await client.postChain(reversals.map((reversal) => ({ ...reversal, metadata }))) };
   },
+  annotate({ id, original, set, remove, expected_version, redact }) {
+    return client.annotate({ id: parseId(id), transfer: parseId(original.id), set, remove, expectedVersion: expected_version, redact });
+  },
+  annotation_history: async ({ id }) => ({ changes: ((await client.history(parseId(id))).annotationChanges ?? []).map(formatChange) }),
   async balance({ account, consistency }) {
     const [balance] = await client.balances([parseId(account)], { stale: consistency === "stale", partial: consistency === "partial" });
     return { balance: balance ? { ...balance, left_today: balance.debitAllowance?.leftToday ?? null } : null };
@@ -158,7 +167,7 @@ const commandsFor = (client) => ({
   },
   async entries({ sources, count, cursor }) {
     const entries = client.entries({ from: cursor ?? new Date(0), accounts: sources });
-    return { entries: await collect(entries, ({ event, ...entry }) => ({ ...entry, id: event.id }), count) };
+    return { entries: await collect(entries, ({ event, eventId, ...entry }) => ({ ...entry, id: event.id, event_id: eventId }), count) };
   },
   days: async () => ({ closed: (await client.days()).closed.map(({ date }) => date) }),
   close_day: ({ date }) => client.closeDay(date),
@@ -183,23 +192,23 @@ const commandsFor = (client) => ({
     const legs = await client.chain(parseId(id)).catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
     return { transfers: legs && legs.map(formatStored) };
   },
-  async search({ account, reference, metadata, code, since, only_refusals }) {
+  async search({ account, reference, metadata, code, since, only_refusals, annotations, flags, caller }) {
     const byKey = account ? { account: parseId(account), onlyRefusals: only_refusals } : { referenceText: reference, metadata };
     const criteria = code ? { codes: [code], from: new Date(since) } : byKey;
-    return { transfers: await collect(client.findTransfers(criteria), formatStored) };
+    return { transfers: await collect(client.findTransfers({ ...criteria, annotations, flags, caller }), formatStored) };
   },
-  async find_accounts({ name, metadata, ledger, statuses, overdrawn, balance_min, balance_max }) {
-    const formatAccount = ([id, , { name = "", description, metadata = {}, debitBlock = "", creditBlock = "", balanceMax, redacted }]) => {
-      return { id, name, description, metadata, ...formatControls({ debitBlock, creditBlock, balanceMax, redacted }) };
+  async find_accounts({ name, metadata, ledger, statuses, overdrawn, balance_min, balance_max, owners }) {
+    const formatAccount = ([id, , { name = "", description, metadata = {}, debitBlock = "", creditBlock = "", balanceMax, redacted, owner = "" }]) => {
+      return { id, name, description, metadata, owner, ...formatControls({ debitBlock, creditBlock, balanceMax, redacted }) };
     };
     const bounds = { ledger: LEDGERS[ledger], balanceMin: parseBalance(balance_min), balanceMax: parseBalance(balance_max) };
-    return { accounts: await collect(client.findAccounts({ name, metadata, statuses, overdrawn, ...bounds }), formatAccount) };
+    return { accounts: await collect(client.findAccounts({ name, metadata, statuses, overdrawn, owners, ...bounds }), formatAccount) };
   },
   async account_history({ account, newest_first }) {
     return { revisions: await collect(client.accountHistory(account, { newestFirst: newest_first }), formatRevision) };
   },
-  async totals({ name, code, at, by_code }) {
-    const { ledgers, codes } = await client.totals({ name, codes: code && [code], at: at && new Date(at), byCode: by_code });
+  async totals({ name, code, at, by_code, owners }) {
+    const { ledgers, codes } = await client.totals({ name, codes: code && [code], at: at && new Date(at), byCode: by_code, owners });
     const formatTotal = ({ ledger, code, accounts, debitBalance, creditBalance, balance }) => {
       return { ledger: ledger.code, code, accounts, debit_balance: format(debitBalance), credit_balance: format(creditBalance), balance: format(balance) };
     };
@@ -210,8 +219,10 @@ const commandsFor = (client) => ({
   },
   async events({ account, count, cursor, kind = "POST", subscription }) {
     const events = client.events({ from: cursor ?? new Date(0), accounts: [parseId(account)], kinds: [kind], subscription });
-    const formatEvent = ({ id, kind, amount, metadata = null, newDescription = null, adjustedBy, controls, cursor }) => {
-      return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, controls: formatControls(controls), cursor };
+    const formatEvent = ({ id, kind, amount, metadata = kind === "POST" ? {} : null, newDescription = null, adjustedBy, controls, cursor, ...rest }) => {
+      const { eventId, description = "", flags, askedBy, redacted = false, followed, annotation } = rest;
+      const details = { event_id: eventId, description, flags, caller: askedBy, redacted, original: followed, annotation: annotation ? formatChange(annotation) : null };
+      return { id, kind, amount: format(amount), metadata, new_description: newDescription, adjusted_by: adjustedBy, controls: formatControls(controls), cursor, ...details };
     };
     return { events: await collect(events, formatEvent, count) };
   },
