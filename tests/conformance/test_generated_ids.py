@@ -21,6 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.parametrize("client", ["go", "java",
 
 GROUPS: Final = 8
 IDS_PER_ACCOUNT: Final = 20
+WARM_UP_ATTEMPTS_MAX: Final = 10
 ENTRIES: Final = " ".join(
     f"{group}/{256 * group}-{256 * group + 255},{2048 + 256 * group}-{2303 + 256 * group}/" for group in range(GROUPS)
 )
@@ -54,6 +55,17 @@ def generate_ids(driver: Driver, account: uuid.UUID) -> list[uuid.UUID]:
     ids = list(map(uuid.UUID, driver.call("new_ids_for", account=str(account), count=IDS_PER_ACCOUNT)["ids"]))
     assert (len(set(ids)), {id.version for id in ids}) == (IDS_PER_ACCOUNT, {7})
     return ids
+
+
+@pytest.fixture(autouse=True)
+def warm_up(running_driver: Driver) -> None:
+    """Load the driver's network code, which on a busy machine takes longer than a client waits for a placement."""
+    for _ in range(WARM_UP_ATTEMPTS_MAX):
+        with announce({}) as (address, streams):
+            running_driver.connect(address)
+            generate_ids(running_driver, new_id())
+            if streams:
+                return
 
 
 @pytest.mark.parametrize("vector", PLACEMENTS, ids=lambda vector: f"hash_{vector.hash_version}")
