@@ -4,7 +4,10 @@ from collections.abc import Mapping
 from itertools import islice
 from unittest import mock
 
+import numpy as np
+
 from engine.core.formats.status_columns import GIVEN_BACK
+from engine.service.annotations.copier import list_copy_groups
 from engine.service.split.recall.needs import BucketUse
 from engine.service.split.recall.recalls import Recalls
 from engine.storage.reading import transfer_lookup, transfer_status
@@ -34,6 +37,14 @@ def _total_foreign_reservations(rows, details, statuses, group, ids, key_indexes
     return _apply_effects(rows, details, statuses, group, ids, key_indexes, entries, sums, *table)
 
 
+def _copy_only_redactions(ledger_state, target, *, is_redacted):
+    return list_copy_groups(ledger_state, target, is_redacted=True) if is_redacted else set()
+
+
+def _mask_no_rows(_store, rows):
+    return np.zeros(len(rows), np.bool_)
+
+
 async def _skip_wait(*_: object) -> None:
     """Return at once."""
 
@@ -59,5 +70,9 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     "promotion-ignores-cold-history": {"engine.service.backups.restore.StoreLimits": lambda **_: DEFAULT_LIMITS},
     "restore-keeps-dependent-closing": {"engine.storage.archive.reader.read_encoded_marks": lambda _: b""},
     "released-plan-has-no-outcome": {"engine.core.cross_group.driver._ABANDONED_STATES": ()},
+    "annotation-stays-in-coordinator": {"engine.service.api.annotations.list_copy_groups": _copy_only_redactions},
+    "reads-show-redacted-texts": {
+        "engine.storage.annotations.annotation_store.AnnotationStore.mask_redacted": _mask_no_rows
+    },
 }
 """The replacements that plant each fault, by the dotted name of their target."""

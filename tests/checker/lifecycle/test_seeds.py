@@ -11,7 +11,7 @@ from engine.core.cross_group.runs.results import RunResults
 from engine.core.formats.log_record import decode_log_record
 from tests.checker.__main__ import main
 from tests.checker.lifecycle.deployment import Deployment
-from tests.checker.lifecycle.histories import draw_seed_features, generate_scenario
+from tests.checker.lifecycle.histories import FIRST_ANNOTATION_SEED, draw_seed_features, generate_scenario
 from tests.checker.lifecycle.imports import select_imported
 from tests.checker.lifecycle.planted_faults import PLANTED_FAULTS
 from tests.checker.lifecycle.runner import find_violation
@@ -31,6 +31,8 @@ FINDING_SEEDS = {
     "restore-keeps-dependent-closing": ("ACCOUNT_NOT_EMPTY", (170,)),
     "released-plan-has-no-outcome": ("PostTransfers fails", (40,)),
     "lookup-misses-foreign-adjustment": ("negative amount", (887,)),
+    "annotation-stays-in-coordinator": ("(annotations)", (40_002, 40_005)),
+    "reads-show-redacted-texts": ("(request)", (40_002,)),
 }
 """For each planted fault, a part of its report and the seeds that find it."""
 QUICK_SEEDS = (4, 18, 39)
@@ -61,6 +63,12 @@ def test_every_response_and_event_matches_the_model_after_an_import(seed):
     assert any(
         isinstance(item, tuple) and item[1:] for item in select_imported(list(generate_scenario(seed).commands()))
     )
+    assert main(["lifecycle", "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", list_seeds(1, 40, first=FIRST_ANNOTATION_SEED + 2))
+def test_every_response_and_event_matches_the_model_with_annotations_and_redactions(seed):
     assert main(["lifecycle", "--seed", str(seed)]) == 0
 
 
