@@ -1,4 +1,6 @@
-"""Runs existing modes on seeds with owners and limited callers, and checks that every seed finds each planted fault."""
+"""Runs existing modes on seeds with owners and limited callers, and checks that seeds alone find each planted fault."""
+
+import re
 
 import pytest
 
@@ -28,4 +30,5 @@ def test_a_seed_finds_a_planted_fault_in_the_checks_of_owners(name, seed):
     mode = MODES["contention"]
     with plant(name):
         history = mode.check(mode.generate(seed), seed)
-    assert "forbidden request is served" in str(history.violation)
+    # If the intruder's call times out, only the money that it has moved shows the fault.
+    assert re.search("forbidden request is served|fits no serial order", str(history.violation))
