@@ -186,18 +186,30 @@ async def switch_group_with_open_transactions(cluster: MixedCluster, caller: Bat
     async with load(cluster, caller, *cluster.routers):
         await restart(cluster, "router", "a", is_old=is_old)
         await wait_for_transfers(caller)
-    async with load(cluster, caller, "router1"):
+    async with load(cluster, caller, "router1") as task:
         await run_new(cluster, "lead", "b")
         await wait_for_transfers(caller)
-        cluster.kill("1a")
-        async with asyncio.timeout(HEAL_S_MAX):
-            while not await list_open_transactions(cluster, 0):
-                await asyncio.sleep(0.1)
+        await crash_coordinator(cluster, caller, task)
     cluster.kill("router1")
     await restart(cluster, "b", "c", is_old=is_old)
     assert await list_open_transactions(cluster, 0)
     cluster.start("1a", "router1")
     await check_books(cluster, caller, "router")
+
+
+async def crash_coordinator(cluster: MixedCluster, caller: BatchCaller, task: "asyncio.Task[None]") -> None:
+    """Crash group 1 between a prepare and its decision, so that group 0 keeps an open transaction.
+
+    A kill at a random time is not enough, because a router sends no prepare after it has noticed the outage.
+    """
+    point = "node-before-decide-logged"
+    cluster.kill("1a")
+    async with asyncio.timeout(HEAL_S_MAX):
+        while True:  # The decision may be a refusal, for which group 0 has prepared nothing.
+            cluster.start("1a", environment={"POSTING_ENGINE_FAILPOINT": f"{point}:3"})
+            await until_fallen(cluster, caller, task, point)
+            if await list_open_transactions(cluster, 0):
+                return
 
 
 async def run_new(cluster: MixedCluster, *arguments: str) -> str:
