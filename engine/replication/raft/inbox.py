@@ -251,7 +251,7 @@ class MessageDispatcher:
         self._components.read_index.handle_response(peer, response)
         return self._components.core.is_leader and bool(self._components.read_index.rounds)
 
-    def _handle_clock_request(self, peer: str, request: ClockRequest, _: memoryview) -> None:
+    def _handle_clock_request(self, peer: str, request: ClockRequest, _: memoryview) -> bool:
         electorate = self._components.electorate
         if self._components.core.is_leader and not (peer in electorate.other_voters and electorate.is_majority(2)):
             unconfirmed_s = min(self._components.now() - self._confirmed_at_s(), UNCONFIRMED_S_MAX)
@@ -259,6 +259,10 @@ class MessageDispatcher:
         self._components.clocks.handle_request(peer, request)
         if self._components.acks.repeat_ack(peer, self._components.core.term):
             self._polled_at_s = self._components.now()
+        elif self._components.core.is_leader:  # A leader has nothing else to do, so it needs no turn.
+            self._components.transport.flush()
+            return True
+        return False
 
     def _handle_clock_response(self, peer: str, response: ClockResponse, _: memoryview) -> bool:
         self._components.clocks.handle_response(peer, response, self._components.backlog.unconfirmed_s.pop(peer, 0.0))

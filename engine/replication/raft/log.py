@@ -4,7 +4,8 @@ All work runs on the event loop in **turns**. An event (a message, a proposal or
 immediately and schedules a turn. Each turn does the following:
 
 1. PySyncObj ticks, if a tick is due. An idle log sends its heartbeats on every tick, but checks its other timers only
-   when it polls the clocks, or when an election or a read needs that. A quiet log ticks and polls less often.
+   when it polls the clocks, or when an election or a read needs that. A quiet log ticks and polls less often,
+   and between polls its leader ends the turn after the heartbeats.
 2. A leader commits, delivers records, fills the followers' send windows and starts the next write batch. A follower
    starts its write, sends any acknowledgement that is due and delivers committed records.
 3. The callbacks of finished proposals and role changes run.
@@ -315,6 +316,8 @@ class TurnScheduler:
         self.running = False
         """Whether the Raft event loop is running. This is true from `begin` until `end` or `halt`."""
         self._halted = self.is_turn_due = self._tick_is_due = False
+        self.is_only_tick = False
+        """Whether the current turn is the tick of a quiet log, and no event has requested it."""
         self._turned_at_s = self._next_tick_s = now()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -324,10 +327,15 @@ class TurnScheduler:
         self.running = True
 
     def tick(self) -> None:
-        """Mark Raft's timers as due for a check, request a pass of the Raft event loop, and schedule the next tick."""
+        """Mark Raft's timers as due for a check, schedule the next tick, and request or run a turn."""
         self._schedule_tick(self.tick_s)
         self._tick_is_due = True
-        self.request_turn()
+        if self.tick_s == QUIET_TICK_S and not self.is_turn_due:  # A quiet log has no events to share the turn with.
+            self.is_only_tick = True
+            self._turn()
+            self.is_only_tick = False
+        else:
+            self.request_turn()
 
     def tick_by(self, deadline_s: float) -> None:
         """Move the next tick to just after the future monotonic time `deadline_s`, if that is sooner.
@@ -821,6 +829,9 @@ class RaftLog:
                 self._tick()
             elif self._core.is_leader:
                 self._sender.send_heartbeats()
+                if self._scheduler.is_only_tick and not self._leadership_transfer.active:
+                    self._transport.flush()
+                    return
         if self._core.is_leader:
             self._run_leader_turn(is_tick)
         else:

@@ -77,12 +77,27 @@ def test_quiet_group_sends_fewer_heartbeats_keeps_its_leader_and_still_replaces_
     sender.send_heartbeats = heartbeats = Mock(wraps=sender.send_heartbeats)
     scheduler = group.replicas["b"].log._scheduler
     scheduler._advance = turns = Mock(wraps=scheduler._advance)
+    sender.send_records = full_leader_turns = Mock(wraps=sender.send_records)
     idle(100 * QUIET_TICK_S)
+    assert full_leader_turns.call_count < 30
     assert (group.leader_count, round(heartbeats.call_count, -1)) == (1, 100)
     assert turns.call_count < 50
     group.replicas["a"].log._scheduler.end()
     idle(1)
     assert group.leader_count == 2
+
+
+@pytest.mark.parametrize("ticks_before", range(4))
+def test_quiet_leader_abandons_a_failed_leadership_transfer_within_a_tick_of_its_deadline(group, ticks_before):
+    group.start()
+    group.loop.run_until_complete(asyncio.sleep(2 + ticks_before * QUIET_TICK_S))
+    for follower in "bc":
+        group.replicas[follower].log._core.handle_timeout_now = Mock()
+    transfer = group.replicas["a"].log._leadership_transfer
+    transfer.begin()
+    assert transfer.active
+    group.loop.run_until_complete(asyncio.sleep(RaftSettings().transfer_s_max + 1.1 * QUIET_TICK_S))
+    assert not transfer.active
 
 
 def test_leader_with_slow_fsyncs_transfers_leadership_and_waits_longer_before_doing_so_again(group):
