@@ -507,7 +507,7 @@ test("what is too large for a proxy is sent once, and told so", async (context) 
   await once(proxy.listen(0, "127.0.0.1"), "listening");
   const caller = new PostingClient(`127.0.0.1:${(proxy.address() as AddressInfo).port}`, { timeoutMs: 2000 });
   context.after(() => (caller.close(), proxy.close()));
-  await assert.rejects(caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 }), /send smaller batches/);
+  await assert.rejects(caller.post({ id: newId(), debit: newId(), credit: newId(), amount: 1n, ledger: 1 }), /send smaller batches/);
   assert.equal(asked, 1);
 });
 
@@ -521,7 +521,7 @@ test("a request above gRPC's size limit is not retried as overload", async (cont
   await once(server.listen(0, "127.0.0.1"), "listening");
   const caller = new PostingClient(`127.0.0.1:${(server.address() as AddressInfo).port}`);
   context.after(() => (caller.close(), server.close()));
-  const posting = caller.post({ debit: newId(), credit: newId(), amount: 1n, ledger: 1 });
+  const posting = caller.post({ id: newId(), debit: newId(), credit: newId(), amount: 1n, ledger: 1 });
   await assert.rejects(posting, { reason: "MESSAGE_TOO_LARGE", retryable: false, outcomeUnknown: false });
   assert.equal(requests, 1);
 });
