@@ -154,7 +154,8 @@ class Gateway:
             # A session starts by reading the ledgers, which any role allows. The engine's message suggests `read`.
             message = (
                 f"the caller has no role, and this request needs the role {operation.role}: an administrator can grant "
-                f"it to the token's `sub` with `posting-engine roles grant NAME {operation.role}`"
+                f"it to the token's `sub` with `posting-engine roles grant NAME {operation.role}`; a NAME that starts "
+                "with client/ means a certificate, so a token needs another `sub`"
             )
             raise request_error(403, "ROLE_MISSING", message) from None
 

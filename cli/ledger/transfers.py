@@ -434,11 +434,7 @@ def transfers(
     elif missing_groups:
         print_line("No transfer was found in the groups that answered.")
     else:
-        print_line(
-            "No transfer was found."
-            if refusals or only_refusals
-            else "No transfer was found; --refusals looks among refusals too."
-        )
+        print_line(_describe_empty_search(caller, has_refusals=refusals or only_refusals))
     if not as_json:
         print_staleness(read_at)
     dates.print_calendar(is_for_programs=as_json)
@@ -447,6 +443,12 @@ def transfers(
     if missing_groups:
         click.echo("`posting-engine describe` shows whether a group or its cold storage is unavailable", err=True)
     require_complete([UnreachableGroup(group=group) for group in missing_groups], read_at)
+
+
+def _describe_empty_search(caller: str | None, *, has_refusals: bool) -> str:
+    if caller and "/" not in caller:
+        return f"No transfer was found; if the caller has a certificate, pass --caller client/{caller}."
+    return "No transfer was found." if has_refusals else "No transfer was found; --refusals looks among refusals too."
 
 
 transfers.add_command(redact)

@@ -206,8 +206,9 @@ def events_until_now(
     """
 
     def ends(*groups: int) -> dict[int, Place]:
-        ledgers = filters.get("ledgers", ())  # The caller may be allowed to read only these ledgers.
-        with closing(client.event_batches(groups=groups, ledgers=ledgers)) as batches:
+        # The caller may be allowed to read only these ledgers and accounts.
+        ledgers, accounts = filters.get("ledgers", ()), filters.get("accounts", ())
+        with closing(client.event_batches(groups=groups, ledgers=ledgers, accounts=accounts)) as batches:
             return dict(next(batches).places)
 
     cursors, timeout_s = ends(), cluster.deadline_s

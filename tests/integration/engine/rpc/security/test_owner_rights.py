@@ -289,6 +289,8 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
     await run("cards", "post", "name:till", fees, "1", "--ledger", "EUR", "--id", "name:till-fee")
     for command in (("transfer", "name:till-fee"), ("statement", card), ("transfers", "--account", card), ("totals",)):
         assert "SECRET" not in await run("cards", *command)
+    events = await run("cards", "events", "--account", "name:till")
+    assert str(client_api.id_of_name("till-fee")) in events and "SECRET" not in events
     await run("cards", "post", "name:till", "name:drawer", "2", "--ledger", "EUR", "--id", "name:sale")
     for before in ("0", "1"):
         await run("cards", "refund", "1", "name:sale", "--refunded-before", before, "--id", f"name:refund-{before}")
