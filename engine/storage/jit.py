@@ -1,7 +1,7 @@
 """Numba decorators and shared helpers for the compiled loops of `engine.storage`."""
 
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 
 import numpy as np
 from llvmlite import ir  # type: ignore[import-untyped]
@@ -15,6 +15,8 @@ from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 
 __all__ = ["copy_row", "entry", "helper", "outlined"]
 
+U64Argument: TypeAlias = Any
+"""An argument that Python code passes as an `int`, and that the compiled function receives as a `np.uint64`."""
 LAST_EFFECTIVE_OUTCOME: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 """The highest outcome value that means a transfer took effect."""
 

@@ -7,7 +7,7 @@ because it may get an owner, or its owner may get a grant.
 
 import secrets
 from collections.abc import Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -79,7 +79,7 @@ class KeyTable:
     def _hash(self, ids: Words) -> npt.NDArray[np.int64]:
         first, second, third = self._multipliers
         low, high = ids[:, 0], ids[:, 1]
-        mixed: Keys = (low ^ low >> _HALF_WORD) * first + (high ^ high >> _HALF_WORD) * second
+        mixed = cast(Keys, (low ^ low >> _HALF_WORD) * first + (high ^ high >> _HALF_WORD) * second)
         shift = np.uint64(65 - len(self._slots).bit_length())
         mixed ^= mixed >> _HALF_WORD
         mixed *= third

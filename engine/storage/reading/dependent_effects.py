@@ -37,6 +37,7 @@ from engine.core.kernel.u128 import ZERO, add, subtract
 from engine.core.placement import hash_id
 from engine.storage.ids.entries import ENDED_MASK, POSITION_SHIFT, committed_key, fingerprint
 from engine.storage.ids.memtable import combine_entries
+from engine.storage.jit import U64Argument
 from engine.storage.journal.compact_block import Indexes, Positions
 from engine.storage.journal.row_reader import COORDINATOR, RECORD_VERSION, SIDES, extract_bits
 from engine.storage.reading.transfer_status import COMMITTED_TOTALS_VERSION
@@ -55,7 +56,7 @@ def _count_keys(status: Words) -> int:
 
 
 @entry("i8(u8[:, ::1], u8[:, ::1], u8, u8[:, ::1], u8[::1])")
-def list_effect_keys(rows: Words, statuses: Words, seed: np.uint64, ids: Words, keys: Positions) -> int:
+def list_effect_keys(rows: Words, statuses: Words, seed: U64Argument, ids: Words, keys: Positions) -> int:
     """Write the keys of the transfers that need their effects, with each key's id, and return their number."""
     count = 0
     for index in range(len(rows)):
@@ -113,7 +114,7 @@ def apply_effects(
     sums: Words,
     table_slots: Positions,
     table: Words,
-    table_seed: np.uint64,
+    table_seed: U64Argument,
 ) -> bool:
     """Complete the statuses from the `entries` under the listed keys. `sums` has one zeroed entry per key.
 

@@ -196,9 +196,10 @@ def _add_dependent_effects(machine: StateMachine, records: TransferRecords) -> N
     capacity = dependent_effects.RESERVATION_KEYS * len(rows)
     ids, keys = np.empty((capacity, 2), np.uint64), np.empty(capacity, np.uint64)
     count = _list_effect_keys(rows, statuses, id_index.stored_runs.seed, ids, keys)
-    matches, sums = id_index.find_dependent_entries(ids[:count], keys[:count]), np.zeros((count, _SUM_WORDS), np.uint64)
+    key_indexes, entries = id_index.find_dependent_entries(ids[:count], keys[:count])
+    sums = np.zeros((count, _SUM_WORDS), np.uint64)
     table = state.tables.reservation_slots, state.tables.reservations, state.hash_seed
-    if _apply_effects(rows, records.details, statuses, state.group, ids, *matches, sums, *table):
+    if _apply_effects(rows, records.details, statuses, state.group, ids, key_indexes, entries, sums, *table):
         extended = statuses[:, ADJUSTED_DEADLINE_NS].nonzero()[0]
         adjustments = machine.store.journal.rows_with_booking_times(statuses[extended, ADJUSTED_DEADLINE_NS])
         timeouts_ns = (adjustments[:, LEDGER] >> SHIFT_32) * np.uint64(NS_PER_S)

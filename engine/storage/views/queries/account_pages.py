@@ -165,8 +165,8 @@ class AccountPageReader:
         matches = _ALL_MATCH if criteria is None else match_rows(stored.rows, criteria, accounts)
         scratch, ends = np.empty(len(ids) + count, np.int64), np.empty((len(ids), 2), np.int64)
         items, rows, indexes = np.empty(count, np.int64), np.empty_like(stored.rows), np.empty(count, np.int64)
-        search, output = (queries, bounds, flip, depth), (items, rows, positions, indexes, ends)
-        count = _cut_pages(*search, candidates, stored.rows, matches, scratch, *output)
+        output = items, rows, positions, indexes, ends
+        count = _cut_pages(queries, bounds, flip, depth, candidates, stored.rows, matches, scratch, *output)
         pages: PageSlices = {}
         start = 0
         for item, (end, state) in enumerate(ends.tolist()):
@@ -214,11 +214,12 @@ class AccountPageReader:
             if run is None:
                 new_count = self._search_tail(*search, candidates, count, first_ns, last_ns)
             else:
-                new_count = _search_run(
+                arguments: tuple[Any, ...] = (
                     *(*search, candidates, count, first_ns, last_ns),
                     *(run.first_position, run.first_booked_ns, run.last_booked_ns, *self._reader.read_lists(run)),
                     *(run_format.COMPUTED_ENTRIES_MAX, UNCLIPPED_ENTRIES_MAX),
                 )
+                new_count = _search_run(*arguments)
             if new_count == page_loops.FINISHED:
                 break
             count = new_count
@@ -232,7 +233,6 @@ class AccountPageReader:
             snapshot.by_account.link()
             snapshot.by_term.link()
         with movements.lock, terms.lock:
-            return _search_tail(
-                *(*arguments, snapshot.tail_position, movements.heads, movements.links, tail.offsets, tail.booked_ns),
-                *(terms.heads, terms.links, words, times, WALKED_LINKS_MAX),
-            )
+            arguments += (snapshot.tail_position, movements.heads, movements.links, tail.offsets, tail.booked_ns)
+            arguments += (terms.heads, terms.links, words, times, WALKED_LINKS_MAX)
+            return _search_tail(*arguments)

@@ -10,7 +10,7 @@ from engine.core.formats.records import TIMESTAMP, Words
 from engine.core.formats.words import SHIFT_32
 from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
 from engine.core.placement import hash_id
-from engine.storage.jit import copy_row, entry, helper
+from engine.storage.jit import U64Argument, copy_row, entry, helper
 from engine.storage.views.index.entry_loops import (
     IS_BOUND,
     IS_SERVED,
@@ -44,12 +44,13 @@ _WORDS: Final = types.uint64[:, ::1]
 _U32, _U64 = types.uint32[::1], types.uint64[::1]
 _STORED_U32: Final = types.Array(types.uint32, 1, "C", readonly=True)
 _STORED_U64: Final = types.Array(types.uint64, 1, "C", readonly=True)
+_RUN_LISTS: Final[tuple[types.Type, ...]] = (*[_STORED_U32] * 6, _STORED_U64, _STORED_U32, *[_STORED_U64] * 3)
 _SEARCH: Final = (_WORDS, types.int64[:, ::1], types.uint64, types.int64, types.boolean)
 _SEGMENT: Final = (_WORDS, types.int64, types.uint64, types.uint64)
 
 
 @entry("UniTuple(u8, 2)(u8[:, ::1], i8[::1], u8[:, ::1], u8, u8[:, ::1])")
-def fill_queries(ids: Words, accounts: I64Array, bounds: Words, seed: np.uint64, queries: Words) -> tuple[int, int]:
+def fill_queries(ids: Words, accounts: I64Array, bounds: Words, seed: U64Argument, queries: Words) -> tuple[int, int]:
     """Write one query per account, and return the earliest and the latest time of their ranges."""
     first_ns, last_ns = ALL_ONES, ZERO
     for item in range(len(queries)):
@@ -66,13 +67,13 @@ def fill_queries(ids: Words, accounts: I64Array, bounds: Words, seed: np.uint64,
 def abandon_in_segment(
     queries: Words,
     wanted_counts: I64Array,
-    flip: np.uint64,
+    flip: U64Argument,
     depth: int,
     with_search_entries: bool,
     candidates: Words,
     count: int,
-    first_ns: np.uint64,
-    last_ns: np.uint64,
+    first_ns: U64Argument,
+    last_ns: U64Argument,
 ) -> bool:
     """Abandon the queries that need a segment. Return whether any query may need this segment or a later one."""
     if not count_wanted(
@@ -89,14 +90,14 @@ def abandon_in_segment(
 def search_tail(
     queries: Words,
     wanted_counts: I64Array,
-    flip: np.uint64,
+    flip: U64Argument,
     depth: int,
     with_search_entries: bool,
     candidates: Words,
     count: int,
-    first_ns: np.uint64,
-    last_ns: np.uint64,
-    first_position: np.uint64,
+    first_ns: U64Argument,
+    last_ns: U64Argument,
+    first_position: U64Argument,
     movement_heads: U32Array,
     movement_links: Words,
     movement_offsets: U32Array,
@@ -128,26 +129,20 @@ def search_tail(
     )
 
 
-@entry(
-    types.int64(
-        *(*_SEARCH, *_SEGMENT, *[types.uint64] * 3),
-        *(*[_STORED_U32] * 6, _STORED_U64, _STORED_U32, *[_STORED_U64] * 3),
-        *(types.int64, types.int64),
-    )
-)
+@entry(types.int64(*_SEARCH, *_SEGMENT, *[types.uint64] * 3, *_RUN_LISTS, types.int64, types.int64))
 def search_run(
     queries: Words,
     wanted_counts: I64Array,
-    flip: np.uint64,
+    flip: U64Argument,
     depth: int,
     with_search_entries: bool,
     candidates: Words,
     count: int,
-    first_ns: np.uint64,
-    last_ns: np.uint64,
-    first_position: np.uint64,
-    first_booked_ns: np.uint64,
-    last_booked_ns: np.uint64,
+    first_ns: U64Argument,
+    last_ns: U64Argument,
+    first_position: U64Argument,
+    first_booked_ns: U64Argument,
+    last_booked_ns: U64Argument,
     accounts: U32Array,
     starts: U32Array,
     entries: U32Array,
@@ -192,7 +187,7 @@ def search_run(
 
 
 @entry("void(u8[:, ::1], u8[:, ::1], u8, u8[::1], u8[:, ::1])")
-def list_candidates(ids: Words, candidates: Words, flip: np.uint64, positions: U64Array, accounts: Words) -> None:
+def list_candidates(ids: Words, candidates: Words, flip: U64Argument, positions: U64Array, accounts: Words) -> None:
     """Write the journal position and the query's account id of the first `len(positions)` candidates."""
     for index in range(len(positions)):
         positions[index] = candidates[index, POSITION] ^ flip
@@ -234,7 +229,7 @@ def _sort_candidates(
 def cut_pages(
     queries: Words,
     bounds: Words,
-    flip: np.uint64,
+    flip: U64Argument,
     depth: int,
     candidates: Words,
     candidate_rows: Words,
