@@ -373,7 +373,7 @@ class Queries(ABC):
         `name` ignores case and accents. It matches by prefix if it ends in an asterisk, and any word if it starts with
         one. `with_kept` includes the accounts that programs own for their own bookkeeping. `consistency` says how up to
         date the results must be. `metadata` holds pairs that an account must all have. The accounts come with their
-        balances, and pages of `page_accounts` are fetched on demand.
+        balances, and pages of `page_accounts` are fetched on demand. `owners` selects the accounts of those owners.
 
         `statuses` selects the accounts that have any of the given statuses, such as `AccountStatus.FROZEN`. `overdrawn`
         selects those that are past zero on the side that their balance rule limits. `balance_min` and `balance_max` are
