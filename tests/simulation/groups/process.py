@@ -25,8 +25,8 @@ class Process:
         """For a node, the journal rows of the most recently applied record."""
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        """Start a task of this process."""
-        return self.loop.create_task(work, context=self.context)
+        """Start a task of this process in a copy of its context, because real tasks share no context variables."""
+        return self.loop.create_task(work, context=self.context.copy())
 
     def end(self) -> None:
         """Mark the process as dead and cancel all of its tasks."""
