@@ -58,9 +58,10 @@ The format version also selects the rules, so that a record has the same outcome
 13. Used only for CLAIMS records (`engine.core.cross_group.id_claims`), and in place of version 10. A participant that
     coordinates all originals of an outdated resolved plan stores no refusal (`engine.core.cross_group.resolved_plan`).
 14. Used only for records with a balancing leg of a chain or a balancing reservation, which earlier leaders reject
-    (`engine.core.variable_legs`), and for STEPS records that prepare a chain. A participant relies on the amount that a
-    leg returns from a reservation only if a later leg can use it (`engine.core.cross_group.kernel.prepare`). The
-    records that pause or resume a bucket have this version too (`engine.service.split.recall.pauses`).
+    (`engine.core.cross_group.kernel.variable_legs`), and for STEPS records that prepare a chain. A participant relies
+    on the amount that a leg returns from a reservation only if a later leg can use it
+    (`engine.core.cross_group.kernel.prepare`). The records that pause or resume a bucket have this version too
+    (`engine.service.split.recall.pauses`).
 15. Used only for records that adjust a reservation. The rules need not test the version, because earlier leaders refuse
     that kind of transfer (`engine.core.kernel.adjustments`).
 16. Used only for COLD records, which change no rule (`engine.storage.cold.records`).
