@@ -37,7 +37,7 @@ RESEND_PAUSE_S: Final = 0.1
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GatewayCluster]:
     with gateway_cluster(tmp_path_factory.mktemp("killed"), "--groups", "2", "--replicas", "3") as running_cluster:
         with running_cluster.connect() as http:
-            for id in (*ACCOUNTS, "name:payer", "name:payee"):
+            for id in ACCOUNTS:
                 resend_until_final(http, "/v1/accounts", {"id": id, "ledger": "EUR"})
         yield running_cluster
 
@@ -155,9 +155,18 @@ def suspended_nodes(cluster: GatewayCluster) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
-def test_gateway_advises_a_same_id_retry_after_an_unknown_outcome_and_the_retry_posts_once(
-    cluster: GatewayCluster,
-) -> None:
+@pytest.mark.parametrize("unique_ids", [False, True], ids=["transfer sent", "claim sent"])
+def test_gateway_advises_a_same_id_retry_while_nodes_hang_and_the_retry_posts_once(tmp_path, unique_ids: bool) -> None:
+    """With unique ids, the router sends a named transfer only after its claim, so it knows that nothing was posted."""
+    option = "--unique-ids" if unique_ids else "--no-unique-ids"
+    with gateway_cluster(tmp_path, "--groups", "2", "--replicas", "1", option) as cluster:
+        with cluster.connect() as http:
+            for id in ("name:payer", "name:payee"):
+                resend_until_final(http, "/v1/accounts", {"id": id, "ledger": "EUR"})
+        retry_after_hang(cluster, is_outcome_unknown=not unique_ids)
+
+
+def retry_after_hang(cluster: GatewayCluster, is_outcome_unknown: bool) -> None:
     payment, address = {"debit": "name:payer", "credit": "name:payee", "amount": "1", "ledger": "EUR"}, free_address()
     command = [executable(), "gateway", "--folder", str(cluster.folder), "--listen", address, "--deadline", "1"]
     with (
@@ -174,9 +183,9 @@ def test_gateway_advises_a_same_id_retry_after_an_unknown_outcome_and_the_retry_
                 assert response.json()["retryable"]
                 assert "same id" in response.json()["detail"]
                 assert response.headers["retry-after"]
-            assert single.json()["outcome_unknown"]
+            assert single.json()["outcome_unknown"] == is_outcome_unknown
             receipt, _ = resend_until_final(http, "/v1/transfers", {"id": "name:unknown", **payment})
-            assert receipt["id"] == single.json()["id"]
+            assert receipt["id"] == single.json()["id"] if is_outcome_unknown else not receipt["replayed"]
         finally:
             gateway.terminate()
     assert gateway.returncode == 0
