@@ -122,20 +122,20 @@ async def test_list_of_split_accounts_is_paginated_in_split_epoch_order(
 
 
 @pytest.mark.long
-async def test_chain_is_not_logged_if_a_leg_uses_a_split_account_not_yet_set_up_on_the_group(tmp_path: Path) -> None:
+async def test_chain_stores_no_outcome_if_a_leg_uses_a_split_account_not_yet_set_up_there(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         far, here = groups.debit, groups.credit
         other = accounts_of(groups.config, AWAY, 2)[1]
         await groups.nodes[AWAY].make_accounts(other)
-        before = await log_index(groups, AWAY)
+        before = (await groups.audits())[AWAY].next_position
         legs = transfer(1, here, other, flags=[Flag.LINKED]), transfer(2, here, far)
         response = await post(groups, AWAY, *legs, transfer(3, here, other, amount=0))
         reasons = [fault.reason for fault in (fault_from_status(one.fault) for one in response.results) if fault]
         assert reasons == [Reason.BUCKET_MISSING, Reason.BUCKET_MISSING, "AMOUNT_ZERO"]
-        assert await log_index(groups, AWAY) == before
+        assert (await groups.audits())[AWAY].next_position == before
         with pytest.raises(grpc.aio.AioRpcError, match="send it to a router"):
             await post(groups, AWAY, transfer(4, here, far), metadata=())
-        assert await log_index(groups, AWAY) == before
+        assert (await groups.audits())[AWAY].next_position == before
 
 
 async def test_malformed_account_split_requests_are_rejected_without_a_log_write(tmp_path: Path) -> None:
