@@ -9,6 +9,7 @@ import click
 
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
+from engine.host.allocator import ONE_HEAP, configure_allocator
 from engine.rpc.process.process import ProcessLifetime
 from engine.rpc.security.certificates import is_loopback
 from operations.common.chart import load_chart
@@ -64,6 +65,7 @@ def console(
     import_extra("apps.console.server", "console")
     from apps.console import server as console_server
 
+    configure_allocator([ONE_HEAP])  # Each of about 30 threads would otherwise keep the memory of its largest page.
     chart = load_chart(chart_path, target.folder)
     secure = console_server.secure_config(target)
     if secure is None and not plain and not is_loopback(host):

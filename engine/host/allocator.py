@@ -7,6 +7,7 @@ the operating system, and gives each thread a heap that the other threads cannot
 
 import ctypes
 import os
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 
@@ -18,20 +19,21 @@ class AllocatorSetting(NamedTuple):
     variable: str
 
 
+ONE_HEAP: Final = AllocatorSetting(-8, 1, "MALLOC_ARENA_MAX")
+"""Threads rarely wait for the lock of a shared heap, because most of them allocate only while they hold the GIL."""
 SETTINGS: Final = (
     AllocatorSetting(-1, 256 << 20, "MALLOC_TRIM_THRESHOLD_"),
     AllocatorSetting(-3, 16 << 20, "MALLOC_MMAP_THRESHOLD_"),
-    # Threads rarely wait for the lock of a shared heap, because most of them allocate only while they hold the GIL.
-    AllocatorSetting(-8, 1, "MALLOC_ARENA_MAX"),
+    ONE_HEAP,
 )
 
 
-def configure_allocator() -> None:
-    """Make all threads share one heap that keeps freed buffers. Call this before the process starts its threads.
+def configure_allocator(settings: Iterable[AllocatorSetting] = SETTINGS) -> None:
+    """Apply `settings`, by default one heap that keeps freed buffers. Call this before the process starts its threads.
 
     A setting in the environment takes precedence. C libraries without `mallopt` keep their defaults.
     """
     if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
-        for setting in SETTINGS:
+        for setting in settings:
             if setting.variable not in os.environ:
                 mallopt(setting.parameter, setting.value)

@@ -9,19 +9,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from enum import Enum
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 from rich.cells import cell_len
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn, TimeRemainingColumn
-from rich.table import Table
-from rich.text import Text
 
 from engine.formatting import escape_for_terminal, escape_json_for_terminal
 from engine.rpc.process.logs import format_utc_time
 from operations.common.account_names import with_names
 from postingengine.v1.outcomes import Outcome
+
+if TYPE_CHECKING:  # Rich is imported on first use, because servers and JSON output need none of its megabytes.
+    from rich.console import Console
+    from rich.progress import Progress
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -100,6 +100,10 @@ def print_table(
     On a narrow terminal only prose cells wrap, because a wrapped id cannot be copied. If the table still does not fit,
     each cell is printed on its own line.
     """
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
     cells = [[escape_for_terminal(cell) for cell in row] for row in with_names(columns, list(rows))]
     console = Console(highlight=False)
     if not console.is_terminal:
@@ -139,7 +143,7 @@ def _print_lines(
     click.echo("".join("  ".join(map(padded, columns, widths, row)) + "\n" for row in rows), nl=False)
 
 
-def _print_vertically(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_vertically(console: "Console", columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print each non-empty cell on its own line, labelled with its column name."""
     width = max(map(len, columns))
     for row_index, row in enumerate(rows):
@@ -155,8 +159,18 @@ def _print_vertically(console: Console, columns: Sequence[str], rows: Sequence[S
 PROGRESS_LINE_INTERVAL_S: Final = 10.0
 
 
-def progress_bar(label: str, unit: str = "transfers") -> Progress:
+def progress_bar(label: str, unit: str = "transfers") -> "Progress":
     """Return a progress bar on standard error that counts `unit`. The bar is shown only on a terminal."""
+    from rich.console import Console
+    from rich.progress import (
+        BarColumn,
+        MofNCompleteColumn,
+        Progress,
+        TextColumn,
+        TimeElapsedColumn,
+        TimeRemainingColumn,
+    )
+
     columns = (TextColumn(label), BarColumn(), MofNCompleteColumn(), TextColumn(unit), TimeElapsedColumn())
     console = Console(stderr=True)
     time_left = (TextColumn("elapsed,"), TimeRemainingColumn(), TextColumn("left"))
