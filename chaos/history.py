@@ -207,6 +207,8 @@ class RecordedEvent(NamedTuple):
     reference: str = ""
     description: str = ""
     metadata: str = ""
+    is_redacted: bool = False
+    """Whether a redaction had replaced the event's texts when the subscriber received the event."""
 
 
 class RunAccount(NamedTuple):

@@ -87,7 +87,7 @@ def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
             _check_stream_order(call, findings)
             for evt in call.pages:
                 prior = by_position.setdefault((evt.group, evt.position), evt)
-                if prior != evt:
+                if not _is_same_event(prior, evt):
                     message = f"event {evt.position} of group {evt.group} was delivered as {prior}, and later as {evt}"
                     findings.add(Promise.PLACE, message, call.responded_ns or call.sent_ns)
                 if evt.kind != EXPIRE:
@@ -105,6 +105,16 @@ def check_events(facts: HistoryFacts, findings: CheckFindings) -> None:
         event = by_id.get(leg.id)
         if event is not None and _is_permanent(result) and result.position is not None:
             _check_event_matches_response(event, leg, result, call.responded_ns or 0, findings)
+
+
+def _is_same_event(first: RecordedEvent, second: RecordedEvent) -> bool:
+    """Return whether two deliveries agree. A redaction between them may change only the description and metadata."""
+    if first.is_redacted == second.is_redacted:
+        return first == second
+    return (
+        first._replace(description=second.description, metadata=second.metadata, is_redacted=second.is_redacted)
+        == second
+    )
 
 
 def _check_stream_order(call: RecordedCall, findings: CheckFindings) -> None:

@@ -393,6 +393,7 @@ def _to_recorded_event(event: Happened) -> RecordedEvent:
         event.reference.text or "",
         event.description,
         format_metadata(event.metadata),
+        event.redacted,
     )
 
 

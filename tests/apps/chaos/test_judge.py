@@ -398,3 +398,18 @@ def test_history_checker_allows_replayed_flags_on_many_first_attempts_only_if_co
     for post in posts if is_concurrent else ():
         post.sent_ns = 0
     assert (Promise.MARK in judged(*posts).broken) is not is_concurrent
+
+
+@pytest.mark.parametrize(
+    ("change", "is_broken"),
+    [
+        ({"metadata": "redacted:(redacted)", "is_redacted": True}, False),
+        ({"metadata": "customer:other"}, True),
+        ({"metadata": "redacted:(redacted)", "is_redacted": True, "timestamp": 18}, True),
+    ],
+)
+def test_only_a_redaction_may_change_an_event_and_only_its_texts(change: dict[str, object], is_broken: bool) -> None:
+    update = RecordedEvent("02" * 16, "UPDATE_ACCOUNT", "ACCOUNT_UPDATED", 0, 17, 0, 1, metadata="customer:ann")
+    streams = call(1, EVENTS, []), call(2, EVENTS, [])
+    streams[0].pages, streams[1].pages = [update], [update._replace(**change)]
+    assert (Promise.PLACE in judged(*streams).broken) is is_broken
