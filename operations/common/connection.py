@@ -398,7 +398,7 @@ class Server:
             return EngineStopped(EXIT_CODES_BY_REASON[engine_fault.reason], f"{self.address} answered: {fault.message}")
         needs_router = engine_fault and engine_fault.reason in (Reason.ROUTER_REQUIRED, Reason.PLACEMENT_STALE)
         if fault.code in NO_RESPONSE_CODES and needs_router:
-            return EngineStopped(ExitCode.UNREACHABLE, f"{self.address} answered: {fault.message}")
+            return EngineStopped(self.without_group, f"{self.address} answered: {fault.message}")
         if fault.code in NO_RESPONSE_CODES and (tls_problem := diagnose_tls_problem(self.address, self.credentials)):
             return EngineStopped(ExitCode.UNREACHABLE, tls_problem)
         if fault.code in NO_RESPONSE_CODES:

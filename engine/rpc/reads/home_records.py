@@ -101,6 +101,7 @@ def needs_other_groups(rpc: str, request: bytes, response: bytes) -> bool:
         case "ListTransfers":
             query, page = ListTransfersRequest.FromString(request), ListTransfersResponse.FromString(response)
             query.page_token = ""  # The token is this group's own.
+            query.return_partial_success = False  # A page that needs no other group is never partial.
             return page.is_split or build_home_request(query, request) is None or bool(list_remote(page))
         case "ListEntries":
             return api.ListEntriesResponse.FromString(response).is_split

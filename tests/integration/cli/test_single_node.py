@@ -25,6 +25,9 @@ from tests.support.ports import free_address
 
 FEES = "--month 2026-01 --ledger EUR --code 7 --amount 1 --to 1"
 ASKS_A_ROUTER = "cannot read group 1"
+NEEDS_A_ROUTER = "cannot serve the request alone: send it to a router"
+SHORT_DEADLINE = ("--deadline", "3")
+"""A command retries a node's request for a router until its deadline."""
 
 
 async def asked(address: str, *command: str) -> tuple[str, str, ExitCode]:
@@ -47,7 +50,7 @@ async def test_node_never_presents_its_groups_data_as_a_cluster_wide_result(tmp_
         await cluster.split(split)
         within, beyond = cluster.pay(here, split, 5), cluster.pay(there, split, 7)
         assert await cluster.post(within, beyond) == [1, 1]
-        of_all = ("accounts list", "audit", "open", "hot", "reconcile", "groups list", "subscriptions list", "events")
+        of_all = ("audit", "open", "hot", "reconcile", "groups list", "subscriptions list", "events")
         of_split = (
             "balance",
             "balance --at 2030-01-01",
@@ -61,13 +64,15 @@ async def test_node_never_presents_its_groups_data_as_a_cluster_wide_result(tmp_
             assert code == ExitCode.INCOMPLETE, command
             assert ASKS_A_ROUTER in printed + why or "group 1 is missing" in why, command
             assert (await asked(router, *command.split()))[2] == ExitCode.OK, command
+        for command in ("accounts list", "transfer " + id_text(b"\x09" * 16)):
+            _, why, code = await asked(node, *command.split(), *SHORT_DEADLINE)
+            assert (code, NEEDS_A_ROUTER in why) == (ExitCode.INCOMPLETE, True), command
+        assert (await asked(router, "accounts", "list"))[2] == ExitCode.OK
         for command in of_split:
-            _, why, code = await asked(node, *command.split(), id_text(split))
-            assert (code, "is split, and this is only one group's part" in why) == (ExitCode.INCOMPLETE, True), command
+            _, why, code = await asked(node, *command.split(), id_text(split), *SHORT_DEADLINE)
+            assert (code, NEEDS_A_ROUTER in why) == (ExitCode.INCOMPLETE, True), command
             assert (await asked(node, *command.split(), id_text(here)))[2] == ExitCode.OK, "it lives there as a whole"
             assert (await asked(router, *command.split(), id_text(split)))[2] == ExitCode.OK, command
-        _, why, code = await asked(node, "transfer", id_text(b"\x09" * 16))
-        assert (code, "but it may exist" in why) == (ExitCode.INCOMPLETE, True)
         match = f"match --account {id_text(here)}"
         for command in ("day report 2026-01-31", f"job run fees {FEES}", match):
             _, why, code = await asked(node, *command.split())
