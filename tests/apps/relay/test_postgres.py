@@ -205,7 +205,7 @@ def test_write_rejected_by_the_database_is_retried_and_counted_once(
     with database.connect() as connection, posting_engine.client() as client:
         alice, shop = new_id(), new_id()
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
-        connection.execute("ALTER TABLE refusing.entries ADD CONSTRAINT none CHECK (amount <> 77)")
+        connection.execute("ALTER TABLE refusing.entries ADD CONSTRAINT none CHECK (amount <> 77) NOT VALID")
         for amount in (76, 77, 78):
             client.post(alice, shop, amount, ledger=1)
         said = said_by(posting_engine, database.url, "--schema", "refusing")

@@ -50,7 +50,7 @@ async def test_go_and_java_clients_round_trip_descriptions_account_names_and_sea
             assert (await call(driver, "create_account", name=name, ledger="USD"))["class"] == "success"
         accounts = (await call(driver, "find_accounts", name="Sellers:*", ledger="USD"))["accounts"]
         fields = {"ledger": "USD", "posted": "0.00", "description": "", "metadata": {}}
-        fields |= {"debit_block": "", "credit_block": "", "balance_max": None, "redacted": False}
+        fields |= {"debit_block": "", "credit_block": "", "balance_max": None, "redacted": False, "owner": ""}
         assert accounts == [{"id": str(id_of_name(name)), "name": name, **fields} for name in names]
 
         texts = {"code": 65535, "reference": "invoice 17", "description": "Miete M\u00e4rz"}

@@ -128,6 +128,9 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
     return ""
 
 
+READS_OF_ALL_GROUPS = ("PostingService/GetChain", "PostingService/GetTransferHistory")
+
+
 @pytest.mark.quick_cases(1)
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize(
@@ -148,7 +151,10 @@ async def test_each_rpc_requires_its_role_in_the_affected_ledger(cluster: Runnin
     everybody = {NOBODY, *map(str, Role), *map(here, PER_LEDGER_ROLES), *map(elsewhere, PER_LEDGER_ROLES)}
     before = await cluster.journal_rows()
     for who in everybody - served:
-        assert await reason(config, address, who, call, request) == Reason.ROLE_MISSING, who
+        # The ledger of a chain or a history is known only from the response, which a node of several groups withholds.
+        is_withheld = at == "node" and call in READS_OF_ALL_GROUPS and who in map(elsewhere, allowed)
+        expected = Reason.ROUTER_REQUIRED if is_withheld else Reason.ROLE_MISSING
+        assert await reason(config, address, who, call, request) == expected, who
     assert await cluster.journal_rows() == before, "what is denied is not logged"
     for who in everybody & served:
         assert await reason(config, address, who, call, request) != Reason.ROLE_MISSING, who
