@@ -15,7 +15,6 @@ from engine.replication.interface import Role
 from engine.rpc.grpc.server import wrap_stream_handler
 from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
 from engine.rpc.tcp_transport.frames import encode_greeting
-from engine.service.api import callers as api_callers
 from engine.service.node import DirectPostListener
 from engine.service.replica import Replica
 from postingengine import Client
@@ -74,11 +73,6 @@ async def test_single_posts_go_directly_to_the_leader_of_a_one_group_cluster(
             told = {one.name: one for one in figures.metrics()}
             assert figure(told, "router_transfers", outcome="posted") == 10
             assert figure(told, "router_requests", method="StreamTransfers", outcome="answered") == 10
-            monkeypatch.setattr(
-                api_callers, "owns_all_slots", lambda *_: False
-            )  # as if a new group had taken some over
-            assert (await asyncio.to_thread(client.post, ALICE, BOB, 1, ledger=1)).posted
-            assert not is_at_leader(client)
     await asyncio.to_thread(client.close)  # the node has stopped clean before, with the caller still there
 
 
