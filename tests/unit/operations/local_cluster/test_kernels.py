@@ -79,7 +79,7 @@ def test_interrupting_compilation_leaves_no_worker_process(tmp_path: Path) -> No
     script = "\n".join(
         (
             "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)",  # shells ignore it behind an `&`
-            "from cli.cluster import kernels; kernels._MODULES_BY_WORKER = (('blocks',),)",
+            "from operations.local_cluster import kernels; kernels._MODULES_BY_WORKER = (('blocks',),)",
             "kernels.compile_once(lambda _: None)",
         )
     )

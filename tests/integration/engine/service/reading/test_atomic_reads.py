@@ -14,6 +14,7 @@ from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.cross_group.step_record import build_steps
 from engine.core.formats.records import Kind
 from engine.rpc.faults import fault_from_rpc_error
+from engine.rpc.groups.group_client import FROM_SERVER
 from engine.service.cross_group.recovery.worker import RecoveryWorker
 from engine.service.reading import snapshot_reads
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, TransferEvent
@@ -106,7 +107,9 @@ async def test_read_waits_for_in_flight_transfers_at_most_twice(
 async def life(groups: Groups, number: int) -> TransferEvent:
     """What group 0 alone did for a transfer."""
     request = GetTransferHistoryRequest(id=identity(number))
-    (event,) = (await groups.nodes[0].posting.GetTransferHistory(request, timeout=CALL_S)).events
+    (event,) = (
+        await groups.nodes[0].posting.GetTransferHistory(request, timeout=CALL_S, metadata=[FROM_SERVER])
+    ).events
     return event
 
 
