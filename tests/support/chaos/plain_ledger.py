@@ -546,7 +546,9 @@ class PlainLedger:
                     "description": one.description,
                     "metadata": metadata,
                 }
-                journal.append(SimpleNamespace(**event, timestamp=timestamp, group=group, position=position))
+                journal.append(
+                    SimpleNamespace(**event, timestamp=timestamp, group=group, position=position, redacted=False)
+                )
             if self.lies_now(Lie.LATE_JOURNAL):
                 position += 1000
             position -= bool(position) and self.lies_now(Lie.ONE_PLACE)
