@@ -7,8 +7,10 @@ page cache with the neighbors of every row or id that is looked up.
 
 import ctypes
 import mmap
+import os
 import struct
 import sys
+from itertools import dropwhile, takewhile
 from pathlib import Path
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -146,7 +148,13 @@ class ValuePrefetcher:
 
 def find_mapped_range(folder: Path) -> tuple[int, int]:
     """Return the start and end addresses of an environment's mapped data file, or (0, 0) if they are unavailable."""
-    data_file = str((folder / DATA_FILE).resolve())
-    lines = _PROC_MAPS.read_text().splitlines() if _PROC_MAPS.exists() else []
-    address_ranges = [line.split(" ", 1)[0].split("-") for line in lines if line.endswith(data_file)]
+    line_end = os.fsencode((folder / DATA_FILE).resolve()) + b"\n"
+    try:
+        with _PROC_MAPS.open("rb") as lines:
+            # The kernel formats each line on demand and new mappings usually come early, so stopping saves most work.
+            later_lines = dropwhile(lambda line: not line.endswith(line_end), lines)
+            own_lines = list(takewhile(lambda line: line.endswith(line_end), later_lines))
+    except OSError:
+        return 0, 0
+    address_ranges = [line.split(b" ", 1)[0].split(b"-") for line in own_lines]
     return (int(address_ranges[0][0], 16), int(address_ranges[-1][1], 16)) if address_ranges else (0, 0)
