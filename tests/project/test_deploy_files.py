@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-import kubernetes_validate
 import msgspec
 import pytest
 import yaml
@@ -45,10 +44,18 @@ def cluster() -> ClusterConfig:
 
 
 @pytest.mark.quick_cases(1)
+def validate_resource(resource: dict[str, Any]) -> None:
+    """Validate a resource against its schema. Only long tests may call this, because the schemas take 100 MB."""
+    import kubernetes_validate  # noqa: PLC0415
+
+    kubernetes_validate.validate(resource, KUBERNETES, strict=True)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
 def test_kubernetes_manifests_pass_strict_schema_validation(path: Path) -> None:
-    for one in yaml.safe_load_all(path.read_text()):
-        kubernetes_validate.validate(one, KUBERNETES, strict=True)
+    for resource in yaml.safe_load_all(path.read_text()):
+        validate_resource(resource)
 
 
 def test_namespace_manifest_sorts_first_and_all_resources_use_it() -> None:
@@ -142,10 +149,11 @@ def secure_variant(name: str) -> dict[str, Any]:
     return workload
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["group-0.yaml", "routers.yaml", "gateways.yaml"])
 def test_kubernetes_tls_manifests_have_no_plaintext_grpc_probe(name: str) -> None:
     workload = secure_variant(name)
-    kubernetes_validate.validate(workload, KUBERNETES, strict=True)
+    validate_resource(workload)
     (container,) = workload["spec"]["template"]["spec"]["containers"]
     probes = [value for key, value in container.items() if key.endswith("Probe")]
     assert probes and not any("grpc" in probe for probe in probes)
