@@ -28,6 +28,8 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
 
 # The tests start thousands of servers, and each would spend a fraction of a second on copying its heap.
 os.environ.setdefault("POSTING_ENGINE_HUGE_PAGES", "off")
+# The tests also open thousands of stores, and each would clear huge pages for tables that stay nearly empty.
+os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")
 
 
 @pytest.hookimpl(wrapper=True)

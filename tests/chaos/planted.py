@@ -1,4 +1,4 @@
-"""Runs a real node or router with a planted bug: `python -m tests.chaos.planted BUG ARGUMENT...`."""
+"""Runs a real node or router with a planted bug or limit: `python -m tests.chaos.planted PATCH ARGUMENT...`."""
 
 import asyncio
 import copy
@@ -65,13 +65,14 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
     return mock.patch.object(Batcher, "post_single", post)
 
 
-BUGS: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {
+PATCHES: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {
     "decide-run-logged-late": decide_run_logged_late,
+    "pads-small-stores": lambda: mock.patch("engine.storage.padding.FREE_PAGES_MAX", 0),
     "short-write-unsynced": short_write_unsynced,
     "single-post-logged-late": single_post_logged_late,
     "skipped-transfer-decided": skipped_transfer_decided,
 }
 
 if __name__ == "__main__":
-    with BUGS[sys.argv.pop(1)]():
+    with PATCHES[sys.argv.pop(1)]():
         main()

@@ -10,6 +10,7 @@ from tests.equality.cluster import Layout, cluster
 
 LAYOUT = Layout(3, (("here", 0), ("away", 1), ("shop", 2)))
 AWAY, AWAY_S, CALL_S = 1, 8, 3.0
+RETRY_PAUSE_S = 0.1
 ACCOUNTS = """
 account here
 account away
@@ -30,6 +31,7 @@ def test_retried_chain_posts_after_a_group_outage_longer_than_the_call_timeout(m
             one.loop.call_later(AWAY_S, lambda: asyncio.ensure_future(one.nodes[AWAY].start()))
             answers = ["no answer"]
             while answers[-1].startswith("no answer"):
+                await asyncio.sleep(RETRY_PAUSE_S)
                 answers += await player.play_on(read_lines(CHAIN))
             return answers
 

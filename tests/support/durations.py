@@ -5,7 +5,9 @@ waited for it. A shared fixture counts toward the first test that uses it. No du
 differ in speed.
 """
 
+import io
 import os
+import threading
 import time
 from collections import Counter
 from contextlib import suppress
@@ -29,18 +31,28 @@ def pytest_configure(config):
 
 def read_cpu_s():
     times = os.times()
-    return time.process_time() + times.children_user + times.children_system + read_descendants_cpu_s(os.getpid())
+    threads = {thread.native_id for thread in threading.enumerate()}
+    running_cpu_s = sum(read_descendants_cpu_s(os.getpid(), thread) for thread in threads)
+    return time.process_time() + times.children_user + times.children_system + running_cpu_s
 
 
-def read_descendants_cpu_s(pid):
-    """Return the CPU time of a process's running descendants, including the children that they have waited for."""
+def read_descendants_cpu_s(pid, thread):
+    """Return the CPU time of the running processes that a thread has started, and of their descendants.
+
+    Only each descendant's main thread is searched, because searching all threads after every test is slow.
+    """
     cpu_s = 0.0
-    with suppress(OSError):  # A process or thread may end at any moment.
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            for child in (thread / "children").read_text().split():
-                fields = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()
-                cpu_s += sum(map(int, fields[11:15])) / TICKS_PER_S + read_descendants_cpu_s(child)
+    for child in map(int, read_proc_file(f"{pid}/task/{thread}/children").split()):
+        fields = read_proc_file(f"{child}/stat").rpartition(b")")[2].split()
+        cpu_s += sum(map(int, fields[11:15])) / TICKS_PER_S + read_descendants_cpu_s(child, child)
     return cpu_s
+
+
+def read_proc_file(name):
+    """Return the contents of a file in /proc, or nothing if its process or thread has ended."""
+    with suppress(OSError), io.FileIO(f"/proc/{name}") as file:
+        return file.readall()
+    return b""
 
 
 class DurationRecorder:

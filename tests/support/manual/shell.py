@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from tests.support.processes import forked_servers
-from tests.support.processes.cluster import LOADER
 from tests.support.processes.fork_server import WORKING_FOLDER_VARIABLE
 
 _PLAIN_COMMAND: Final = re.compile(r"""posting-engine ([\w\s.,:=/+@%'"-]+)(?: #.*)?""")
@@ -23,7 +22,8 @@ def run_line(
     A plain `posting-engine` command is forked, because its imports cost several times as much as its work. Bash runs
     every other line, and every line that needs a preloaded library or must not inherit one of the user's variables.
     """
-    can_fork = LOADER not in environment and forked_servers.INITIAL_ENVIRONMENT.keys() <= environment.keys()
+    has_all_variables = forked_servers.INITIAL_ENVIRONMENT.keys() <= environment.keys()
+    can_fork = has_all_variables and forked_servers.LOADER not in environment
     if can_fork and (command := _PLAIN_COMMAND.fullmatch(line.replace("\\\n", ""))):
         variables = {**environment, WORKING_FOLDER_VARIABLE: str(folder)}
         return forked_servers.run(*shlex.split(command[1]), timeout_s=timeout_s, environment=variables)

@@ -29,8 +29,6 @@ SERVES: Final = re.compile(r'"message":"(serving|router serves at )')
 """Matches the log message that a node or router writes after it has started."""
 HASH_SEED: Final = 77
 """Fixed hash seed, so that every run places the same accounts in the same groups."""
-LOADER: Final = "LD_PRELOAD"
-"""A process that sets this variable cannot be forked, because preloaded libraries apply only at program load."""
 COMMAND: Final = (sys.executable, "-m", "cli")
 
 
@@ -168,8 +166,7 @@ class Cluster:
         self, name: str, arguments: list[str], environment: Mapping[str, str]
     ) -> "subprocess.Popen[bytes] | Forked":
         """Start a `posting-engine` command as the process with the given name."""
-        start = started if LOADER in environment else Forked
-        return start(arguments, self.folder / f"{name}.txt", environment)
+        return Forked(arguments, self.folder / f"{name}.txt", environment)
 
     def ask(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
         """Run a `posting-engine` command from a place that can reach the cluster."""

@@ -18,6 +18,8 @@ from cli.cluster.fork_server.client import ForkRequest, ForkServer
 from engine.short_path import SHORT_PATH_VARIABLE
 
 STARTED_S_MAX: Final = 180.0
+LOADER: Final = "LD_PRELOAD"
+"""Each value of this variable has its own fork server, because a library is preloaded only at a program's start."""
 _OUTPUT: Final = tempfile.TemporaryDirectory(prefix="posting-engine-forks-")
 _COMMAND_PREFIX: Final = (sys.executable, "-m", "tests.support.processes.fork_server")
 """This module receives the command line of the product's fork server, and takes its place."""
@@ -25,11 +27,11 @@ INITIAL_ENVIRONMENT: Final = dict(os.environ)
 
 
 @cache
-def _start_server(release: Path | None) -> ForkServer:
+def _start_server(release: Path | None, preloaded_library: str | None) -> ForkServer:
     """Start a fork server without the current test's variables, which all later forks would otherwise inherit."""
     output = Path(_OUTPUT.name) / "fork-server.txt"
     if release is None:
-        server = ForkServer(output, _COMMAND_PREFIX)
+        server = ForkServer(output, _COMMAND_PREFIX, {LOADER: preloaded_library} if preloaded_library else {})
     else:
         import_path = os.pathsep.join(str(release.absolute() / folder) for folder in ("", "client", "cli/installed"))
         server = ForkServer(output, environment={"PYTHONPATH": import_path, "PYTHONSAFEPATH": "1"})
@@ -57,7 +59,8 @@ class Forked:
         paths = [str(one.absolute()) for one in (output, errors or output)]
         # The fork server keeps the environment with which it started, but test modules choose their own paths.
         variables = {SHORT_PATH_VARIABLE: os.environ.get(SHORT_PATH_VARIABLE, ""), **environment}
-        self._channel = _start_server(release).request_fork(ForkRequest(list(arguments), *paths, variables))
+        server = _start_server(release, environment.get(LOADER))
+        self._channel = server.request_fork(ForkRequest(list(arguments), *paths, variables))
         self._lines = b""
         self.returncode: int | None = None
         self._hear(1, time.monotonic() + STARTED_S_MAX)

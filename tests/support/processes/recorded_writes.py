@@ -14,10 +14,13 @@ acknowledged before a crash time must therefore be in every image for that time.
 5. Call `recording.rebuild(image_folder, cut_ns, seed)`, then start on the image and check it.
 """
 
+import atexit
 import shutil
 import struct
 import subprocess
+import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -114,16 +117,24 @@ class Recorder(NamedTuple):
 
 
 def build_recorder(folder: Path) -> Recorder:
-    """Compile the recorder into `folder`, or skip the test if it cannot be compiled."""
+    """Return a recorder whose output is in `folder`, or skip the test if the library cannot be compiled."""
+    return Recorder(_compile_library(), folder / "recorded")
+
+
+@cache
+def _compile_library() -> Path:
+    """Compile the library once, so that all tests of this process share one fork server that has loaded it."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         pytest.skip("no C compiler is installed, and the recorder of a process's writes needs one")
-    library = folder / "record_writes.so"
+    folder = tempfile.mkdtemp(prefix="posting-engine-recorder-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    library = Path(folder) / "record_writes.so"
     command = [compiler, "-shared", "-fPIC", "-O2", "-o", str(library), str(SOURCE)]
     compiled = subprocess.run(command, capture_output=True, text=True, timeout=COMPILE_S_MAX, check=False)
     if compiled.returncode:
         pytest.skip(f"the recorder of a process's writes does not compile here: {compiled.stderr[:200]}")
-    return Recorder(library, folder / "recorded")
+    return library
 
 
 def _calls(data: bytes) -> Iterator[_Call]:
