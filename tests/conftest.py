@@ -9,6 +9,7 @@ import os
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 pytest_plugins = [
     "tests.support.collection",
@@ -25,6 +26,10 @@ settings.register_profile("dev", max_examples=50, derandomize=True, deadline=Non
 settings.register_profile("ci", max_examples=300, derandomize=True, deadline=None, suppress_health_check=SLOW)
 settings.register_profile("search", max_examples=3000, deadline=None, suppress_health_check=SLOW)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "dev"))
+if settings.default.derandomize:
+    # Hypothesis also draws the constants of every imported module of this project. The examples would then depend on
+    # which tests a worker ran earlier, and each worker would spend seconds on parsing those modules.
+    providers.is_local_module_file = lambda _: False
 
 # The tests start thousands of servers, and each would spend a fraction of a second on copying its heap.
 os.environ.setdefault("POSTING_ENGINE_HUGE_PAGES", "off")
