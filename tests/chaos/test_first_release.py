@@ -21,11 +21,13 @@ from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster
 from tests.support.storage.cold_history import WAIT_S_MAX, enable_cold_history, list_metrics_addresses, wait_for_metric
 
+pytestmark = pytest.mark.long
+
 STORED = Path(requests.__file__).parent
 Opened = Callable[[str], Cluster]
 
 
-@pytest.fixture(params=["hot", pytest.param("cold", marks=pytest.mark.long)])
+@pytest.fixture(params=["hot", "cold"])
 def opened(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Opened]:
     """Start a cluster from a packed folder, and optionally move its history to cold storage first."""
     found = list[Cluster]()
@@ -74,7 +76,6 @@ def test_data_from_the_first_release_opens_with_outcomes_and_accounts_intact(ope
     require_sound(cluster)
 
 
-@pytest.mark.long
 def test_data_and_archive_from_the_second_release_open_intact(opened: Opened, tmp_path: Path) -> None:
     cluster, answers = opened("second.tar.xz"), json.loads((STORED / "second.json").read_text())
     with Client(cluster.router) as client:
@@ -87,7 +88,6 @@ def test_data_and_archive_from_the_second_release_open_intact(opened: Opened, tm
         assert second.read_all(client) == answers["accounts"]
 
 
-@pytest.mark.long
 def test_third_release_fixture_contains_the_archive_format_versions_of_that_release(tmp_path: Path) -> None:
     shutil.unpack_archive(STORED / "third.tar.xz", tmp_path)
     archive = tmp_path / "folder" / "archive"
@@ -96,7 +96,6 @@ def test_third_release_fixture_contains_the_archive_format_versions_of_that_rele
     assert any(len(block.origins) for block in blocks), "only journal blocks of version 2 have origins"
 
 
-@pytest.mark.long
 def test_third_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
     opened: Opened, tmp_path: Path
 ) -> None:
@@ -120,7 +119,6 @@ def test_third_release_data_and_its_restored_backup_return_the_responses_recorde
         assert third.read_all(client) == expected["reads"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("opened", ["hot"], indirect=True)  # The folder already has cold history.
 def test_fourth_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
     opened: Opened, tmp_path: Path
@@ -144,7 +142,6 @@ def test_fourth_release_data_and_its_restored_backup_return_the_responses_record
         assert fourth.read_all(client) == expected["reads"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("opened", ["hot"], indirect=True)
 def test_fifth_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
     opened: Opened, tmp_path: Path
@@ -167,7 +164,6 @@ def test_fifth_release_data_and_its_restored_backup_return_the_responses_recorde
         assert fifth.read_all(client) == expected["reads"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("opened", ["hot"], indirect=True)
 def test_sixth_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
     opened: Opened, tmp_path: Path

@@ -67,6 +67,7 @@ def list_blocks(player: Player) -> list[Block]:
     return list(machine.store.journal.blocks_from(0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", ["", "split w\ngrow 0"])
 def test_only_the_first_accepted_request_of_an_update_renames_the_account(change: str) -> None:
     async def test(player: Player) -> None:

@@ -145,6 +145,7 @@ def test_account_with_controls_cannot_be_split_and_a_split_account_gets_no_new_l
     lived(LAYOUT, "", lambda caller: expect(caller, script))
 
 
+@pytest.mark.long
 def test_the_copy_that_resharding_left_behind_becomes_a_bucket_with_the_current_limit_and_no_controls() -> None:
     names = [f"w{number}" for number in range(6)]
 

@@ -44,6 +44,7 @@ async def read_changes(player: Player, name: str, **fields) -> list[AccountChang
     return [change async for page in iterate_pages(player, request) for change in page.changes]
 
 
+@pytest.mark.long
 def test_history_lists_each_change_once_in_both_orders_after_splits_and_resharding():
     names = ("a", "hot", "c", "d", "e")
 
@@ -132,6 +133,7 @@ def test_runs_of_an_earlier_release_are_indexed_once_when_a_history_needs_them(m
     run(Layout(1), ACCOUNTS, test)
 
 
+@pytest.mark.long
 def test_only_declined_payments_are_listed():
     async def test(player: Player) -> None:
         for turn, change in enumerate(("split hot", "grow 0", "")):
@@ -170,7 +172,7 @@ def test_newest_first_statement_is_the_reversed_statement_with_the_same_balances
     run(LAYOUT, ACCOUNTS, test)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize(("basis", "is_split_first"), [(BASIS_BOOKED, False), (BASIS_VALUE, True)])
 def test_newest_first_statement_omits_what_is_booked_between_its_pages(basis, is_split_first):
     async def test(player: Player) -> None:

@@ -182,7 +182,7 @@ def test_search_finds_only_current_values(monkeypatch: pytest.MonkeyPatch, layou
     lived(layout, "", check)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize(("layout", "change"), [(THREE, ""), (ONE, ""), (TWO, "grow 0")], ids=str)
 def test_redacted_texts_leave_every_read_in_every_group(layout: Layout, change: str) -> None:
     chain = f"post a b 5 id=t {SECRET_TEXTS} + reserve h stays 5 id=r {SECRET_TEXTS}"

@@ -219,7 +219,7 @@ def test_slow_funding_transfer_triggers_no_lookup_of_the_transfers_that_depend_o
     assert not lookups
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("padding", [0, 10])
 def test_error_on_a_funding_transfer_affects_only_its_dependents_in_the_batch(padding: int) -> None:
     rows = [TOP_UP, "post ann shop 100 id=b", "post ben fees 1 id=c"]

@@ -70,6 +70,7 @@ from tests.support.router.paging import ACCOUNTS, TWO, Caller, lived
 ALONE = Layout(1, (("h", 0), ("stays", 0), ("a", 0)), grows=(0,))
 
 
+@pytest.mark.long
 def test_router_discovers_a_new_group_even_if_all_groups_are_slow() -> None:
     beginning = "post a h 5 id=t\ngrow 0\nslow 0 by=1.4\nslow 1 by=1.4\nslow 2 by=1.4"
     assert lived(TWO, beginning, lambda caller: caller.say("read h")) == ["posted 0/5"]
@@ -439,6 +440,7 @@ def test_history_shows_the_coordinators_expiry_while_the_payers_group_is_down() 
     assert lived(TWO, "reserve a b 5 id=t timeout=1", live) == "POSTED, moved 5, expired"
 
 
+@pytest.mark.long
 def test_group_day_report_is_unchanged_on_a_router_that_missed_a_cutover() -> None:
     async def live(caller: Caller) -> None:
         request = ReportDayRequest(date=DATE, groups=[0])
@@ -450,6 +452,7 @@ def test_group_day_report_is_unchanged_on_a_router_that_missed_a_cutover() -> No
     lived(ALONE, "post stays h 5 id=t\nclose 1", live)
 
 
+@pytest.mark.long
 def test_new_scan_of_entry_sums_includes_payments_made_since_an_earlier_scan() -> None:
     request = SumEntriesRequest(date=DATE, first_date="2023-11-12", ledger=1, code=code_of("h"), page_size=1)
     request.weights[:], request.paid_by = (1, 1, 1), id_of("stays")

@@ -127,6 +127,7 @@ def test_chains_keep_their_old_route_until_routing_is_turned_on():
         run_scenario(HOMES, HISTORY, scenario, grows=(2,))
 
 
+@pytest.mark.long
 def test_retry_logs_no_refusal_after_a_new_group_has_separated_the_chains_anchors():
     chain = "post ann eve 1 id=gift + post shop eve 5 id=bonus + post eve fees 1 id=fee"
 

@@ -119,6 +119,7 @@ def test_chain_debiting_two_overdrawn_groups_of_an_account_must_cover_both_overd
     assert responses == respond(lines, "")
 
 
+@pytest.mark.long
 def test_chain_is_replanned_if_an_account_group_is_overdrawn_after_planning():
     async def scenario(cluster):
         async def overdraw():
@@ -132,12 +133,14 @@ def test_chain_is_replanned_if_an_account_group_is_overdrawn_after_planning():
     assert run_scenario(HOMES, history, scenario) == "POSTED, POSTED, POSTED, POSTED"
 
 
+@pytest.mark.long
 def test_the_legs_of_a_refused_chain_are_listed_in_their_order():
     chain = f"{RELEASES[0]} + {RELEASES[1]} + reverse a c 1 id=back of=t1 + post c z 99 id=last"
     for listing, order in zip(respond([chain, "list c refusals", "list c refusals newest"])[1:], (1, -1), strict=True):
         assert re.findall(r"\b(?:r1|r2|back|last)\b", listing) == ["r1", "r2", "back", "last"][::order]
 
 
+@pytest.mark.long
 def test_prepared_chain_that_rebalances_an_overdrawn_split_account_is_not_blocked():
     chain = f"{RELEASES[1]} + {RELEASES[0]} + post c z 13 id=last"
     assert respond(["post c z 7 id=forced flags=FORCE", "wait 2", chain])[-1] == "POSTED, POSTED, POSTED"
@@ -156,6 +159,7 @@ def test_chain_waits_for_an_unavailable_overdrawn_group_then_gets_insufficient_f
     run_scenario(HOMES, HISTORY.format(split="split c") + "post c z 12 id=forced flags=FORCE", scenario)
 
 
+@pytest.mark.long
 def test_chain_at_the_leg_limit_fails_as_too_long_only_if_it_needs_rebalancing_legs(monkeypatch):
     for module in (plan, bucket_chains):
         monkeypatch.setattr(module, "CHAIN_LEGS_MAX", 3)

@@ -108,6 +108,7 @@ def test_full_coordinator_decides_up_to_twice_its_limit_and_then_has_the_prepare
     play(story)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["post", "reserve"])
 def test_large_batch_gets_through_a_small_table_of_transactions_by_retries(kind: str) -> None:
     batch = " ; ".join(f"{kind} a c 1 id=t{number}" for number in range(300))

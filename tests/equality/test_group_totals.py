@@ -176,6 +176,7 @@ def test_groups_report_each_account_once_after_splits_and_resharding(monkeypatch
     run(TWO_GROUPS._replace(grows=(0,)), ACCOUNTS, test)
 
 
+@pytest.mark.long
 def test_totals_wait_for_a_participant_that_has_not_learned_the_decision():
     async def test(player: Player) -> None:
         async def pay() -> None:
@@ -192,6 +193,7 @@ def test_totals_wait_for_a_participant_that_has_not_learned_the_decision():
     run(TWO_GROUPS, ACCOUNTS, test)
 
 
+@pytest.mark.long
 def test_levels_follow_the_prefix_and_stop_at_the_limit():
     def describe(totals: GetTotalsResponse) -> list[tuple[str, str, int]]:
         return [(line.name, name_of(line.account), int(line.total.balance)) for line in totals.levels]

@@ -73,6 +73,7 @@ def test_closed_day_report_per_group_is_unchanged_after_resharding():
         one.loop.run_until_complete(live())
 
 
+@pytest.mark.long
 def test_closed_day_report_per_group_is_unchanged_after_resharding_and_restore():
     async def read_lines_by_group():
         report = await deployment.call("ReportDay", ReportDayRequest(date=DATE, groups=[0]), ReportDayResponse, CALL_S)

@@ -224,7 +224,7 @@ def test_velocity_limit_exempt_transfer_uses_log_format_7_on_each_of_its_groups(
     live(layout, story)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("asked", [1000, 2**127, 2**128 - 1])
 def test_journal_verifies_after_another_group_refuses_a_balancing_transfer(asked: int) -> None:
     """It finds 30; what it asks for may fail by an earlier rule, as an overflow."""

@@ -166,6 +166,7 @@ def test_maximum_length_chain_replays_and_its_reservations_expire_after_reshardi
     run_scenario(homes, "\n".join((ACCOUNTS, *(f"account {name}" for name in homes), chain)), scenario, grows=(0,))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("array_size_min", "prepared_count"), [(math.inf, 2), (12, 6)], ids=["drivers", "array"])
 def test_batch_limits_its_drivers_for_an_unavailable_group_and_posts_the_other_chains(
     monkeypatch, array_size_min, prepared_count

@@ -63,7 +63,7 @@ async def post_under_many_ids(cluster: SplitCluster) -> list[str]:
     return [*names, *(f"{name}fee" for name in names[2::3])]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("splits", ["split shop\nsplit fees\nwait 11", ""])
 def test_with_unique_ids_a_posted_transfer_is_read_from_its_coordinator_alone(splits: str) -> None:
     async def scenario(cluster: SplitCluster) -> None:
@@ -81,6 +81,7 @@ def test_with_unique_ids_a_posted_transfer_is_read_from_its_coordinator_alone(sp
     run_scenario(THREE_HOMES, f"{ACCOUNTS}\n{splits}", scenario, grows=(0,), unique_ids=True)
 
 
+@pytest.mark.long
 def test_lookup_of_a_posted_transfer_does_not_need_its_claim_group() -> None:
     async def scenario(cluster: SplitCluster) -> None:
         names = (await post_under_many_ids(cluster))[:24:3]
@@ -92,6 +93,7 @@ def test_lookup_of_a_posted_transfer_does_not_need_its_claim_group() -> None:
     run_scenario(THREE_HOMES, ACCOUNTS, scenario, unique_ids=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("group_count", [1, 3])
 def test_lookups_stay_short_only_if_the_setting_came_before_the_second_group(group_count: int) -> None:
     async def scenario(cluster: SplitCluster) -> None:

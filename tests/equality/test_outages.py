@@ -94,7 +94,7 @@ def count_open(caller):
     return sum(node.replica.machine.ledger_state.open_transaction_count for node in caller.cluster.nodes[1:])
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @FAILURES
 def test_nothing_is_prepared_for_a_group_that_is_down(failure):
     async def scenario(caller):
@@ -155,6 +155,7 @@ def test_only_a_bounded_number_of_requests_with_long_deadlines_wait_for_the_grou
     assert lived(LAYOUT, "", scenario) == ["POSTED"] * 4
 
 
+@pytest.mark.long
 def test_money_that_was_prepared_before_the_outage_stays_reserved_and_its_reads_are_rejected():
     async def scenario(caller):
         await take_down(caller, first_request=post("post a b 5 id=t"))
@@ -167,7 +168,7 @@ def test_money_that_was_prepared_before_the_outage_stays_reserved_and_its_reads_
     assert lived(LAYOUT, "", scenario) == 5
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("payee", ["stays", "h"], ids=["in one group", "across groups"])
 def test_payment_that_depends_on_an_open_transaction_gets_the_outage_fault_unless_it_can_wait(payee):
     async def scenario(caller):

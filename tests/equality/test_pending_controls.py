@@ -63,6 +63,7 @@ def test_snapshot_of_a_busy_account_never_shows_a_freeze_without_an_earlier_paym
     assert "frozen" in state
 
 
+@pytest.mark.long
 def test_forced_posts_of_a_large_batch_wait_although_runs_could_carry_them():
     async def scenario(cluster):
         await prepare(cluster, "prepared", 999)

@@ -97,6 +97,7 @@ def test_concurrent_partial_capture_does_not_abort_a_chain_capturing_the_same_re
     assert (response, rival_response) == ("POSTED, POSTED", "RESERVATION_ALREADY_COMMITTED" if has_locked else "POSTED")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("has_fault", "state"), [(False, "committed"), (True, "open")])
 def test_lookup_waits_for_the_chain_that_has_locked_its_reservation(has_fault: bool, state: str, monkeypatch) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
@@ -124,6 +125,7 @@ def test_chain_with_several_coordinators_is_replanned_after_a_concurrent_partial
     assert responses == ["POSTED, POSTED", "posted 0/9, available 9"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("legs", "lost_group"),
     [("post far third 7 id=c2", 1), ("post far third 7 id=c2 + commit buyer far 6 id=c3 of=h2", 2)],
@@ -147,6 +149,7 @@ def test_withdrawn_chain_is_refused_as_on_one_group_after_its_reservation_was_ca
     assert run_scenario(HOMES, history, scenario) == ["POSTED", "RESERVATION_ALREADY_COMMITTED"]
 
 
+@pytest.mark.long
 def test_chain_frees_its_money_during_a_long_outage_of_a_participant_and_posts_on_a_retry() -> None:
     chain = "post bank near 3 id=c1 + post bank far 2 id=c2 + post far third 2 id=c3"
 

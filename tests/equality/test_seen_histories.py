@@ -57,6 +57,7 @@ def test_scripted_reads_return_the_expected_results_under_each_account_placement
     assert not wrong
 
 
+@pytest.mark.long
 def test_calls_to_a_slow_group_succeed_with_a_long_enough_timeout():
     lines = read_lines(LATE)
     answers = play(lines, Layout(2, (("a", 0), ("b", 1))))

@@ -91,7 +91,7 @@ def test_stream_of_payments_between_full_wallets_starves_no_payment() -> None:
     assert Counter(run_scenario(*open_wallets((5000, 5000), "balance_max=5000"), scenario)) == {FULL: 150}
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("payer", ["bank", "w1"])
 def test_credit_overtakes_a_stream_of_sweeps_whose_locks_overlap(payer: str) -> None:
     async def scenario(running: SplitCluster) -> list[int]:

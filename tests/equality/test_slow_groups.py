@@ -250,6 +250,7 @@ def test_funds_check_waits_for_slow_groups_if_the_fast_group_missed_the_account_
     played("account hot limit=debits\naccount a", "post hot a 1 id=out => INSUFFICIENT_FUNDS", lacks_it)
 
 
+@pytest.mark.long
 def test_freeze_reaches_a_recovered_group_without_a_client_retry() -> None:
     def misses_it(one: Cluster) -> None:
         one.nodes[2].crash()
@@ -353,6 +354,7 @@ def misses_the_split(one: Cluster) -> None:
     one.loop.run_until_complete(asyncio.sleep(0.5))
 
 
+@pytest.mark.long
 def test_batch_order_is_preserved_when_a_transfer_waits_for_a_group_that_missed_a_split() -> None:
     played(
         "account hot\naccount c limit=debits\naccount d",

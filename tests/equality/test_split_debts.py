@@ -34,7 +34,7 @@ PAYMENTS = {
 }
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("form", PAYMENTS)
 def test_overdrawn_split_account_cannot_pay_in_a_request_with_a_funded_split_account(form):
     async def scenario(cluster):

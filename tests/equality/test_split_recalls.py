@@ -85,7 +85,7 @@ def test_no_group_of_an_account_spends_funds_consumed_by_a_forced_overdraft(rest
     ]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("stopped_group", [1, 2], ids=["the debtor is down", "the payer has a new leader"])
 def test_overdrawn_split_account_still_refuses_payments_after_a_leader_failure(stopped_group: int) -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:

@@ -43,7 +43,7 @@ def delay_steps(caller: Caller, group: int) -> None:
     caller.cluster.wire.call = call_late  # type: ignore[assignment]
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("walked_rows_max", [0, 100], ids=["scan", "walk"])
 @pytest.mark.parametrize(
     "name", ["a-reference-finds-what-depends-on-it", "a-reference-is-inherited-after-accounts-move-or-split"]

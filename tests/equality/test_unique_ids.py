@@ -82,7 +82,7 @@ def test_with_global_id_uniqueness_reused_ids_get_the_same_responses_as_on_one_g
     assert responses == run_scenario(dict.fromkeys(HOMES, 0), ACCOUNTS, lambda cluster: send_in_turn(cluster, lines))
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.long
 @pytest.mark.parametrize("homes", [HOMES, dict.fromkeys(HOMES, 0)], ids=["three groups", "one group"])
 def test_global_id_uniqueness_survives_adding_groups_and_restarting_nodes(homes: dict[str, int]) -> None:
     def batch(accounts: str, first_id: int) -> str:

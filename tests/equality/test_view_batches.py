@@ -164,6 +164,7 @@ def test_stale_newest_first_statement_omits_an_entry_that_its_closing_balance_is
     lived(Layout(1), "post a b 1 id=t1\npost a b 2 id=t2", scenario)
 
 
+@pytest.mark.long
 def test_concurrent_chain_lookups_each_return_only_their_own_legs():
     async def scenario(caller):
         chains = await asyncio.gather(*(caller.ask(GetChainRequest(id=id_of(leg)), GetChainResponse) for leg in "wxv"))

@@ -43,15 +43,24 @@ def name_of(path: Path) -> str:
 
 
 def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    for node in list_nodes(tree):
+    for node in list_statements(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
 
 
 def count_statements(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     """Count the statements in a function, without docstrings."""
-    statements = (node for statement in function.body for node in ast.walk(statement) if isinstance(node, ast.stmt))
+    statements = list_statements(function)
     return sum(not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)) for node in statements)
+
+
+def list_statements(node: ast.AST) -> Iterator[ast.stmt]:
+    """Yield the statements inside a node at any depth, without visiting expressions."""
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            if isinstance(child, ast.stmt):
+                yield child
+            yield from list_statements(child)
 
 
 @cache
