@@ -118,6 +118,7 @@ async def test_arrays_of_payments_with_a_fee_stay_atomic_after_a_crash(cluster: 
     assert cluster.verify(cluster.nodes) == []
 
 
+@pytest.mark.full_run
 async def test_crash_test_detects_a_commit_decision_acknowledged_before_it_is_logged(cluster: MixedCluster) -> None:
     caller = await prepare_run_caller(cluster)
     point = "node-before-decide-logged"

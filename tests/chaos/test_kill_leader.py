@@ -63,6 +63,7 @@ async def test_acknowledged_unbatched_transfers_survive_repeated_leader_kills(cl
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 async def test_crash_test_detects_a_transfer_acknowledged_before_it_is_logged(cluster: MixedCluster) -> None:
     cluster.kill(*cluster.replicas)
     cluster.plant("single-post-logged-late", *cluster.replicas)

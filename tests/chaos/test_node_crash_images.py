@@ -131,6 +131,7 @@ async def test_power_failure_while_packing_small_blocks_loses_no_data(
     assert due_count
 
 
+@pytest.mark.full_run
 async def test_power_failure_test_detects_a_small_log_write_that_skips_fsync(
     cluster: MixedCluster, tmp_path: Path
 ) -> None:

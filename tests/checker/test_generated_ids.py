@@ -8,6 +8,9 @@ from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.long
 
+FINDING_SEEDS = {"claim-ignores-stored-transfers": 23, "leader-ignores-explicit-claims": 16}
+"""For each planted fault, the first seed to try."""
+
 
 def find_violation(mode, seed):
     return MODES[mode].check(MODES[mode].generate(seed), seed).violation
@@ -20,8 +23,14 @@ def test_generated_and_reused_ids_respond_like_one_group(mode, seed):
 
 
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name):
+    assert find_violation("generated-contention", FINDING_SEEDS[name]) is None
+
+
+@pytest.mark.full_run
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_checker_finds_a_claim_and_a_transfer_that_miss_each_other(name):
-    for seed in range(16, 76):
+    for seed in range(FINDING_SEEDS[name], FINDING_SEEDS[name] + 60):
         with plant(name):
             is_found = find_violation("generated-contention", seed) is not None
         if is_found:

@@ -30,6 +30,16 @@ def test_quick(): assert False
 @pytest.mark.long
 def test_long(): assert False
 """
+FULL_RUN_TESTS = """
+import pytest
+
+pytestmark = pytest.mark.full_run
+
+def test_quick(): pass
+
+@pytest.mark.long
+def test_long(): assert False
+"""
 SEEDED_TESTS = """
 import pytest
 from tests.support.seeds import seeds
@@ -42,7 +52,7 @@ def test_random(seed): pass
 @pytest.fixture
 def run_pytest(tmp_path):
     """Return a function that runs the sample tests, checks the exit code and the last line, and returns the output."""
-    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n extra_seed\n long\n money\n quick_cases\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers =\n extra_seed\n full_run\n long\n money\n quick_cases\n")
     (tmp_path / "test_sample.py").write_text(SAMPLE_TESTS)
     names = ("collection", "money", "ordering", "selection", "durations")
     plugins = ",".join(["xdist.plugin", *(f"tests.support.{name}" for name in names)])
@@ -118,6 +128,13 @@ def test_failures_that_protect_money_are_named_wherever_their_folders_lie(run_py
     expected = [f"{paths[0]}::test_quick", f"{paths[0]}::test_long", f"{paths[1]}::test_quick"]
     assert re.findall(r"^MONEY test failed: (.*)", output, re.MULTILINE) == expected
     run_pytest("-m", "long and money", summary="1 failed, 14 deselected", exit_code=1)
+
+
+@pytest.mark.long
+def test_a_long_test_for_the_full_run_leaves_the_gate_but_is_still_never_retried(run_pytest, tmp_path):
+    write_tests(tmp_path, FULL_RUN_TESTS, "tests/checker/test_a.py")
+    run_pytest("-m", "money", summary="1 passed, 10 deselected")
+    assert "MONEY test failed" in run_pytest(summary="1 failed, 10 passed", exit_code=1)
 
 
 @pytest.mark.long

@@ -82,6 +82,7 @@ def test_kernel_matches_the_model_on_blocked_split_accounts() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 def test_kernel_matches_the_model_on_many_histories_with_account_controls() -> None:
     assert few_of(SITUATIONS, play(range(100), run_history))
 

@@ -183,7 +183,8 @@ class ColdWorld(SplitWorld):
         self.cut(self.pairs[NEW].leader)
 
 
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))]
+SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.full_run) for seed in (2, 3))]
+"""Even seeds pack their journal blocks."""
 
 
 @pytest.mark.long
@@ -220,7 +221,14 @@ def test_replica_applies_cross_group_transfers_without_reading_cold_storage(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("seed", "rules"), [*((seed, WITHDRAWAL_RULES) for seed in range(4)), (1, ISOLATION_RULES)])
+@pytest.mark.parametrize(
+    ("seed", "rules"),
+    [
+        (0, WITHDRAWAL_RULES),
+        (1, ISOLATION_RULES),
+        *(pytest.param(seed, WITHDRAWAL_RULES, marks=pytest.mark.full_run) for seed in (1, 2, 3)),
+    ],
+)
 def test_replica_applies_prepare_rollbacks_without_reading_cold_storage(seed: int, rules: int) -> None:
     with scratch_folder() as folder, ExitStack() as stack:
         twins = StoredTwins(folder / "source", ROOMY, Random(seed))

@@ -42,6 +42,7 @@ def test_model_comparison_detects_an_omitted_cutover_step(part: str, monkeypatch
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 def test_model_comparison_detects_a_cutover_that_moves_split_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MovedAccounts, "mask", MovedAccounts.mask_slots)
     with pytest.raises(AssertionError):

@@ -82,6 +82,7 @@ def test_kernel_matches_the_model_on_cross_group_batch_histories_from_extra_seed
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("seeds", [pytest.param(AT_LENGTH, id="first"), *extra_seed_ranges()])
 def test_on_disk_store_matches_the_model_on_many_cross_group_batch_histories(seeds: range) -> None:
     assert any(play(seeds, play_in_storage).values())

@@ -217,6 +217,7 @@ FAULTS: Final[dict[str, list[tuple[object, str, object]]]] = {
 }
 
 
+@pytest.mark.full_run
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_crash_image_check_detects_each_injected_log_bug(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -90,7 +90,7 @@ def play_history(seed: int) -> Counter[str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "seeds", [range(63, 68, 4), pytest.param(range(60, 85), marks=pytest.mark.long)], ids=["few", "many"]
+    "seeds", [range(63, 68, 4), pytest.param(range(60, 85), marks=pytest.mark.full_run)], ids=["few", "many"]
 )
 def test_model_kernel_and_store_agree_on_random_histories_with_rolled_back_prepares(seeds: range) -> None:
     events = sum(map(play_history, seeds), Counter[str]())

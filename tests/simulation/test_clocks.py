@@ -206,6 +206,7 @@ def test_clock_jumps_never_expire_a_reservation_too_early_or_too_late(seed: int)
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 def test_simulation_detects_a_leader_that_trusts_only_its_own_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GroupClock, "stamp_ns", lambda clock, brought_ns=0, /: clock._wall_ns())
     for seed in range(1, SEEDS_MAX + 1):

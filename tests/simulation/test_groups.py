@@ -95,6 +95,7 @@ def test_simulation_is_deterministic_for_a_seed():
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("fault", sorted(GROUP_FAULTS))
 def test_simulation_detects_each_injected_bug(fault):
     focus, first = FOCUS.get(fault), FIRST_SEED.get(fault, 1)

@@ -1,7 +1,8 @@
 """A pytest plugin that marks the tests that protect money, and names those that fail.
 
 `.ci/run` runs every test with the marker `money`, including the long ones, and never retries such a test. A test gets
-the marker from the tables below, or from `@pytest.mark.money`.
+the marker from the tables below, or from `@pytest.mark.money`. `@pytest.mark.full_run` exempts a long test from the
+tables, so that only `.ci/run --full` runs it.
 
 An entry of a table is a folder with a final slash, or a file. It matches at any depth below `tests`, so that it
 survives a move of its parent folders. `tests/project/test_pytest_plugins.py` fails if an entry matches no test file.
@@ -68,7 +69,8 @@ def protects_money(node_id, is_long):
 def add_money_markers(items):
     """Mark the tests of the tables. The tests must already have their `long` markers."""
     for item in items:
-        if protects_money(item.nodeid, is_long=item.get_closest_marker("long") is not None):
+        is_long, is_exempt = (item.get_closest_marker(name) is not None for name in ("long", "full_run"))
+        if protects_money(item.nodeid, is_long) and not (is_long and is_exempt):
             item.add_marker("money")
 
 

@@ -37,6 +37,13 @@ def test_full_groups_give_the_outcomes_of_one_unlimited_group(mode: str, seed: i
 
 
 @pytest.mark.long
+def test_seed_that_fills_the_table_of_reservations_passes() -> None:
+    mode, seed, _ = FINDINGS["full-table-stops-group"]
+    assert main([mode, "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_fault_of_full_groups_only_if_its_fix_is_reverted(name: str) -> None:
     mode_name, first_seed, pattern = FINDINGS[name]

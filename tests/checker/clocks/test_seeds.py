@@ -8,6 +8,8 @@ from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds
 
+FINDING_SEEDS = {"groups-keep-their-own-time": 1, "wall-clock-steps-come-without-notice": 14}
+"""For each planted fault, the first seed to try."""
 TRIED_SEEDS_MAX = 40
 
 
@@ -20,9 +22,16 @@ def test_groups_with_wrong_clocks_respond_and_book_in_one_serial_order(mode: str
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name: str) -> None:
+    assert main(["clocks-contention", "--seed", str(FINDING_SEEDS[name])]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.full_run
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_fault_of_the_shared_time_only_if_it_is_planted(name: str) -> None:
     mode = MODES["clocks-contention"]
-    for seed in range(1, TRIED_SEEDS_MAX):
+    for seed in range(FINDING_SEEDS[name], FINDING_SEEDS[name] + TRIED_SEEDS_MAX):
         with plant(name):
             history = mode.check(mode.generate(seed), seed)
         if "out of order" in str(history.violation) or "no serial order" in str(history.violation):

@@ -15,10 +15,10 @@ from tests.support.seeds import seeds
 
 FINDINGS = {
     "rejected-payment-posts": (79, "reported as not logged.*POSTED"),
-    "sweeps-swap-balances": (1, "write fits no serial order.*BALANCING"),
+    "sweeps-swap-balances": (46, "write fits no serial order.*BALANCING"),
     "full-wallets-deadlock": (0, "request is late in a healthy cluster"),
     "sources-exceed-maximum": (11, "write fits no serial order.*REMAINDER.*refused"),
-    "name-has-its-own-record": (5, "fits no serial order.*Wallets:"),
+    "name-has-its-own-record": (14, "fits no serial order.*Wallets:"),
 }
 """For each planted fault, the first seed to try, and a regular expression for the violation."""
 TRIED_SEEDS_MAX = 60
@@ -32,6 +32,14 @@ def test_contending_callers_get_prompt_responses_that_fit_one_serial_order(seed:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("name", PLANTED_FAULTS)
+def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name: str) -> None:
+    seed, _ = FINDINGS[name]
+    assert check(generate_scenario(seed), seed).violation is None
+
+
+@pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_past_fault_only_if_its_fix_is_reverted(name: str) -> None:
     first_seed, pattern = FINDINGS[name]

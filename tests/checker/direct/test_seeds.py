@@ -23,6 +23,7 @@ def test_direct_requests_respond_like_one_group(mode, seed):
     assert find_violation(mode, seed) is None
 
 
+@pytest.mark.full_run
 @pytest.mark.parametrize(
     ("name", "mode", "finding_seeds"),
     [

@@ -47,7 +47,14 @@ def test_linked_capture_and_sweep_post_regardless_of_which_account_was_split_fir
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("amount", ["all", 80])
-@pytest.mark.parametrize("action", ["stop", "kill"])
+@pytest.mark.parametrize(
+    ("action", "amount"),
+    [
+        ("stop", "all"),
+        ("kill", 80),
+        pytest.param("stop", 80, marks=pytest.mark.full_run),
+        pytest.param("kill", "all", marks=pytest.mark.full_run),
+    ],
+)
 def test_interrupted_sweep_of_a_split_account_matches_the_single_group_model(amount, action):
     check(amount, interruption=f"! {action}\n& post escrow buyer 6 id=conflicting @other")

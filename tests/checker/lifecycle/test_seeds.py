@@ -73,6 +73,7 @@ def test_every_response_and_event_matches_the_model_with_annotations_and_redacti
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_randomized_model_checker_detects_each_injected_bug_with_known_seeds(name):
     report, seeds = FINDING_SEEDS[name]
@@ -94,7 +95,7 @@ def test_model_checker_seeds_cover_settled_and_skipped_transfers_of_cross_group_
             counts.update(settled=decode_runs(record.rows, record.extra).settled_count, skipped=len(results.skipped))
 
     monkeypatch.setattr(Deployment, "watched", count_runs)
-    for seed in (seed for seed in range(1, 20) if "bulk" in draw_seed_features(seed).enabled):
+    for seed in (seed for seed in range(13, 40) if "bulk" in draw_seed_features(seed).enabled):
         assert find_violation(generate_scenario(seed), seed) is None
         if counts["settled"] and counts["skipped"]:
             return
@@ -107,6 +108,7 @@ def test_model_checker_history_round_trips_through_its_text_format():
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 def test_model_checker_shrinks_a_failing_history_to_the_relevant_operations(tmp_path, capsys):
     script = tmp_path / "script.txt"
     lines = [

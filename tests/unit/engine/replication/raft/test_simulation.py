@@ -74,6 +74,7 @@ def test_raft_simulation_is_deterministic_for_a_seed():
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 def test_raft_simulation_detects_each_injected_bug(fault):
     with FAULTS[fault]():
@@ -87,6 +88,7 @@ def test_raft_simulation_detects_each_injected_bug(fault):
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 def test_a_failing_seed_prints_the_command_that_replays_it():
     command = [sys.executable, "-m", "tests.simulation", "--seeds", "3", "--seed", "1", "--fault", "no-guard"]
     told = subprocess.run(command, capture_output=True, text=True, check=False)

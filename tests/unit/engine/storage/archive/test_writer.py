@@ -405,6 +405,7 @@ def run_restricted(restriction: list[str], *arguments: str | Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 @pytest.mark.parametrize("parent_mode", [0o555, 0o111], ids=["read-only", "unreadable"])
 def test_a_restore_needs_no_access_to_the_parent_folder(archive: Path, tmp_path: Path, parent_mode: int) -> None:
     target = tmp_path / "parent" / "target"
@@ -419,6 +420,7 @@ def test_a_restore_needs_no_access_to_the_parent_folder(archive: Path, tmp_path:
 
 
 @pytest.mark.long
+@pytest.mark.full_run
 def test_restore_and_verify_work_in_a_limited_address_space(archive: Path, tmp_path: Path) -> None:
     limited = ["prlimit", f"--as={8 << 30}"]
     run_restricted(limited, "restore", archive, "--to", tmp_path / "new", "--replicas", "1")
