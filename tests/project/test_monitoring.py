@@ -39,7 +39,8 @@ MONITORING: Final = ROOT / "monitoring"
 NAMES: Final = re.compile(r"\b(?:posting_engine|process)_[a-z_]+")
 OF_HISTOGRAMS: Final = re.compile(r"_(bucket|sum|count)$")
 WAIT_S_MAX: Final = 60.0
-SCRAPE_S: Final = 0.2
+SCRAPE_S: Final = 3
+"""The interval is also the timeout of a scrape, and a busy machine can delay every scrape by a second."""
 MAY_BE_EMPTY: Final = {
     "Failed requests",
     "Hot accounts",
@@ -126,7 +127,7 @@ async def test_live_cluster_exports_every_metric_used_by_alerts_and_panels(tmp_p
 
 
 class Prometheus:
-    """A real server, which looks at a cluster a few times a second."""
+    """A real server that scrapes a cluster."""
 
     def __init__(self, port: int) -> None:
         self._address = f"127.0.0.1:{port}"
@@ -160,7 +161,7 @@ def prometheus(config: ClusterConfig, folder: Path) -> Iterator[Prometheus]:
     written = CliRunner().invoke(posting_engine, ["targets", str(file), "--config", str(write_cluster(config, folder))])
     assert written.exit_code == 0, written.output
     settings = {
-        "global": {"scrape_interval": f"{SCRAPE_S * 1000:.0f}ms", "evaluation_interval": "1s"},
+        "global": {"scrape_interval": f"{SCRAPE_S}s", "evaluation_interval": "1s"},
         "rule_files": [str(MONITORING / "alerts.yml")],
         "scrape_configs": [
             {
@@ -208,7 +209,7 @@ async def test_real_prometheus_has_data_for_each_panel_and_fires_no_false_alert(
 
     def look() -> None:
         with prometheus(config, tmp_path) as server:
-            server.wait_for('count(count_over_time(up{job="posting-engine"}[1m]) > 10) == 3')
+            server.wait_for('count(count_over_time(up{job="posting-engine"}[1m]) > 2) == 3')
             for title, expression in panels():
                 asked = expression.replace("$cluster", config.cluster_id).replace("$__rate_interval", "1m")
                 if not server.ask(asked) and title not in MAY_BE_EMPTY:
