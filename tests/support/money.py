@@ -28,6 +28,7 @@ QUICK_AND_LONG_TESTS = (
     "test_step_crash_images.py",
     # Features on real processes.
     "chaos/test_backup.py",
+    "chaos/test_chaos_command.py",
     "chaos/test_split_accounts.py",
     "chaos/test_unique_ids.py",
     "test_client_node_killed.py",
