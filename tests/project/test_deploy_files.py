@@ -43,7 +43,6 @@ def cluster() -> ClusterConfig:
     return parse_config(shared["data"]["cluster.yml"].encode(), folder=Path("/etc/posting-engine"))
 
 
-@pytest.mark.quick_cases(1)
 def validate_resource(resource: dict[str, Any]) -> None:
     """Validate a resource against its schema. Only long tests may call this, because the schemas take 100 MB."""
     import kubernetes_validate  # noqa: PLC0415
