@@ -16,14 +16,16 @@ def test_http_callers_can_fail_fast_and_read_stale_data_while_a_group_is_frozen(
     with gateway_cluster(tmp_path, "--groups", "2", "--replicas", "1") as cluster, cluster.connect() as http:
         with Client(cluster.state()["router"], timeout_s=WAIT_S_MAX) as client:
             results = client.create_accounts(Account(id_of_name(str(n)), "EUR") for n in range(64)).results()
-        (payer, shop, *_), (far, *_) = ([str(item.uuid) for item in results if item.group == g] for g in (0, 1))
+        ids_by_group = [[str(item.uuid) for item in results if item.group == group] for group in (0, 1)]
+        # A transfer's id is claimed in the group that would hold an account with that id.
+        (payer, shop, near_claim_id, *_), (far, far_claim_id, *_) = ids_by_group
 
-        def pay(name, debit, credit, amount, **options):
-            body = {"id": f"name:{name}", "debit": debit, "credit": credit, "amount": amount, "ledger": "EUR"}
+        def pay(id, debit, credit, amount, **options):
+            body = {"id": id, "debit": debit, "credit": credit, "amount": amount, "ledger": "EUR"}
             return http.post("/v1/transfers", json=body, **options)
 
         cluster.run("split", shop)
-        for payment in ("old", payer, far, "1"), ("near", payer, shop, "2"), ("far", far, shop, "4"):
+        for payment in ("name:old", payer, far, "1"), ("name:near", payer, shop, "2"), ("name:far", far, shop, "4"):
             assert pay(*payment).status_code == 201
         assert "staleness" not in http.get(f"/v1/accounts/{payer}").json()
         wait_for(lambda: http.get(f"/v1/accounts/{shop}?consistency=partial").json()["balance"] == "6.00")
@@ -31,8 +33,11 @@ def test_http_callers_can_fail_fast_and_read_stale_data_while_a_group_is_frozen(
         os.kill(pid, signal.SIGSTOP)
         try:
             assert http.get(f"/v1/accounts/{far}", headers=FAIL_FAST).status_code == 503
-            problem = pay("new", payer, far, "8", headers=FAIL_FAST).json()
-            assert (problem["status"], problem["code"], problem["outcome_unknown"]) == (503, "GROUP_UNREACHABLE", True)
+            for id in near_claim_id, far_claim_id:
+                problem = pay(id, payer, far, "8", headers=FAIL_FAST).json()
+                assert (problem["status"], problem["code"]) == (503, "GROUP_UNREACHABLE")
+                # The router sends a transfer only after its claim, so a failed claim leaves no doubt.
+                assert problem["outcome_unknown"] == (id == near_claim_id)
             assert http.get(f"/v1/accounts/{payer}").json()["available"] == "-3.00"
             assert len(http.get(f"/v1/transfers?account={payer}").json()["data"]) == 2
             partial = http.get(f"/v1/accounts/{shop}?consistency=partial").json()
@@ -42,4 +47,6 @@ def test_http_callers_can_fail_fast_and_read_stale_data_while_a_group_is_frozen(
             assert http.get("/v1/ledgers", headers={"Fail-Fast": "yes"}).json()["field"] == "Fail-Fast"
         finally:
             os.kill(pid, signal.SIGCONT)
-        assert pay("new", payer, far, "8").json()["replayed"] is False
+        for id in near_claim_id, far_claim_id:
+            assert pay(id, payer, far, "8").json()["replayed"] is False
+        assert http.get(f"/v1/accounts/{payer}").json()["balance"] == "-19.00"
