@@ -152,9 +152,10 @@ def _build_spans(history: History) -> Iterator[Span[Step]]:
             is_read_only = isinstance(step.item, CheckedRead) or bool(step.chain and not is_posted and not sharing_ids)
             # In virtual time, a caller's next request starts at the very instant of the last response.
             start_s = max([math.nextafter(step.start_s, math.inf), *(span.start for span in earlier)])
-            # A lookup can show a refusal long before a retry gives that refusal its booking time.
+            # A lookup can show a refusal long before a retry gives that refusal its booking time. A posted transfer
+            # keeps its booking time as its rank, because the groups' clocks may be far from the callers' clock.
             shown_s = [other.end_s for other in sharing_ids if not other.chain and NOT_FOUND not in other.response]
-            rank = min([step.booked_s or end_s, *shown_s])
+            rank = min([step.booked_s or end_s, *([] if is_posted else shown_s)])
             spans.append(Span(step, start_s, end_s, is_read_only, keys=_list_keys(step), after=earlier, rank=rank))
         yield from spans
 

@@ -21,6 +21,12 @@ def test_groups_with_wrong_clocks_respond_and_book_in_one_serial_order(mode: str
 
 
 @pytest.mark.long
+@pytest.mark.full_run
+def test_search_finds_the_order_of_a_late_lookup_while_the_groups_clocks_are_ahead() -> None:
+    assert main(["clocks-direct-contention", "--seed", "16"]) == 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name: str) -> None:
     assert main(["clocks-contention", "--seed", str(FINDING_SEEDS[name])]) == 0
