@@ -111,6 +111,8 @@ class LedgerModel:
         self.updates: dict[str, Update] = {}
         """The updates that took effect, by id."""
         self.annotations = AnnotationModel()
+        self.partly_lost_refusals = set[str]()
+        """The refusals that only some groups have kept through a restore. The others' accounts may not list them."""
 
     def take_snapshot(self) -> Snapshot:
         """Save the current state, which costs far less than a deep copy."""

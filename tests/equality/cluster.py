@@ -128,6 +128,8 @@ class Cluster:
         self.places = dict(enumerate((*self.nodes, *self.routers)))
         self.raised: list[BaseException] = []
         """Uncaught exceptions from nodes and routers."""
+        self.ids_sent_as_router = set[bytes]()
+        """The transfers that a caller has sent to a node under a router's name, which the journal may have recorded."""
         for node in self.nodes:
             node.failed, node.on_end = self._stopped, self._ended
         loop.set_exception_handler(self._callback_raised)

@@ -68,7 +68,7 @@ class Deployment(Cluster):
 
     def __init__(self, seed: int, loop: DozingLoop, folder: Path, shape: Shape) -> None:
         self.rng, self.loop, self.folder, self.shape = random.Random(seed), loop, folder, shape
-        self.wire, self.raised = Wire(loop, self.rng), []
+        self.wire, self.raised, self.ids_sent_as_router = Wire(loop, self.rng), [], set()
         self._deliver, self.wire.call = self.wire.call, self._route
         self._recent_rows = self.rng.choice((STORE.recent_rows, 1024))
         self.group_count = shape.layout.groups

@@ -11,6 +11,7 @@ from chaos.generator.operations import Leg, parse_metadata
 from engine.core.formats.records import AccountFlag, Flag, Kind
 from engine.core.outcomes import Outcome
 from engine.core.placement import compute_account_slots
+from engine.rpc.groups.group_client import ROUTER_CALLER
 from engine.rpc.messages.message_codec import ids_to_words
 from postingengine.annotations import decode_annotation_revision
 from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statement_pb2, totals_pb2, transfer_pb2
@@ -291,7 +292,8 @@ class ReadChecker:
         request.from_time = int(bool(read.since))
         listed = await self._read_pages(request, "transfers", read.page)
         ids = [name_of(stored.transfer.id) for stored in listed]
-        require_equal("search", dict(Counter(ids)), dict.fromkeys(self._search(read), 1))
+        lost_ids = self._model.partly_lost_refusals.difference(ids) if read.name != "-" else ()
+        require_equal("search", dict(Counter(ids)), {name: 1 for name in self._search(read) if name not in lost_ids})
         for stored in listed:
             self._compare_transfer(stored, "search")
         transfers = map(self._model.transfers.__getitem__, ids)
@@ -301,12 +303,15 @@ class ReadChecker:
     async def check_audit_searches(self, imported_ids: Set[str]) -> None:
         """Search for all overrides and for the only caller's transfers, also those that recovery workers finished.
 
-        No caller has sent an imported transfer, so only the search for overrides can list it.
+        No caller has sent an imported transfer, so only the search for overrides can list it. A stray request may use
+        a router's name, and its transfer must then be listed under exactly one of the two names.
         """
+        forged = await self._read_pages(finding_pb2.ListTransfersRequest(caller=ROUTER_CALLER[1]), "transfers", 0)
+        forged = [item for item in forged if item.asked_by and item.transfer.id in self._cluster.ids_sent_as_router]
         overrides = Flag.FORCE, Flag.LIMIT_EXEMPT
         for flags, caller in ((overrides, ""), ((), CLIENTS), ((), "nobody")):
             request = finding_pb2.ListTransfersRequest(flags=flags, caller=caller)
-            listed = await self._read_pages(request, "transfers", 0)
+            listed = await self._read_pages(request, "transfers", 0) + (forged if caller == CLIENTS else [])
             posted = [transfer.leg for transfer in self._model.transfers.values() if transfer.is_posted]
             sent_ids = self._model.transfers.keys() - imported_ids if caller == CLIENTS else ()
             expected = Counter(leg.id for leg in posted if leg.flags & sum(flags) or leg.id in sent_ids)

@@ -77,7 +77,9 @@ class ReportChecker:
         declined = await self._read_pages(ListTransfersRequest(account=account, only_refusals=True), "transfers")
         transfers = self._model.transfers.items()
         expected = [key for key, item in transfers if not item.is_posted and name in (item.leg.debit, item.leg.credit)]
-        require_equal("declined payments", sorted(name_of(item.transfer.id) for item in declined), sorted(expected))
+        ids = [name_of(item.transfer.id) for item in declined]
+        lost_ids = self._model.partly_lost_refusals.difference(ids)
+        require_equal("declined payments", sorted(ids), sorted(set(expected) - lost_ids))
         entries = await self._read_pages(ListEntriesRequest(account=account), "entries")
         request = ListEntriesRequest(account=account, newest_first=True)
         reversed_entries = await self._read_pages(request, "entries", len(entries) // 2 + 1)

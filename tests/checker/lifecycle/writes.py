@@ -79,6 +79,8 @@ class WriteChecker:
             may_refuse = lost is not None and (not lost.result.took_effect or Outcome.CHAIN_ABORTED in outcomes)
             if may_refuse and not observed.took_effect:
                 self.model.apply(item, booked_ns, is_refused=True)
+                if results[0].replayed:  # A retry on a shorter route stores nothing in the group that lost the refusal.
+                    self.model.partly_lost_refusals.update(list_ids(item))
             else:
                 require_equal(
                     " ".join(["result", *reasons]), {name: observed}, {name: self.model.apply(item, booked_ns)}
@@ -122,7 +124,8 @@ class WriteChecker:
                 completed[item] = tuple(refused[name] for name in list_ids(item))
             else:
                 self._lost[item] = first
-        self.model, self.acknowledged = LedgerModel(), kept
+        partly_lost_refusals, self.model, self.acknowledged = self.model.partly_lost_refusals, LedgerModel(), kept
+        self.model.partly_lost_refusals = partly_lost_refusals
         for item, first in kept.items():
             self.model.advance(first.received_ns)
             if isinstance(item, Close):

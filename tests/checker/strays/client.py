@@ -75,7 +75,8 @@ class StrayClient:
     ) -> Any:
         """Return the response of a node if it is complete, or else of the router. Raises `grpc.aio.AioRpcError`."""
         rpc, loop = rpc.rpartition("/")[2], self.cluster.loop
-        self._upgrade_calls_left -= 1
+        # Annotations are refused during an upgrade, so the operator finishes the upgrade before the first one.
+        self._upgrade_calls_left = 0 if rpc == "AnnotateTransfers" else self._upgrade_calls_left - 1
         if rpc not in WRITES | READS or timeout_s < 4 * STRAY_S_MAX or self._rng.random() >= STRAY_CHANCE:
             return await call_router(timeout_s)
         deadline_s = loop.time() + timeout_s
@@ -117,8 +118,11 @@ class StrayClient:
 
     async def _write(self, rpc: str, request: Any, kind: Any) -> tuple[Any, bool]:
         """Return a node's response or None, and whether the node may have stored anything."""
+        metadata = self._draw_metadata(request)
+        if ROUTER_CALLER in metadata:
+            self.cluster.ids_sent_as_router.update(leg.id for leg in request.transfers)
         try:
-            return kind.FromString(await self._call_node(rpc, request, self._draw_metadata(request))), True
+            return kind.FromString(await self._call_node(rpc, request, metadata)), True
         except grpc.aio.AioRpcError as error:
             return None, not (fault := fault_from_rpc_error(error)) or fault.logged is not Logged.NO
 
