@@ -14,7 +14,7 @@ from engine.core.accounts.velocity_limits import with_limits
 from engine.core.business_days import Calendar, CloseDay, ClosedDay, DayEnds, SetCalendar
 from engine.core.cross_group.model.steps import StepModel
 from engine.core.formats.record_objects import Event
-from engine.core.formats.records import COUNTER_MODULUS, Kind
+from engine.core.formats.records import COUNTER_MODULUS, Flag, Kind
 from engine.core.outcomes import Outcome, took_effect
 from tests.support.core.cutover_histories import run_cut_history
 from tests.support.core.histories import HERE, OF_LIMITS, SECOND, settings
@@ -41,8 +41,10 @@ class LimitedLives(Limited, HistoryOfLives):
 
 
 def check_counted(model: StepModel) -> None:
-    """Add up anew what counts in each day and month: of each payment in it, what is held or posted, less what was
-    reversed. Of histories within one group."""
+    """Recompute the usage of each day and month from a history within one group.
+
+    A payment that is not exempt counts with its reserved and posted amounts, less its reversals.
+    """
     net = Counter[bytes]()
     effective = {name: one for name, one in model.history.items() if took_effect(one.outcome)}
     for name, one in effective.items():
@@ -52,6 +54,7 @@ def check_counted(model: StepModel) -> None:
     for name, account in model.accounts.items():
         for side, allowance in enumerate(account.velocity_limits):
             own = [one for one in effective.values() if (one.event.debit, one.event.credit)[side] == name]
+            own = [one for one in own if not one.event.flags & Flag.LIMIT_EXEMPT]
             for period in () if allowance is None else (allowance.day, allowance.month):
                 assert (
                     period.spent
