@@ -57,6 +57,8 @@ class ImportingGenerator(FlowGenerator):
         state = rng.choice(({"frozen": True}, {"debit_block": "order17"}, {"credit_block": "order18"}))
         update = Update(opening.name, STATE_PREFIX + opening.name, 1, opening.overdraft, ledger=opening.ledger, **state)
         if _fits_in_file(opening) and _try_import(transfers.ledger, update):
+            if not update.frozen:  # An account with a block cannot be split.
+                self._controlled_accounts.add(opening.name)
             yield update
         yield Import()
         yield from (operation for operation in super().generate_history(flow_count) if operation not in openings)

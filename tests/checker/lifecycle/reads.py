@@ -18,6 +18,7 @@ from postingengine.v1 import admin_service_pb2, finding_pb2, history_pb2, statem
 from postingengine.v1 import posting_service_pb2 as api
 from tests.checker.caller import Rejected, call, read_pages
 from tests.checker.lifecycle.deployment import Deployment
+from tests.checker.lifecycle.optional_refusals import find_optional_refusals
 from tests.checker.model import LedgerModel, ModelTransfer, read_account
 from tests.checker.model_annotations import describe_revision
 from tests.checker.violations import Violation, require_equal
@@ -292,8 +293,11 @@ class ReadChecker:
         request.from_time = int(bool(read.since))
         listed = await self._read_pages(request, "transfers", read.page)
         ids = [name_of(stored.transfer.id) for stored in listed]
-        lost_ids = self._model.partly_lost_refusals.difference(ids) if read.name != "-" else ()
-        require_equal("search", dict(Counter(ids)), {name: 1 for name in self._search(read) if name not in lost_ids})
+        optional_ids = find_optional_refusals(
+            self._cluster, self._model, by_account=read.name != "-", by_reference=bool(read.ref or read.ref_text)
+        )
+        expected = {name: 1 for name in self._search(read) if name in ids or name not in optional_ids}
+        require_equal("search", dict(Counter(ids)), expected)
         for stored in listed:
             self._compare_transfer(stored, "search")
         transfers = map(self._model.transfers.__getitem__, ids)

@@ -15,6 +15,7 @@ from postingengine.v1.totals_pb2 import GetTotalsRequest
 from tests.checker.caller import call, read_pages
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.lifecycle.reads import get_value_ns
+from tests.checker.lifecycle.optional_refusals import find_optional_refusals
 from tests.checker.model import LedgerModel
 from tests.checker.violations import require_equal
 from tests.equality.play import BASES, code_of, day_ns, id_of, name_of
@@ -78,8 +79,8 @@ class ReportChecker:
         transfers = self._model.transfers.items()
         expected = [key for key, item in transfers if not item.is_posted and name in (item.leg.debit, item.leg.credit)]
         ids = [name_of(item.transfer.id) for item in declined]
-        lost_ids = self._model.partly_lost_refusals.difference(ids)
-        require_equal("declined payments", sorted(ids), sorted(set(expected) - lost_ids))
+        omitted_ids = find_optional_refusals(self._cluster, self._model, by_account=True).difference(ids)
+        require_equal("declined payments", sorted(ids), sorted(set(expected) - omitted_ids))
         entries = await self._read_pages(ListEntriesRequest(account=account), "entries")
         request = ListEntriesRequest(account=account, newest_first=True)
         reversed_entries = await self._read_pages(request, "entries", len(entries) // 2 + 1)
