@@ -21,7 +21,15 @@ from engine.rpc.cross_group.lanes import Lanes
 from engine.rpc.cross_group.origin import Origin
 from engine.rpc.cross_group.sender import StepFailpoints
 from engine.rpc.cross_group.steps import ANY_PLACEMENT, StepRequestOptions
-from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
+from engine.rpc.faults import (
+    CallFailed,
+    Fault,
+    Reason,
+    needs_explicit_claims,
+    time_to_answer_s,
+    unavailable,
+    with_item_index,
+)
 from engine.rpc.groups.group_client import IDS_CLAIMED, GroupClient, epoch_metadata
 from engine.rpc.messages.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
 from engine.rpc.messages.checks import find_item_faults, refuse_commands
@@ -276,12 +284,18 @@ class PostHandlers:
     async def _post_rows(
         self, transfers: Words, request: _PostRequest, send_partial: PartialResultsCallback | None = None
     ) -> BatchResults:
-        """Post transfers to their groups, after claiming their ids if the cluster requires that."""
+        """Post transfers to their groups, after claiming their ids if the cluster requires that.
+
+        A new leader rejects the implicit claims that its predecessor may have logged. The router then repeats those
+        transfers with explicit claims, which is as safe as a caller's own retry.
+        """
         if self.needs_claims and not expects_implicit_claims(transfers, self.directory, self.buckets.map):
             return await self._claim_and_post(transfers, request, send_partial)
         results = await self._route_and_post(transfers, request, send_partial)
-        if results.stale:  # A group cannot claim these ids, or the router has just learned that they need claims.
-            rows = np.array(sorted(results.stale))
+        # A group cannot claim these ids, or the router has just learned that they need claims.
+        rows_in_doubt = [row for row, fault in results.faults.items() if needs_explicit_claims(fault)]
+        if results.stale or rows_in_doubt:
+            rows = np.array(sorted({*results.stale, *rows_in_doubt}))
             results.merge_retry(rows, await self._claim_and_post(transfers[rows], request))
         return results
 

@@ -271,6 +271,21 @@ def stale_placement(message: str) -> Fault:
     return Fault(ABORTED, Reason.PLACEMENT_STALE, message, retry_after_ms=0)
 
 
+_NEEDS_CLAIMS: Final = "this cluster has `unique_ids`, "
+"""The start of the message of `IDS_NOT_CLAIMED` in every release."""
+IDS_NOT_CLAIMED: Final = stale_placement(
+    _NEEDS_CLAIMS + "and this group cannot check these ids alone; send the transfers to a router"
+)
+
+
+def needs_explicit_claims(fault: Fault) -> bool:
+    """Return whether a fault is `IDS_NOT_CLAIMED`, even if an earlier attempt has made its outcome unknown.
+
+    Resending the same request is useless, because a group rejects it until a router has claimed its ids.
+    """
+    return fault.message.startswith(_NEEDS_CLAIMS)
+
+
 MONEY_MAY_HAVE_MOVED: Final = "the money may have moved: retry with the same ids"
 """The advice that ends the fault of a post whose outcome is unknown."""
 
@@ -290,6 +305,8 @@ def after_unknown(fault: Fault) -> Fault:
         return fault
     # A caller that saw this reason would send the request to another group as if it were new.
     if fault.reason == Reason.PLACEMENT_STALE:
+        if needs_explicit_claims(fault):
+            return outcome_unknown(f"{fault.message} (an earlier attempt may have taken effect; keep the same ids)")
         return outcome_unknown(
             "some accounts are moving to another group, and an earlier attempt may have taken effect; retry with the "
             "same ids"

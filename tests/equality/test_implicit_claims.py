@@ -4,11 +4,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import grpc
 import pytest
 
 from engine.service.writing.batcher import Batcher
 from tests.checker.generated_ids import generated_ids
-from tests.equality.cluster import OTHER_ROUTER, Layout, config_of
+from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout, config_of
+from tests.simulation.groups.wire import failed
 from tests.support.router.split_cluster import SplitCluster, run_scenario
 
 HOMES = {"ann": 0, "amy": 0, "bob": 1, "ben": 1, "cy": 2}
@@ -84,3 +86,31 @@ def test_claim_waits_for_a_queued_transfer_with_its_id(line: str, monkeypatch: p
         return [await own, await other]
 
     assert play(scenario) == ["POSTED", OTHER_PAYER]
+
+
+@pytest.mark.parametrize("is_delivered", [True, False], ids=["response lost", "request lost"])
+@pytest.mark.parametrize("line", [*OWN, BATCH], ids=["local", "cross-group", "chain", "batch"])
+def test_router_claims_the_ids_itself_if_the_leader_restarts_during_an_attempt(line: str, is_delivered: bool) -> None:
+    """The next leader cannot rule out a claim from before its term, so it rejects every unclaimed attempt."""
+
+    async def scenario(cluster: SplitCluster) -> list[str]:
+        wire, node = cluster.simulated.wire, cluster.simulated.nodes[0]
+        deliver = wire.call
+
+        async def restart_once(caller: str, address: str, method: str, *arguments: Any) -> bytes:
+            if (caller, address) != (ROUTER, node.address) or not method.endswith(("/PostTransfers", "/Step")):
+                return await deliver(caller, address, method, *arguments)
+            wire.call = deliver
+            if is_delivered:
+                await deliver(caller, address, method, *arguments)
+            node.crash()
+            await asyncio.sleep(0.01)
+            await node.start()
+            raise failed(grpc.StatusCode.UNAVAILABLE, "connection reset")
+
+        wire.call = restart_once
+        return [await cluster.send(line), await cluster.send("read ann")]
+
+    response, account = play(scenario)
+    assert list_outcomes(response.replace(" replayed", "")) == {"POSTED"}
+    assert f"posted {2 + line.count('post ann')}/0" in account

@@ -970,7 +970,8 @@ def _after_lost_attempt(fault: Fault, *, is_read: bool) -> Fault:
 
 
 def _is_retryable(fault: Fault) -> bool:
-    return fault.reason in RETRY_ELSEWHERE_REASONS or fault.reason == Reason.FATE_UNKNOWN
+    is_unknown = fault.reason == Reason.FATE_UNKNOWN and not faults.needs_explicit_claims(fault)
+    return is_unknown or fault.reason in RETRY_ELSEWHERE_REASONS
 
 
 # Request metadata that tells a group how a request was routed, and the test for read-only methods.

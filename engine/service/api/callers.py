@@ -8,7 +8,15 @@ from msgspec.structs import replace
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import ChainRouting, owns_all_slots
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, stale_placement, unavailable
+from engine.rpc.faults import (
+    FAILED_PRECONDITION,
+    IDS_NOT_CLAIMED,
+    CallFailed,
+    Fault,
+    Reason,
+    stale_placement,
+    unavailable,
+)
 from engine.rpc.groups.group_client import (
     CALLER_KEY,
     EPOCH_KEY,
@@ -25,7 +33,6 @@ from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
 from engine.rpc.upgrade_gate.levels import LEVEL_10
-from engine.service.cross_group.writing.implicit_claims import IDS_NOT_CLAIMED
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, RouteCheck
 from postingengine.read_frames import READ_PATHS

@@ -14,8 +14,8 @@ from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.totals_pb2 import GetTotalsRequest
 from tests.checker.caller import call, read_pages
 from tests.checker.lifecycle.deployment import Deployment
-from tests.checker.lifecycle.reads import get_value_ns
 from tests.checker.lifecycle.optional_refusals import find_optional_refusals
+from tests.checker.lifecycle.reads import get_value_ns
 from tests.checker.model import LedgerModel
 from tests.checker.violations import require_equal
 from tests.equality.play import BASES, code_of, day_ns, id_of, name_of

@@ -37,15 +37,12 @@ from engine.core.formats.records import DEBIT, ID, Words, as_words
 from engine.core.ledger_state import LedgerState
 from engine.core.placement import compute_account_slots
 from engine.core.split.buckets import INTERNAL_PREFIX
-from engine.rpc.faults import CallFailed, stale_placement
+from engine.rpc.faults import IDS_NOT_CLAIMED, CallFailed
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.cross_group.writing.step_queue import StepSubmission
 from engine.service.writing.submission import QueuedRequest, Submission
 from engine.storage.ids.claim_filter import ClaimFilter
 
-IDS_NOT_CLAIMED: Final = stale_placement(
-    "this cluster has `unique_ids`, and this group cannot check these ids alone; send the transfers to a router"
-)
 POLL_INTERVAL_S: Final = 0.002
 """How often an explicit claim checks whether an admitted request with the same id has ended."""
 LOAD_TIMEOUT_S: Final = 5.0
