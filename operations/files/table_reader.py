@@ -229,18 +229,20 @@ class TableReader:
         first, *others = (line.split(separator) for line in LINE_END.split(separator.join(cells)))
         others = [other for other in others if any(other)]
         kinds = list(map(classify_cell, first))
-        indexes = [index for index, kind in enumerate(kinds) if kind is CellKind.DATE]
-        indexes = indexes[:1] or [index for index, kind in enumerate(kinds) if kind.is_number]
+        dates = [index for index, kind in enumerate(kinds) if kind is CellKind.DATE]
+        numbers = [index for index, kind in enumerate(kinds) if kind.is_number]
+
+        def is_alike(other: list[str], index: int) -> bool:
+            kind, other_kind = kinds[index], classify_cell(other[index])
+            return kind is other_kind or (kind.is_number and other_kind.is_number)
 
         def resembles_row(other: list[str]) -> bool:
-            is_complete = min(len(first), len(other)) >= self._width
-            if not is_complete and (not indexes or len(other) <= max(1, *indexes)):
-                return False
-            pairs = ((kinds[index], classify_cell(other[index])) for index in indexes if index < len(other))
-            return all(
-                kind is other_kind or (kind.is_number and other_kind.is_number) or (is_complete and not other_kind)
-                for kind, other_kind in pairs
-            )
+            if min(len(first), len(other)) < self._width:
+                indexes = dates[:1] or numbers
+                return bool(indexes) and len(other) > max(1, *indexes) and all(is_alike(other, i) for i in indexes)
+            # One column is enough for lines of full width, because any other column may hold a word for "no value".
+            filled = [index for index in dates + numbers if index < len(other) and classify_cell(other[index])]
+            return not filled or any(is_alike(other, index) for index in filled)
 
         if any(map(resembles_row, others)) and self._header.dialect.quotes is None:
             raise MatchingError(

@@ -51,6 +51,13 @@ def test_stray_quotes_are_refused_until_an_option_decides(tmp_path: Path, read, 
     assert read(tmp_path, text, CsvDialect("text")) == list(texts)
 
 
+@ALL_READERS
+def test_stray_quotes_are_refused_although_the_hidden_row_has_no_date(tmp_path: Path, read) -> None:
+    text = HEADER + build_rows('"Best') + build_rows('TV 55"', date="\\N")
+    with pytest.raises(MatchingError, match="line 3 ends a quoted cell"):
+        read(tmp_path, text, CsvDialect())
+
+
 @pytest.mark.parametrize("read", [read_history, read_statement])
 def test_quoted_cell_may_span_lines(tmp_path: Path, read) -> None:
     assert len(read(tmp_path, HEADER + build_rows('"Flat 2\nMain St\t5"', "Order"), CsvDialect())) == 2
