@@ -113,7 +113,7 @@ class CutTwins(Twins):
             assert one.account_rows().tobytes() == account_rows(model)
             assert one.velocity_rows().tolist() == model.velocity_rows()
             assert one.control_rows().tolist() == model.control_rows()
-            assert holds(one.open_reservations()) == holds(reservation_rows(model))
+            assert holds(one.open_reservations(), model.group) == holds(reservation_rows(model), model.group)
             assert (one.group, one.last_timestamp_ns) == (model.group, model.last_timestamp)
             assert not one.tables.in_doubt.any()
             names = [account for account in model.accounts if not is_internal_account(account)]
@@ -141,10 +141,15 @@ def check_shared(before: dict[bytes, tuple[int, ...]], source: CutoverModel, new
         assert (credits, debits, *reversed(held)) == (theirs.counters if theirs else nothing)
 
 
-def holds(rows: Words) -> list[list[int]]:
-    """Return the reservation rows sorted by position, without the unused counterpart group."""
+def holds(rows: Words, group: int) -> list[list[int]]:
+    """Return a group's reservation rows sorted by position, without the unused counterpart group.
+
+    A local reservation gets its own group as coordinator, which means the same to the kernel. The model does this if a
+    cutover moves an account of another leg of the reservation's chain.
+    """
     rows = rows.copy()
     rows[:, _LEDGER] &= _DECIDED_BY
+    rows[rows[:, _LEDGER] >> np.uint64(32) == 0, _LEDGER] |= np.uint64(group + 1 << 32)
     return by_position(rows)
 
 
