@@ -10,6 +10,7 @@ from chaos.generator.operations import Chain, Expire, Grow, Merge, Split, Wait
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Fault, Logged
 from postingengine.v1 import admin_service_pb2 as admin
+from router.posting.background_work import STILL_IN_PROGRESS
 from tests.checker.caller import ATTEMPT_S, FINAL_CODES, GIVE_UP_S, Attempt, send, send_until_final
 from tests.checker.history import History, Request, Step, items_of
 from tests.checker.model import NS
@@ -51,7 +52,7 @@ class Recorder:
             case Until(time_s):
                 await cluster.wait_until(time_s)
             case Clock(group, ahead_s):
-                cluster.nodes[group].skew_s = ahead_s
+                cluster.nodes[group % len(cluster.nodes)].skew_s = ahead_s
             case Wait(seconds):
                 await cluster.wait_until(self._loop.time() + seconds)
             case Expire(periods):
@@ -124,7 +125,7 @@ class Recorder:
         is_healthy = self.calm_s < 0 and not self._may_shed_load
         if is_healthy and not self.has_abandoned_calls and waited_s > HEALTHY_S_MAX:
             problem = "is late in a healthy cluster"
-        elif is_healthy and len(request.faults) > is_cut_short:
+        elif is_healthy and len(self._list_unexpected_faults(request)) > is_cut_short:
             problem = "needs a retry in a healthy cluster"
         elif waited_s > (GIVE_UP_S if self._may_shed_load else FINISH_S_MAX):
             problem = "is late"
@@ -132,6 +133,12 @@ class Recorder:
             return
         details = [f"`{format_command(operation.command)}`", request.describe()]
         raise Violation(f"request {problem}", " ".join(details + [fault.message for fault in request.faults[-1:]]))
+
+    def _list_unexpected_faults(self, request: Request) -> list[Fault]:
+        """Return a request's faults, except that a shared batch need not wait for a transfer that a cutover holds."""
+        cutovers = (other for other in self._history.requests if isinstance(other.operation.command, Grow))
+        is_held = any(not other.end_s or other.end_s > request.start_s for other in cutovers)
+        return [fault for fault in request.faults if not (is_held and fault.message == STILL_IN_PROGRESS.message)]
 
     async def _add_group(self, request: Request) -> None:
         group_count = len(self._cluster.begun)

@@ -18,7 +18,7 @@ def set_up_clocks(cluster: Cluster, scenario: Scenario) -> None:
     for node in cluster.nodes:
         node.shares_time = _sets_clocks(scenario)
     for clock in takewhile(lambda command: isinstance(command, Clock), scenario.commands()):
-        cluster.nodes[clock.group].skew_s = clock.ahead_s
+        cluster.nodes[clock.group % len(cluster.nodes)].skew_s = clock.ahead_s
 
 
 def check_booking_times(history: History) -> None:

@@ -39,6 +39,7 @@ from tests.simulation.groups.wire import CLIENTS
 
 PUBLIC_FLAGS = LIMITED | AccountFlag.FROZEN | AccountFlag.CLOSED
 COPIES_MAX = {operations.Receipt: RECEIPTS_MAX, operations.NearIds: NEAR_IDS_MAX, operations.List: FILTER_CODES_MAX}
+HISTORY_ATTEMPTS_MAX = 20
 RESERVATION_STATES = {
     None: transfer_pb2.RESERVATION_STATE_OPEN,
     Outcome.RESERVATION_ALREADY_COMMITTED: transfer_pb2.RESERVATION_STATE_COMMITTED,
@@ -262,7 +263,10 @@ class ReadChecker:
             self._compare_transfer(stored, "chain")
 
     async def check_history(self, read: operations.History) -> None:
-        response = await self._call(history_pb2.GetTransferHistoryRequest(id=id_of(read.id)))
+        for _ in range(HISTORY_ATTEMPTS_MAX):  # An overloaded group is reported as missing, instead of as a fault.
+            response = await self._call(history_pb2.GetTransferHistoryRequest(id=id_of(read.id)))
+            if not response.missing:
+                break
         require_equal("history", True, read.id in self._model.transfers)
         self._compare_transfer(response.transfer, "history")
         changes = map(decode_annotation_revision, response.annotation_changes)

@@ -10,6 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
 
+import grpc
+
 from engine import failpoints, short_path
 from engine.core.formats.records import AccountFlag
 from postingengine.v1.account_pb2 import Account
@@ -108,9 +110,13 @@ class Scenario:
         )
         leader = self.world.leader(group)
         assert leader is not None
-        data = await self.world.wire.call(
-            CLIENTS, leader.address, SERVICE + "CreateAccounts", request.SerializeToString(), 2.0, ()
-        )
+        arguments = CLIENTS, leader.address, SERVICE + "CreateAccounts", request.SerializeToString(), 2.0, ()
+        try:
+            data = await self.world.wire.call(*arguments)
+        except grpc.aio.AioRpcError as error:
+            if error.code() is not grpc.StatusCode.ABORTED:
+                raise
+            data = await self.world.wire.call(*arguments)  # The first settings have overtaken the request.
         made = CreateAccountsResponse.FromString(data).results
         require(len(made) == len(names), f"group {group} made {len(made)} accounts of {len(names)}")
 
