@@ -281,11 +281,6 @@ The value must exceed `SHARED_BATCH_WAIT_S`.
 """
 _NOT_SENT: Final = re.compile("failed to connect to all addresses.*Connection refused", re.DOTALL)
 """Matches gRPC's error for a call that was never sent because the connection was refused."""
-_OLD_EPOCH: Final = re.compile(r"placement epoch \d+ is old")
-"""Matches the error message with which a group rejects a request whose accounts have moved to another group.
-
-All releases use this text. A cutover that is only pending has another message, because it may still be abandoned.
-"""
 ATTEMPT_S_MIN: Final = 0.01
 """No new attempt starts with less time left than this, because the attempt would only make the outcome unknown."""
 RETRY_ELSEWHERE_REASONS: Final = frozenset({Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING})
@@ -959,19 +954,18 @@ def create_group_client(
 def _after_lost_attempt(fault: Fault, *, is_read: bool) -> Fault:
     """Mark a retried request's fault as "outcome unknown", because an earlier attempt may have been logged.
 
-    Raises `CallFailed` if the request was routed with an outdated account placement, because the same request would be
-    rejected until its deadline. The caller's own retry is routed with the new placement.
+    Raises `CallFailed` if a write was routed with outdated information or needs claims, because the same request would
+    be rejected until its deadline. The caller must route its own retry again.
     """
-    if is_read and fault.reason == Reason.PLACEMENT_STALE:
-        return fault
-    if fault.reason == Reason.PLACEMENT_STALE and _OLD_EPOCH.match(fault.message):
+    if fault.reason != Reason.PLACEMENT_STALE:
+        return faults.after_unknown(fault)
+    if not is_read:
         raise CallFailed(faults.after_unknown(fault)._replace(retry_after_ms=None))
-    return faults.after_unknown(fault)
+    return fault
 
 
 def _is_retryable(fault: Fault) -> bool:
-    is_unknown = fault.reason == Reason.FATE_UNKNOWN and not faults.needs_explicit_claims(fault)
-    return is_unknown or fault.reason in RETRY_ELSEWHERE_REASONS
+    return fault.reason in RETRY_ELSEWHERE_REASONS or fault.reason == Reason.FATE_UNKNOWN
 
 
 # Request metadata that tells a group how a request was routed, and the test for read-only methods.

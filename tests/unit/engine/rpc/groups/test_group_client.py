@@ -180,11 +180,28 @@ async def test_later_error_does_not_hide_that_an_earlier_attempt_may_have_been_c
 
     async with node(tell) as one:
         client = GroupClient(0, [one])
-        with pytest.raises(CallFailed) as failed:  # what has moved is asked for again, until the deadline
-            await client.call(METHOD, b"", soon(0.5) if second.reason == Reason.PLACEMENT_STALE else soon())
+        with pytest.raises(CallFailed) as failed:
+            await client.call(METHOD, b"", soon())
         await client.close()
     assert failed.value.fault.logged is logged
     assert failed.value.fault.reason != Reason.PLACEMENT_STALE  # or it would be sent elsewhere as if it were new
+
+
+@pytest.mark.parametrize("rejection", [faults.stale_placement("accounts have moved"), faults.IDS_NOT_CLAIMED])
+async def test_write_with_outdated_routing_is_not_resent_after_a_lost_attempt(rejection: Fault) -> None:
+    responses = [faults.outcome_unknown("it is on its way"), rejection, faults.invalid(Reason.BATCH_EMPTY, "resent")]
+
+    async def respond(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
+        await faults.abort(context, responses.pop(0))
+        return b""
+
+    async with node(respond) as address:
+        client = GroupClient(0, [address])
+        with pytest.raises(CallFailed) as failed:
+            await client.call(METHOD, b"", soon())
+        await client.close()
+    assert (failed.value.fault.reason, len(responses)) == (Reason.FATE_UNKNOWN, 1)
+    assert faults.needs_explicit_claims(failed.value.fault) == (rejection is faults.IDS_NOT_CLAIMED)
 
 
 async def test_missing_response_leaves_the_outcome_unknown() -> None:
