@@ -15,7 +15,7 @@ from typing import Final
 
 from google.rpc.status_pb2 import Status
 
-from engine.core.outcomes import Outcome
+from engine.core.outcomes import Outcome, is_conflict
 from engine.formatting import NS_PER_S
 from engine.rpc import faults
 from engine.rpc.messages.page_tokens import make_token, read_token, token_arguments
@@ -97,7 +97,10 @@ def needs_other_groups(rpc: str, request: bytes, response: bytes) -> bool:
             return any(account_pb2.ACCOUNT_FLAG_BUCKET in item.state.account.flags for item in accounts)
         case "GetTransfers":
             transfers = api.GetTransfersResponse.FromString(response).transfers
-            return not all(item.HasField("stored") and _is_coordinators_record(item.stored) for item in transfers)
+            return not all(
+                item.HasField("stored") and _is_coordinators_record(item.stored) and not _may_hide_owner(item.stored)
+                for item in transfers
+            )
         case "ListTransfers":
             query, page = ListTransfersRequest.FromString(request), ListTransfersResponse.FromString(response)
             query.page_token = ""  # The token is this group's own.
@@ -163,6 +166,11 @@ def _read_fault_group(status: bytes) -> int | None:
 def _is_coordinators_record(stored: StoredTransfer) -> bool:
     """Return whether the group that stores a transfer has decided it."""
     return stored.HasField("coordinator") and stored.coordinator == stored.group
+
+
+def _may_hide_owner(stored: StoredTransfer) -> bool:
+    """Return whether a group stores such a refusal even if another group has posted a transfer under the same id."""
+    return is_conflict(stored.outcome) or stored.outcome == Outcome.CHAIN_FAILED
 
 
 def replace_page_token(query: ListTransfersRequest, page: ListTransfersResponse) -> bytes:

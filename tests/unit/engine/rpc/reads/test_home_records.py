@@ -2,9 +2,10 @@
 
 import pytest
 
+from engine.core.outcomes import Outcome
 from engine.rpc.reads.home_records import needs_other_groups
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET
-from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
+from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse, GetTransfersResponse
 
 
 @pytest.mark.parametrize("with_buckets", [False, True])
@@ -15,3 +16,19 @@ def test_account_read_needs_other_groups_only_if_it_found_a_bucket(with_buckets)
     assert not needs_other_groups("GetAccounts", request, response.SerializeToString())
     response.accounts.add().state.account.flags.append(ACCOUNT_FLAG_BUCKET)
     assert needs_other_groups("GetAccounts", request, response.SerializeToString())
+
+
+@pytest.mark.parametrize(
+    ("outcome", "needs_others"),
+    [
+        (Outcome.POSTED, False),
+        (Outcome.INSUFFICIENT_FUNDS, False),
+        (Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT, True),
+        (Outcome.CHAIN_FAILED, True),
+    ],
+)
+def test_lookup_needs_other_groups_if_one_of_them_may_have_posted_the_id(outcome, needs_others):
+    response = GetTransfersResponse()
+    stored = response.transfers.add().stored
+    stored.outcome, stored.group, stored.coordinator = outcome, 1, 1
+    assert needs_other_groups("GetTransfers", b"", response.SerializeToString()) == needs_others
