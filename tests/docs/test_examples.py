@@ -129,7 +129,8 @@ EDITS_AFTER_IMPORT = {
             "EUR     900                 3            3.00             3.00     0.00  credit\n"
             "EUR     total               6          903.00           903.00"
         ),
-        "ida (...)  EUR     ...600.00": "name:old-b  EUR  ...frozen...\nida (...)  EUR     ...600.00",
+        # The order of the two accounts depends on the random hash seed.
+        "ida (...)  EUR     ...600.00": "...\nida (...)  EUR     ...600.00",
     },
     "events-to-database": {"consume(2)": "consume(4)"},
 }
