@@ -170,7 +170,7 @@ def _is_coordinators_record(stored: StoredTransfer) -> bool:
 
 def _may_hide_owner(stored: StoredTransfer) -> bool:
     """Return whether a group stores such a refusal even if another group has posted a transfer under the same id."""
-    return is_conflict(stored.outcome) or stored.outcome == Outcome.CHAIN_FAILED
+    return is_conflict(stored.outcome) or stored.outcome == int(Outcome.CHAIN_FAILED)
 
 
 def replace_page_token(query: ListTransfersRequest, page: ListTransfersResponse) -> bytes:
