@@ -73,8 +73,9 @@ $(BIN)/python:
 	$(PYTHON) -m venv --without-pip $(VENV)
 
 # Pip uses one processor, so two jobs each install a part of runtime.txt. `select_pins` prints the pins of the large
-# packages if $1 is 1, or the others.
-LARGE_PACKAGES := cryptography|grpcio|llvmlite|numba|numpy
+# packages if $1 is 1, or the others. The build of PySyncObj imports cryptography, and would crash on a half-written
+# library, so both must be in the same part.
+LARGE_PACKAGES := grpcio|llvmlite|numba|numpy
 select_pins = awk '/^[a-z]/ { is_large = /^($(LARGE_PACKAGES))==/ } is_large == $1' requirements/runtime.txt
 .INTERMEDIATE: $(BUILD)/large.pins $(BUILD)/small.pins
 
