@@ -231,6 +231,7 @@ class TableReader:
         kinds = list(map(classify_cell, first))
         dates = [index for index, kind in enumerate(kinds) if kind is CellKind.DATE]
         numbers = [index for index, kind in enumerate(kinds) if kind.is_number]
+        key_indexes = dates[:1] or numbers
 
         def is_alike(other: list[str], index: int) -> bool:
             kind, other_kind = kinds[index], classify_cell(other[index])
@@ -238,11 +239,11 @@ class TableReader:
 
         def resembles_row(other: list[str]) -> bool:
             if min(len(first), len(other)) < self._width:
-                indexes = dates[:1] or numbers
-                return bool(indexes) and len(other) > max(1, *indexes) and all(is_alike(other, i) for i in indexes)
+                has_keys = bool(key_indexes) and len(other) > max(1, *key_indexes)
+                return has_keys and all(is_alike(other, index) for index in key_indexes)
             # One column is enough for lines of full width, because any other column may hold a word for "no value".
-            filled = [index for index in dates + numbers if index < len(other) and classify_cell(other[index])]
-            return not filled or any(is_alike(other, index) for index in filled)
+            has_empty_keys = not any(classify_cell(other[index]) for index in key_indexes if index < len(other))
+            return has_empty_keys or any(is_alike(other, index) for index in dates + numbers if index < len(other))
 
         if any(map(resembles_row, others)) and self._header.dialect.quotes is None:
             raise MatchingError(

@@ -52,8 +52,9 @@ def test_stray_quotes_are_refused_until_an_option_decides(tmp_path: Path, read, 
 
 
 @ALL_READERS
-def test_stray_quotes_are_refused_although_the_hidden_row_has_no_date(tmp_path: Path, read) -> None:
-    text = HEADER + build_rows('"Best') + build_rows('TV 55"', date="\\N")
+@pytest.mark.parametrize("hidden_row", [build_rows('TV 55"', date="\\N"), 'x2\t\tname:a2\tbank\t\tTV 55"\n'])
+def test_stray_quotes_are_refused_although_the_hidden_row_has_no_date(tmp_path: Path, read, hidden_row: str) -> None:
+    text = HEADER + build_rows('"Best') + hidden_row
     with pytest.raises(MatchingError, match="line 3 ends a quoted cell"):
         read(tmp_path, text, CsvDialect())
 
