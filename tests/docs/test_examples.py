@@ -129,8 +129,12 @@ EDITS_AFTER_IMPORT = {
             "EUR     900                 3            3.00             3.00     0.00  credit\n"
             "EUR     total               6          903.00           903.00"
         ),
-        # The order of the two accounts depends on the random hash seed.
+        # The order of the two accounts depends on the random hash seed, so a second command checks the frozen one.
         "ida (...)  EUR     ...600.00": "...\nida (...)  EUR     ...600.00",
+        "$ posting-engine accounts list --overdrawn": (
+            "$ posting-engine accounts list --status frozen\naccount  ...\nname:old-b  EUR  ...frozen...\n"
+            "$ posting-engine accounts list --overdrawn"
+        ),
     },
     "events-to-database": {"consume(2)": "consume(4)"},
 }

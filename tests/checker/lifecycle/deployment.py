@@ -73,6 +73,8 @@ class Deployment(Cluster):
         self._recent_rows = self.rng.choice((STORE.recent_rows, 1024))
         self.group_count = shape.layout.groups
         """The number of groups that own accounts."""
+        self.split_accounts = set[str]()
+        """The names of the accounts that have ever been split."""
         self.deposed: Node | None = None
         """A former leader that does not know of its successor, and that only clients and the other router can reach."""
         config = config_of(shape.layout)

@@ -1,6 +1,7 @@
 """Finds the refusals that a search may omit, because a group lists only the refusals that it has stored.
 
-A lookup by id must still find each of them. `docs/reference/cross-group-differences.md` describes these cases.
+A lookup by id must still find each of them. `docs/reference/cross-group-differences.md` and
+`docs/operating/recover.md` describe these cases.
 """
 
 from tests.checker.lifecycle.deployment import Deployment
@@ -18,6 +19,7 @@ def find_optional_refusals(
             continue
         names_other_accounts = (leg.debit, leg.credit) != (original.leg.debit, original.leg.credit)
         inherits_from_refusal = not (original.is_posted or leg.ref or leg.ref_text)
-        if (by_account and names_other_accounts) or (by_reference and inherits_from_refusal):
+        uses_buckets = not cluster.split_accounts.isdisjoint((original.leg.debit, original.leg.credit))
+        if (by_account and names_other_accounts) or (by_reference and inherits_from_refusal and uses_buckets):
             ids.add(leg.id)
     return ids

@@ -165,6 +165,7 @@ class _Run:
                 if cluster.group_count > 1:
                     request = admin.SplitAccountRequest(account=id_of(name), buckets=cluster.group_count)
                     await call(cluster, OTHER_ROUTER if by == "other" else ROUTER, request)
+                    cluster.split_accounts.add(name)
                     self._has_new_split = True
             case operations.Merge(name):
                 # A merge may wait for an open reservation, so it gets one attempt.
