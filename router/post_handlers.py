@@ -292,8 +292,8 @@ class PostHandlers:
         if self.needs_claims and not expects_implicit_claims(transfers, self.directory, self.buckets.map):
             return await self._claim_and_post(transfers, request, send_partial)
         results = await self._route_and_post(transfers, request, send_partial)
-        # A group cannot claim these ids, or the router has just learned that they need claims.
         rows_in_doubt = [row for row, fault in results.faults.items() if needs_explicit_claims(fault)]
+        # A row is stale if its group cannot claim its id, or if the router has just learned that ids need claims.
         if results.stale or rows_in_doubt:
             rows = np.array(sorted({*results.stale, *rows_in_doubt}))
             results.merge_retry(rows, await self._claim_and_post(transfers[rows], request))

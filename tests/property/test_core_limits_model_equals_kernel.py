@@ -46,20 +46,18 @@ def check_counted(model: StepModel) -> None:
     A payment that is not exempt counts with its reserved and posted amounts, less its reversals.
     """
     net = Counter[bytes]()
-    effective = {name: one for name, one in model.history.items() if took_effect(one.outcome)}
-    for name, one in effective.items():
-        if one.event.kind in (Kind.POST, Kind.COMMIT):
-            net[name if one.event.kind == Kind.POST else one.event.followed] += one.moved - one.reversed
-        net[name] += one.remaining
+    effective = {name: record for name, record in model.history.items() if took_effect(record.outcome)}
+    for name, record in effective.items():
+        if record.event.kind in (Kind.POST, Kind.COMMIT):
+            net[name if record.event.kind == Kind.POST else record.event.followed] += record.moved - record.reversed
+        net[name] += record.remaining
+    counted = [record for record in effective.values() if not record.event.flags & Flag.LIMIT_EXEMPT]
     for name, account in model.accounts.items():
-        for side, allowance in enumerate(account.velocity_limits):
-            own = [one for one in effective.values() if (one.event.debit, one.event.credit)[side] == name]
-            own = [one for one in own if not one.event.flags & Flag.LIMIT_EXEMPT]
-            for period in () if allowance is None else (allowance.day, allowance.month):
-                assert (
-                    period.spent
-                    == sum(net[one.event.id] for one in own if one.timestamp >= period.since_ns) % COUNTER_MODULUS
-                )
+        for side, limit in enumerate(account.velocity_limits):
+            payments = [record for record in counted if (record.event.debit, record.event.credit)[side] == name]
+            for period in () if limit is None else (limit.day, limit.month):
+                usage = sum(net[payment.event.id] for payment in payments if payment.timestamp >= period.since_ns)
+                assert period.spent == usage % COUNTER_MODULUS
 
 
 def starts_new_day(model: StepModel, accounts: tuple[bytes, bytes] | None) -> bool:

@@ -98,7 +98,7 @@ def needs_other_groups(rpc: str, request: bytes, response: bytes) -> bool:
         case "GetTransfers":
             transfers = api.GetTransfersResponse.FromString(response).transfers
             return not all(
-                item.HasField("stored") and _is_coordinators_record(item.stored) and not _may_hide_owner(item.stored)
+                item.HasField("stored") and _is_coordinators_record(item.stored) and not _may_hide_post(item.stored)
                 for item in transfers
             )
         case "ListTransfers":
@@ -168,8 +168,8 @@ def _is_coordinators_record(stored: StoredTransfer) -> bool:
     return stored.HasField("coordinator") and stored.coordinator == stored.group
 
 
-def _may_hide_owner(stored: StoredTransfer) -> bool:
-    """Return whether a group stores such a refusal even if another group has posted a transfer under the same id."""
+def _may_hide_post(stored: StoredTransfer) -> bool:
+    """Return whether a record is a refusal whose id another group may have posted for a different transfer."""
     return is_conflict(stored.outcome) or stored.outcome == int(Outcome.CHAIN_FAILED)
 
 
