@@ -37,7 +37,8 @@ from engine.storage.archive.rebuild import (
     plan_settings_changes,
     read_store_progress,
 )
-from engine.storage.archive.tail import TailRecord, extend_with_tails, read_tails
+from engine.storage.archive.restore_limits import RestoreLimits, require_dependencies
+from engine.storage.archive.tail import TailRecord, cut_tail, extend_with_tails, read_tails
 from engine.storage.archive.writer import translate_archive_errors
 from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.files import write_durably
@@ -91,6 +92,9 @@ def create_plan(path: Path, folder: Path, config: ClusterConfig, *, plain: bool)
     tails = read_tails(archive, manifest)
     full_manifest = extend_with_tails(manifest, tails)
     until_ns = full_manifest.last_consistent_time(full_manifest.last_ns)
+    end_times_ns = {group.group: until_ns for group in manifest.groups}
+    if tails:
+        end_times_ns = RestoreLimits(archive, manifest, tails, until_ns).plan_end_times()
     plan = PromotionPlan(
         cluster_id=secrets.token_hex(16),
         created_ns=time.time_ns(),
@@ -98,7 +102,7 @@ def create_plan(path: Path, folder: Path, config: ClusterConfig, *, plain: bool)
         manifest=manifest,
         tails=dict(tails),
         until_ns=until_ns,
-        end_times_ns=dict(restore.choose_end_times(archive, manifest, tails, until_ns, beyond=bool(tails))),
+        end_times_ns=end_times_ns,
         replicas=_list_replicas(config),
         plain=plain,
     )
@@ -177,7 +181,7 @@ def _catch_up(
 ) -> StoreProgress:
     """Apply the planned part of the archive to a replica's store, and return the store's state."""
     group, end = _get_archived_group(plan, replica.group), plan.ends.get(replica.group)
-    limits = StoreLimits(cold_storage=cold_storage)
+    limits, end_ns = StoreLimits(cold_storage=cold_storage), plan.end_times_ns[replica.group]
     with open_existing(replica.path) as data_folder:
         state = read_store_progress(data_folder, replica.group, limits)
     if replica.owner == plan.manifest.cluster_id:
@@ -189,8 +193,10 @@ def _catch_up(
     message = f"{replica.path} was promoted with a later copy of this plan: use the copy that has all groups"
     require(state.settings.cluster_id != plan.cluster_id, ExitCode.REFUSED, message)
     with open_existing(replica.path) as data_folder:
-        restore.catch_up(data_folder, state, archive, group, plan.tails, plan.end_times_ns[replica.group], limits)
+        restore.catch_up(data_folder, state, archive, group, plan.tails, end_ns, limits)
         state = read_store_progress(data_folder, replica.group, limits)
+    if (tail := plan.tails.get(replica.group)) and len(cut_tail(group, tail, end_ns)) == len(tail):
+        require_dependencies(state.last_row_ns >= end_ns, plan.until_ns)
     if end is not None and state.head.hash != end.state_hash:
         raise _build_mismatch_error(replica, "has a different journal than the promotion plan records for its group")
     return state

@@ -80,7 +80,7 @@ def test_restore_after_majority_loss_keeps_every_acknowledged_payment(cluster: C
     with restored(tmp_path / "archive", tmp_path / "restored") as new, Client(new.router) as client:
         until_nothing_is_open(new)
         again = [client.post(debit, credit, 1, ledger=1, id=payment) for payment, debit, credit in paying.paid]
-        assert all(one.posted and one.replayed for one in again)
+        assert [result for result in again if not (result.posted and result.replayed)] == []
 
 
 def test_continuous_backup_resumes_after_a_group_regains_its_majority(cluster: Cluster, tmp_path: Path) -> None:

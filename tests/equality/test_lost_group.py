@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.restore_limits import RestoreLimits
 from operations.common.trial_balance import find_closed_accounts_with_money
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.equality.acts import read_lines
@@ -30,7 +31,7 @@ def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent:
         old.loop.run_until_complete(player.play_on(read_lines(f"{partly_lost}\nwait 1")))
         del machines[LOST_GROUP]
         manifest = back_up(archive, machines)
-    limits = compute_restore_limits(archive, manifest, {}, manifest.groups[LOST_GROUP].last_ns)
+    limits = RestoreLimits(archive, manifest, {}, manifest.groups[LOST_GROUP].last_ns).compute_end_times()
     with cluster(1, LAYOUT) as new:
         new.loop.virtual_s = old.loop.virtual_s
         for group, old_log, new_log in zip(manifest.groups, old.logs, new.logs, strict=True):
@@ -77,7 +78,7 @@ def test_restore_drops_a_split_account_update_that_depended_on_a_lost_payment(
 def test_audit_detects_funds_locked_in_a_closed_account_by_a_faulty_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.storage.archive.reader.read_encoded_marks", lambda _: b"")
+    monkeypatch.setattr("engine.storage.archive.restore_limits.read_encoded_marks", lambda _: b"")
     backed_up = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1"
     partly_lost = "post a b 100 id=t2\nupdate a version=1 id=u closed"
     assert play_across_restore(tmp_path, backed_up, partly_lost, "wait 1") == ["", "locked in a"]

@@ -21,7 +21,6 @@ from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, grou
 from engine.storage.archive.reader import (
     ArchivedJournalReader,
     add_restore_hint,
-    compute_restore_limits,
     head_after_block,
     read_spans,
     verify_next_span,
@@ -34,7 +33,8 @@ from engine.storage.archive.rebuild import (
     read_store_progress,
     rebuild_store,
 )
-from engine.storage.archive.tail import TailRecord, Tails, read_record_times
+from engine.storage.archive.restore_limits import RestoreLimits
+from engine.storage.archive.tail import Tails, cut_tail, extend_with_tails
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
 from engine.storage.files import sync_descriptor, sync_folder
@@ -68,18 +68,17 @@ def restore(
     depend on data that another group lost. `report` receives progress messages. Raises `EngineStopped`.
     """
     settings_by_group: dict[int, Settings] = {}
-    end_times_ns = choose_end_times(archive, manifest, tails, until_ns, beyond=beyond)
-    for archived_entry in manifest.groups:
-        group = archived_entry.group
+    ends = _GroupEnds(archive, manifest, tails, until_ns, beyond=beyond)
+    for archived_entry in _order_tails_first(manifest, tails):
+        group, end_ns = archived_entry.group, ends.choose(archived_entry.group)
         with _open_first_folder(layout, cluster_id, group) as folder:
-            settings_by_group[group] = _rebuild_group(
-                folder, archive, archived_entry, end_times_ns[group], show_progress
-            )
-            if tail := _tail_until(tails.get(group, ()), end_times_ns[group]):
+            settings_by_group[group] = _rebuild_group(folder, archive, archived_entry, end_ns, show_progress)
+            if tail := cut_tail(archived_entry, tails.get(group, ()), end_ns):
                 settings_by_group[group] = apply_tail(folder, archived_entry, tail)
-        report(f"group {group} is replayed{_format_omission(archived_entry, end_times_ns[group], beyond=beyond)}")
+            ends.record_restored(folder, group, end_ns, DEFAULT_LIMITS)
+        report(f"group {group} is replayed{ends.format_omission(group, end_ns)}")
     changed_by = f"restore of cluster {manifest.cluster_id}"
-    return _finalize_cluster(layout, cluster_id, settings_by_group, DEFAULT_LIMITS, changed_by)
+    return _finalize_cluster(layout, cluster_id, dict(sorted(settings_by_group.items())), DEFAULT_LIMITS, changed_by)
 
 
 def prepare_standby(
@@ -173,20 +172,24 @@ def promote(
     """
     settings_by_group = {group: state.settings for group, state in folder_states.items()}
     limits = StoreLimits(cold_storage=cold_storage)
-    end_times_ns = {} if archive is None else choose_end_times(archive, manifest, tails, until_ns, beyond=beyond)
-    for archived_entry in manifest.groups:
+    ends = None if archive is None else _GroupEnds(archive, manifest, tails, until_ns, beyond=beyond)
+    archived_groups = _order_tails_first(manifest, tails)
+    for archived_entry in archived_groups:
         group_number = archived_entry.group
         name, path = next(iter(layout[group_number].items()))
         reassign_folder(path, FolderIdentity(cluster_id, group_number, name))
         (path / STANDBY_FILE).unlink(missing_ok=True)
-        if archive is not None and settings_by_group[group_number].cluster_id != cluster_id:
+        if archive is not None and ends is not None and settings_by_group[group_number].cluster_id != cluster_id:
             with _open_first_folder(layout, cluster_id, group_number) as folder:
-                state, end_ns = folder_states[group_number], end_times_ns[group_number]
+                state, end_ns = folder_states[group_number], ends.choose(group_number)
                 settings_by_group[group_number] = catch_up(
                     folder, state, archive, archived_entry, tails, end_ns, limits
                 )
-            omission_note = _format_omission(archived_entry, end_times_ns[group_number], beyond=beyond)
-            report(f"group {group_number} has all that the archive has{omission_note}")
+                ends.record_restored(folder, group_number, end_ns, limits)
+            report(f"group {group_number} has all that the archive has{ends.format_omission(group_number, end_ns)}")
+    # Finalizing appends records, after which a repeated promotion could not measure a tail. Each group is therefore
+    # finalized before the groups whose tails determined its end.
+    layout = {group.group: layout[group.group] for group in reversed(archived_groups)}
     _finalize_cluster(layout, cluster_id, settings_by_group, limits, PROMOTED_BY.format(cluster_id=manifest.cluster_id))
 
 
@@ -201,27 +204,37 @@ def catch_up(
 ) -> Settings:
     """Apply the archive up to `until_ns` to a standby's store that has reached `state`, and return its settings."""
     settings = rebuild_store(folder, group.group, _read_spans_after(archive, group, state, until_ns), limits)
-    tail = _tail_until(tails.get(group.group, ()), until_ns)
+    tail = cut_tail(group, tails.get(group.group, ()), until_ns)
     return apply_tail(folder, group, tail, limits) if tail else settings
 
 
-def choose_end_times(
-    archive: Path, manifest: ArchiveManifest, tails: Tails, until_ns: int, *, beyond: bool
-) -> Mapping[int, int]:
-    """Return, for each group, the time up to which its records are restored."""
-    if beyond:
-        return compute_restore_limits(archive, manifest, tails, until_ns)
-    return {archived_group.group: until_ns for archived_group in manifest.groups}
+def _order_tails_first(manifest: ArchiveManifest, tails: Tails) -> list[ArchivedGroup]:
+    """Return the groups in the order of restoring, because the rows of a tail determine the other groups' ends."""
+    return sorted(manifest.groups, key=lambda group: not tails.get(group.group))
 
 
-def _format_omission(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> str:
-    """Format a note on where a group's restore stopped because another group lost data.
+class _GroupEnds:
+    """Chooses the time up to which each group is restored. Without `beyond`, it is `until_ns` for every group."""
 
-    Empty if nothing was left out.
-    """
-    if not beyond or until_ns >= group.last_ns:
-        return ""
-    return f" until {format_timestamp(until_ns)}: its later records depend on records that another group has lost"
+    def __init__(self, archive: Path, manifest: ArchiveManifest, tails: Tails, until_ns: int, *, beyond: bool) -> None:
+        self._tails, self._until_ns = tails, until_ns
+        self._limits = RestoreLimits(archive, manifest, tails, until_ns) if beyond else None
+        self._last_times_ns = {group.group: group.last_ns for group in extend_with_tails(manifest, tails).groups}
+
+    def choose(self, group: int) -> int:
+        """Return the end of the next group to restore. Raises `EngineStopped`."""
+        return self._until_ns if self._limits is None else self._limits.compute_end_times()[group]
+
+    def record_restored(self, folder: DataFolder, group: int, end_ns: int, limits: StoreLimits) -> None:
+        """Read where a restored group's tail has really ended. Raises `EngineStopped` if that is too early."""
+        if self._limits is not None and self._tails.get(group):
+            self._limits.record_restored(group, end_ns, read_store_progress(folder, group, limits).last_row_ns)
+
+    def format_omission(self, group: int, end_ns: int) -> str:
+        """Return a note that a group stopped early because another group lost data, or "" if it did not."""
+        if self._limits is None or end_ns >= self._last_times_ns[group]:
+            return ""
+        return f" until {format_timestamp(end_ns)}: its later records depend on records that another group has lost"
 
 
 def _read_spans_after(
@@ -272,11 +285,6 @@ def create_logs(
     for log in logs.values():
         shutil.rmtree(log, ignore_errors=True)  # left by an interrupted promotion
     create_restored_logs(cluster_id, group, logs, members, head.log_index, head.term, now_ns=now_ns)
-
-
-def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord]:
-    """Return the log records that follow a group's archived journal, up to `until_ns`."""
-    return [record for record in records if read_record_times(record)[0] <= until_ns]
 
 
 def _open_first_folder(layout: DataFolderLayout, cluster_id: str, group: int) -> DataFolder:

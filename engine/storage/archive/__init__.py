@@ -9,7 +9,7 @@ instead (`cold_prefix`).
    are part of the archive.
 3. If a group has lost its majority, the surviving replica's unapplied log records are stored too (`tail`).
 4. A restore reads each group's blocks up to one point in time (`reader`), and rebuilds the stores from them
-   (`rebuild`).
+   (`rebuild`). If a group has lost its majority, each group gets its own end (`restore_limits`).
 
 After a crash during a backup, the archive is as its last manifest describes it, and the next backup discards the bytes
 after that.

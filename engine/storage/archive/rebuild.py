@@ -96,6 +96,8 @@ class StoreProgress(NamedTuple):
     time_ns: int
     """The timestamp of the store's last block, or 0 if it has none."""
     settings: Settings
+    last_row_ns: int
+    """The time of the last row in that block, or the block's own time if it has no rows."""
 
 
 def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> StoreProgress:
@@ -105,10 +107,10 @@ def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DE
     """
     machine = _open_machine(folder, group, limits)
     head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.ledger_state.settings
+    time_ns = 0 if last_header is None else last_header.timestamp_ns
+    last_row_ns = machine.ledger_state.last_timestamp_ns
     machine.close()
-    return StoreProgress(
-        head, 0 if last_header is None else last_header.timestamp_ns, _require_settings(settings, group)
-    )
+    return StoreProgress(head, time_ns, _require_settings(settings, group), last_row_ns)
 
 
 def apply_tail(

@@ -8,7 +8,9 @@ has a leader again or a replica with a longer log is found, because the replica 
 """
 
 import contextlib
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
@@ -143,10 +145,25 @@ def extend_with_tails(manifest: ArchiveManifest, tails: Tails) -> ArchiveManifes
 
 def _extend_group(group: ArchivedGroup, records: Sequence[TailRecord]) -> ArchivedGroup:
     last_ns, inconsistent_spans = group.last_ns, group.ahead
-    for tail_record in records:
-        last_ns, remote_ns = read_record_times(tail_record)
+    for tail_record, last_ns in zip(records, list_earliest_times(group, records), strict=True):
+        remote_ns = read_record_times(tail_record)[1]
         inconsistent_spans = append_span(inconsistent_spans, (last_ns, remote_ns) if remote_ns > last_ns else None)
     return msgspec.structs.replace(group, last_ns=last_ns, ahead=inconsistent_spans)
+
+
+def list_earliest_times(group: ArchivedGroup, records: Sequence[TailRecord]) -> list[int]:
+    """Return the earliest time at which each log record after a group's archived journal can take effect.
+
+    The result ascends even if the leaders' timestamps do not, because a record is applied after the previous record.
+    """
+    timestamps_ns = (read_record_times(record)[0] for record in records)
+    times_ns = accumulate(timestamps_ns, lambda last_ns, next_ns: max(last_ns + 1, next_ns), initial=group.last_ns)
+    return list(times_ns)[1:]
+
+
+def cut_tail(group: ArchivedGroup, records: Sequence[TailRecord], until_ns: int) -> Sequence[TailRecord]:
+    """Return the log records that follow a group's archived journal, up to `until_ns`."""
+    return records[: bisect_right(list_earliest_times(group, records), until_ns)]
 
 
 def read_record_times(logged: TailRecord) -> tuple[int, int]:

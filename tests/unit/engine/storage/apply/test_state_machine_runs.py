@@ -9,17 +9,14 @@ from unittest import mock
 
 import pytest
 
-from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
-from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.states import State, Step, StepCommand
-from engine.core.cross_group.step_record import build_steps, encode_steps
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
+from engine.core.cross_group.step_record import build_steps
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION
 from engine.core.formats.log_record import LIMIT_EXEMPT_RULES, RecordKind, encode_log_record
-from engine.core.formats.record_objects import Event, pack
-from engine.core.formats.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.archive.reader import compute_restore_limits, read_spans
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
+from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.folder import open_folder
 from engine.storage.ids.entries import EntryFamily
@@ -28,62 +25,10 @@ from engine.storage.verify.verify import verify
 from tests.support.core.protocol_rows import laid_out
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload, encode_run_record
 from tests.support.storage.archives import back_up
-from tests.support.storage.histories import ROOMY, number_id
-from tests.support.storage.step_histories import GROUPS, World, identity_of, opened_group
+from tests.support.storage.histories import ROOMY
+from tests.support.storage.payments import Payments
+from tests.support.storage.step_histories import identity_of, opened_group
 from tests.support.storage.tampering import rewrite
-
-SECOND_NS: Final = 1_000_000_000
-
-
-class Payments:
-    """Groups with transit accounts between 0 and 1. Group 0 pays from an account that may owe 50."""
-
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.folder, self._stack, self._last_id = folder, stack, 0
-        self.machines = [
-            stack.enter_context(opened_group(folder / str(group), group, ROOMY)) for group in range(GROUPS)
-        ]
-        self.world = World(self.machines, seed=0)
-        self.time_ns = max(machine.ledger_state.last_timestamp_ns for machine in self.machines)
-        first = self.payment(1)
-        self.log_step(StepCommand(Step.RESERVE, 0, first))
-        self.log_step(StepCommand(Step.DECIDE, 1, first, (1,)))
-        self.log_step(StepCommand(Step.COMMIT, 0, first, (1,)))
-
-    def tick(self) -> int:
-        self.time_ns += SECOND_NS
-        return self.time_ns
-
-    def payment(self, amount: int, transfer_id: bytes = b"") -> PlannedTransaction:
-        self._last_id += 1
-        debit, credit = self.world.accounts[0][2], self.world.accounts[1][0]
-        event = Event(transfer_id or number_id(self._last_id), Kind.POST, debit, credit, amount, ledger=1)
-        return build_transaction(pack(event), TransactionPlan((LegGroups(0, 1),), 1))
-
-    def log_step(self, command: StepCommand) -> tuple[int, int]:
-        """Log an ordinary step, and return the state and the flags of the response."""
-        steps = build_steps([command])._replace(compact=True)
-        record = encode_log_record(
-            RecordKind.STEPS, steps.rows.tobytes(), timestamp_ns=self.tick(), callers=[], extra=encode_steps(steps)
-        )
-        responses: StepResponses = self.world.log(command.group, record)
-        return int(responses.entries["state"][0]), int(responses.entries["flags"][0])
-
-    def log_runs(self, group: int, *parts: Run | Settlement) -> RunResults:
-        results: RunResults = self.world.log(group, encode_run_record(build_request(*parts), self.tick()))
-        return results
-
-    def reserve_and_decide(self, *payments: PlannedTransaction) -> Settlement:
-        rows = [payment.rows for payment in payments]
-        reserved = self.log_runs(0, Run(Step.RESERVE, 0, 1, rows))
-        decided = self.log_runs(1, Run(Step.DECIDE, 0, 1, rows, reserved.first_timestamp_ns + len(rows) - 1))
-        assert not len(reserved.skipped) and not len(decided.skipped)
-        return Settlement(reserved.first_position, reserved.first_timestamp_ns, decided.first_timestamp_ns, len(rows))
-
-    def stop(self) -> None:
-        for machine in self.machines:
-            machine.close()
-        self._stack.close()
 
 
 @pytest.fixture
@@ -253,5 +198,5 @@ def test_batched_commit_is_restored_only_if_the_coordinators_decisions_are_in_th
     manifest = back_up(archive, machines if is_decision_archived else {0: machines[0]})
     settled_ns = payments.tick()
     tail = (TailRecord(machines[0].applied_index + 1, 1, encode_run_record(build_request(settlement), settled_ns)),)
-    limits = compute_restore_limits(archive, manifest, {0: tail}, moment_ns)
-    assert limits[0] == (settled_ns + 1 if is_decision_archived else settled_ns - 1)
+    limits = RestoreLimits(archive, manifest, {0: tail}, moment_ns).compute_end_times()
+    assert limits[0] == (settled_ns if is_decision_archived else settled_ns - 1)

@@ -15,7 +15,8 @@ from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive import cold_prefix, reader
 from engine.storage.archive.cold_prefix import PREFIX_FILE, ColdObject, list_cold_objects
 from engine.storage.archive.manifest import COLD_LOCATION_FILE, ArchiveManifest, read_manifest
-from engine.storage.archive.reader import ArchivedJournalReader, compute_restore_limits, read_blocks, scrub_archive
+from engine.storage.archive.reader import ArchivedJournalReader, read_blocks, scrub_archive
+from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import open_archive
 from engine.storage.cold.cold_storage import ColdStorage
@@ -156,7 +157,7 @@ def test_restore_refuses_a_time_in_cold_history_that_clock_skew_made_inconsisten
     with pytest.raises(EngineStopped, match="clocks were too far apart"):
         list_blocks(tmp_path / "hot", 0, time_ns)
     with pytest.raises(EngineStopped, match="clocks were too far apart"):
-        compute_restore_limits(tmp_path / "hot", manifest, {}, time_ns)
+        RestoreLimits(tmp_path / "hot", manifest, {}, time_ns).compute_end_times()
 
 
 def test_backup_of_a_new_group_shares_the_cold_storage_history_of_its_source_group(

@@ -9,7 +9,7 @@ from engine.core.cross_group.step_record import build_steps, encode_steps
 from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.records import Flag, Kind
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
-from engine.storage.archive.reader import compute_restore_limits
+from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.tail import TailRecord
 from tests.support.core.protocol_rows import laid_out, row
 from tests.support.storage.archives import CLUSTER
@@ -40,4 +40,4 @@ def test_restore_drops_a_reservation_expiry_only_if_it_overtook_an_undecided_par
         )
         tail.append(TailRecord(index, 1, record))
     manifest = ArchiveManifest(CLUSTER, (ArchivedGroup(0), ArchivedGroup(1)))
-    assert compute_restore_limits(tmp_path, manifest, {0: tuple(tail)}, lost_after_ns)[0] == expected_end_ns
+    assert RestoreLimits(tmp_path, manifest, {0: tuple(tail)}, lost_after_ns).compute_end_times()[0] == expected_end_ns

@@ -4,7 +4,7 @@ Every applied decision must exist at its coordinator, and open transactions must
 """
 
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import cached_property, partial
 from pathlib import Path
@@ -17,7 +17,7 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import decode_log_record, encode_log_record
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
-from engine.storage.archive.reader import compute_restore_limits, read_blocks, read_spans
+from engine.storage.archive.reader import read_blocks, read_spans
 from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import decode_block
@@ -82,14 +82,8 @@ def archived(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         yield Archived(world, folder / "archive")
 
 
-def torn_at(archived: Archived, time_ns: int) -> list[bytes]:
-    """Those at one moment of all groups."""
-    return torn(archived, {one.group: time_ns for one in archived.manifest.groups})
-
-
-def torn(archived: Archived, ends: Mapping[int, int]) -> list[bytes]:
-    """The chains of which one group has obeyed what the group that decides does not know, or which one has decided and
-    another does not know, where each group is there up to a time of its own."""
+def torn_at(archived: Archived, end_ns: int) -> list[bytes]:
+    """Return the chains of which a group has logged a step by `end_ns` without the steps that it depends on."""
     decided: set[tuple[int, bytes]] = set()
     known: set[tuple[int, bytes]] = set()
     obeyed: list[tuple[int, bytes]] = []
@@ -97,7 +91,7 @@ def torn(archived: Archived, ends: Mapping[int, int]) -> list[bytes]:
     others = {chain.digest: chain.participants for chain in archived.world.chains}
     for group, steps in archived.steps.items():
         for time_ns, effect, decider, digest in steps:
-            if time_ns > ends[group]:
+            if time_ns > end_ns:
                 break
             known.add((group, digest))
             if effect is Step.DECIDE:
@@ -158,35 +152,6 @@ def test_transactions_open_at_the_restore_point_finish_atomically(archived: Arch
                 assert balance == -balances.get((other, own, ledger), 0), "money left one group and reached no other"
             assert all(one.is_even for machine in machines for one in trial_balances(machine.ledger_state))
     assert opened, "some moment has something open"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("lost", range(GROUPS))
-def test_restore_drops_only_records_that_depend_on_a_lost_journal_tail(lost: int, tmp_path: Path) -> None:
-    with ExitStack() as stack:
-        machines = [stack.enter_context(opened_group(tmp_path / f"w{group}", group, ROOMY)) for group in range(GROUPS)]
-        world = World(machines, seed=lost)
-        world.run(RECORDS // 2)
-        archived = Archived(world, tmp_path / "archive")
-        has_all = compute_restore_limits(archived.folder, archived.manifest, {}, archived.manifest.first_ns)
-        assert all(one.last_ns <= has_all[one.group] for one in archived.manifest.groups), "nobody lost anything"
-        world.run(RECORDS // 2)
-        archived.manifest = back_up(archived.folder, {at: one for at, one in enumerate(machines) if at != lost})
-    manifest = archived.manifest
-    moment_ns = manifest.last_consistent_time(manifest.last_ns)
-    ends = compute_restore_limits(archived.folder, manifest, {}, moment_ns)
-    assert torn(archived, ends) == []
-    assert min(ends.values()) >= moment_ns and max(ends.values()) > moment_ns
-    of_three = {
-        chain.digest for chain in world.chains if len(chain.participants) > 1
-    }  # only the last one's time is known
-    for group in manifest.groups:
-        blocks = (one for one in read_blocks(archived.folder, group) if one[0].timestamp_ns > ends[group.group])
-        if (following := next(blocks, None)) is not None:
-            record = decode_block_steps(decode_block(following[1]))
-            chains = set() if record is None else {one.tobytes() for one in record.steps["digest"]}
-            one_more = torn(archived, {**ends, group.group: following[0].timestamp_ns})
-            assert one_more or chains & of_three, "one more could have stayed"
 
 
 GROUPS_APART = (ArchivedGroup(0, ahead=((10, 20), (30, 35))), ArchivedGroup(1, ahead=((32, 40),)))

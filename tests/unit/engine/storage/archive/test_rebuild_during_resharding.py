@@ -10,7 +10,8 @@ from engine.config import load_config
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots
 from engine.storage.archive.manifest import ArchiveManifest
-from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from engine.storage.archive.reader import read_blocks
+from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
@@ -52,5 +53,7 @@ def test_restore_excludes_a_cutover_after_the_common_point_in_time(tmp_path: Pat
         apply_all(machine, [*RECORDS[:BEFORE], CUT, *RECORDS[BEFORE:]])
         (group,) = back_up(tmp_path / "archive", {0: machine}).groups
     for moment_ns, last in ((CUT_NS - 1, BEFORE), (CUT_NS + 10**6, len(RECORDS) + 1)):
-        ends = compute_restore_limits(tmp_path / "archive", ArchiveManifest(CLUSTER, (group,)), {}, moment_ns)
+        ends = RestoreLimits(
+            tmp_path / "archive", ArchiveManifest(CLUSTER, (group,)), {}, moment_ns
+        ).compute_end_times()
         assert [header.log_index for header, _ in read_blocks(tmp_path / "archive", group, ends[0])][-1] == last

@@ -1,0 +1,161 @@
+"""Tests which decisions `restore` and `promote` keep if their prepares were among a lost group's last records.
+
+In each history, group 0 pays group 1 and then loses its majority. Its records after the first backup are rescued as
+a tail, unless the history says that they are lost.
+"""
+
+from contextlib import ExitStack
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+
+from cli.main import posting_engine
+from engine.config import load_config
+from engine.core.cross_group.states import Step
+from engine.core.formats.record_objects import Event, pack
+from engine.core.formats.records import RECORD_DTYPE, Kind
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.service.backups import restore
+from engine.storage.archive.rebuild import read_store_progress
+from engine.storage.archive.tail import TailRecord
+from engine.storage.archive.writer import open_archive
+from engine.storage.folder import FolderIdentity, open_folder
+from tests.support.core.run_requests import Run, build_request, encode_run_record
+from tests.support.storage.archives import CLUSTER, PART_BYTES, add_all, back_up
+from tests.support.storage.histories import ROOMY, number_id, record_of
+from tests.support.storage.payments import SECOND_NS, Payments
+
+pytestmark = [pytest.mark.long, pytest.mark.money]
+
+
+def run(*arguments):
+    result = CliRunner().invoke(posting_engine, list(map(str, arguments)), standalone_mode=False)
+    if result.exception is not None:
+        raise result.exception
+    return result.output
+
+
+def prepare(payments, transactions, time_ns):
+    request = build_request(Run(Step.RESERVE, 0, 1, [transaction.rows for transaction in transactions]))
+    return payments.world.log(0, encode_run_record(request, time_ns))
+
+
+def decide(payments, transaction, prepared):
+    decided = payments.log_runs(1, Run(Step.DECIDE, 0, 1, [transaction.rows], prepared.first_timestamp_ns))
+    assert not len(decided.skipped)
+
+
+def end_with_several_rows(payments):
+    payments.reserve_and_decide(payments.payment(1), payments.payment(2))
+
+
+def end_with_an_expiry_before_the_prepare(payments):
+    debit, credit = payments.world.accounts[0][:2]
+    reservation = Event(number_id(900), Kind.RESERVE, debit, credit, 1, ledger=1, timeout_or_version=1)
+    payments.world.log(0, record_of(np.frombuffer(pack(reservation), RECORD_DTYPE), payments.tick()))
+    time_ns, payment = payments.tick(), payments.payment(1)
+    prepared = prepare(payments, [payment], time_ns)
+    assert prepared.first_timestamp_ns == time_ns + 1, "the expiry must take the record's first row"
+    decide(payments, payment, prepared)
+
+
+def end_with_an_earlier_timestamp(payments):
+    time_ns, payment = payments.tick(), payments.payment(1)
+    prepare(payments, [payments.payment(2)], time_ns)
+    decide(payments, payment, prepare(payments, [payment], time_ns - SECOND_NS // 2))
+
+
+def lose_a_prepare_just_after_replayed_rows(payments):
+    """Log a prepare whose time is among the times that the previous record's rows would have had. Return 1."""
+    retried, payment = [payments.payment(1) for _ in range(3)], payments.payment(2)
+    prepare(payments, retried, payments.tick())
+    assert len(prepare(payments, retried, payments.tick()).skipped) == len(retried)
+    decide(payments, payment, prepare(payments, [payment], payments.time_ns))
+    return 1
+
+
+def build_archive(root, history, *, is_coordinator_lost=False):
+    """Create an archive and a standby, and return group 1's log index before and after the history's decision.
+
+    `history` may return the number of records that group 0 has lost.
+    """
+    with ExitStack() as stack:
+        payments = Payments(root / "primary", stack)
+        machines = dict(enumerate(payments.machines))
+        for group in machines:
+            payments.world.log(group, record_of(np.empty(0, RECORD_DTYPE), payments.tick()))
+        first_indexes = [group.log_index for group in back_up(root / "archive", machines).groups]
+        run("standby", root / "archive", "--to", root / "standby", "--replicas", 1)
+        lost_count = history(payments) or 0
+        payments.world.log(2, record_of(np.empty(0, RECORD_DTYPE), payments.tick()))
+        logs = [[entry.record for entry in log] for log in payments.world.logs]
+        del logs[0][len(logs[0]) - lost_count :]
+        tails = {
+            group: [TailRecord(index, 1, record) for index, record in enumerate(logs[group], 1)][first_indexes[group] :]
+            for group in ((0, 1) if is_coordinator_lost else (0,))
+        }
+        with open_archive(root / "archive", CLUSTER, PART_BYTES) as writer:
+            add_all(writer, {group: machine for group, machine in machines.items() if group not in tails})
+            writer.commit(tails)
+    return first_indexes[1], len(logs[1])
+
+
+def recover(root, command):
+    """Run a recovery command, and return its output and the last log index that group 1 has kept."""
+    folder = root / ("restored" if command == "restore" else "standby")
+    if command == "restore":
+        output = run("restore", root / "archive", "--to", folder, "--replicas", 1)
+    else:
+        output = run("promote", "--folder", folder, "--yes", *(["--new-plan", root / "plan"] * (command == "plan")))
+    identity = FolderIdentity(load_config(folder / "cluster.yml").cluster_id, 1, "a")
+    with open_folder(folder / "group-1" / "a", identity) as data_folder:
+        return output, read_store_progress(data_folder, 1, ROOMY).head.log_index - 1  # The new cluster id takes one.
+
+
+@pytest.mark.parametrize(
+    ("history", "command"),
+    [
+        *((end_with_several_rows, command) for command in ("restore", "promote", "plan")),
+        *((end_with_an_earlier_timestamp, command) for command in ("restore", "promote", "plan")),
+        *((end_with_an_expiry_before_the_prepare, command) for command in ("restore", "promote")),
+    ],
+)
+def test_recovery_keeps_a_decision_whose_prepare_was_rescued(tmp_path, history, command):
+    _, decided_index = build_archive(tmp_path, history)
+    output, last_index = recover(tmp_path, command)
+    assert last_index == decided_index and "has lost" not in output
+
+
+@pytest.mark.parametrize("command", ["restore", "promote"])
+@pytest.mark.parametrize("is_coordinator_lost", [False, True])
+def test_recovery_drops_and_reports_a_decision_whose_prepare_was_lost(tmp_path, command, is_coordinator_lost):
+    history = lose_a_prepare_just_after_replayed_rows
+    earlier_index, _ = build_archive(tmp_path, history, is_coordinator_lost=is_coordinator_lost)
+    output, last_index = recover(tmp_path, command)
+    assert last_index == earlier_index and output.count("that another group has lost") == 1
+
+
+def test_repeated_promotion_still_drops_a_decision_whose_prepare_was_lost(tmp_path, monkeypatch):
+    earlier_index, _ = build_archive(tmp_path, lose_a_prepare_just_after_replayed_rows)
+    with monkeypatch.context() as patch, pytest.raises(EngineStopped, match="interrupted"):
+        patch.setattr(restore, "create_logs", Mock(side_effect=EngineStopped(ExitCode.FAILED, "interrupted")))
+        recover(tmp_path, "promote")
+    assert recover(tmp_path, "promote")[1] == earlier_index
+
+
+def test_restore_stops_if_a_group_that_was_restored_earlier_needs_a_lost_prepare(tmp_path, monkeypatch):
+    build_archive(tmp_path, lose_a_prepare_just_after_replayed_rows, is_coordinator_lost=True)
+    monkeypatch.setattr(restore, "_order_tails_first", lambda manifest, _: manifest.groups[::-1])
+    with pytest.raises(EngineStopped, match="must not be started"):
+        recover(tmp_path, "restore")
+    assert not (tmp_path / "restored" / "cluster.yml").exists()
+
+
+def test_promotion_plan_stops_if_a_tail_is_missing_a_row_that_the_plan_relies_on(tmp_path):
+    build_archive(tmp_path, lose_a_prepare_just_after_replayed_rows)
+    with pytest.raises(EngineStopped, match="must not be started") as error:
+        recover(tmp_path, "plan")
+    time = str(error.value).split("--at ")[1].split("`")[0]
+    assert "Restored" in run("restore", tmp_path / "archive", "--to", tmp_path / "new", "--replicas", 1, "--at", time)
