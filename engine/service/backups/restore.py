@@ -78,7 +78,7 @@ def restore(
             ends.record_restored(folder, group, end_ns, DEFAULT_LIMITS)
         report(f"group {group} is replayed{ends.format_omission(group, end_ns)}")
     changed_by = f"restore of cluster {manifest.cluster_id}"
-    return _finalize_cluster(layout, cluster_id, dict(sorted(settings_by_group.items())), DEFAULT_LIMITS, changed_by)
+    return _finalize_cluster(layout, cluster_id, settings_by_group, DEFAULT_LIMITS, changed_by)
 
 
 def prepare_standby(
