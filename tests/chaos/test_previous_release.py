@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+import lmdb
 import msgspec
 import pytest
 
@@ -23,7 +24,6 @@ from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
-from engine.storage.store import Store
 from postingengine import Client
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -383,6 +383,7 @@ async def test_previous_release_installs_and_reopens_a_snapshot_with_the_new_rel
     cluster.plant("pads-small-stores", "a", "b")
     cluster.start("a", "b")
     await post_more(caller, 40_000)
+    await post_until_padded(caller, cluster, {"a": 0, "b": 0})
     cluster.start("c")
     await wait_until(lambda: "installed a snapshot" in cluster.output("c"))
 
@@ -392,19 +393,19 @@ async def test_previous_release_installs_and_reopens_a_snapshot_with_the_new_rel
     cluster.until_level()
     assert cluster.stop("c") == [0], cluster.outputs()
     run_old("verify", "--no-outcomes", cluster.data_folder("c"))  # Padding can damage pages, but decides no outcome.
-    assert (padded_pages := count_padded_pages(cluster, "c"))
+    padded_pages = count_padded_pages(cluster, "c")
+    assert padded_pages
 
     # The new release continues to pad a store that the old release has extended.
     cluster.plant("pads-small-stores", "c")
     cluster.start("c")
     cluster.until_level()
-    await post_more(caller, 20_000)
+    await post_until_padded(caller, cluster, {"c": padded_pages})
     caller.books.unknown.update(list(caller.books.acknowledged.items())[:20])
     await caller.settle()
     assert await caller.differences() == []
     cluster.until_level()
     assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
-    assert count_padded_pages(cluster, "c") > padded_pages
     assert len(cluster.heads(outcomes=False)) == 1
 
 
@@ -419,11 +420,18 @@ async def post_more(caller: Caller, count: int) -> None:
         await task
 
 
+async def post_until_padded(caller: Caller, cluster: MixedCluster, previous_pages: dict[str, int]) -> None:
+    """Post until each replica has more padding than before. That takes two saves, whose times depend on the machine."""
+    async with asyncio.timeout(HEAL_S_MAX):
+        while any(count_padded_pages(cluster, replica) <= pages for replica, pages in previous_pages.items()):
+            await post_more(caller, 5000)
+
+
 def count_padded_pages(cluster: MixedCluster, replica: str) -> int:
-    """Return the number of padding values in a stopped replica's store."""
-    with Store(cluster.data_folder(replica) / "store", readonly=True) as store:
-        database = store.environment.open_db(PADDING_DATABASE, create=False)
-        with store.environment.begin() as transaction:
+    """Return the number of padding values in a replica's store. LMDB's lock makes this safe while the replica runs."""
+    with lmdb.open(str(cluster.data_folder(replica) / "store"), readonly=True, max_dbs=1) as environment:
+        database = environment.open_db(PADDING_DATABASE, create=False)
+        with environment.begin() as transaction:
             return transaction.stat(database)["entries"]
 
 
