@@ -123,12 +123,16 @@ async def test_hot_accounts_are_split_automatically_up_to_the_configured_maximum
 async def test_merchants_far_below_the_thresholds_of_a_hot_account_are_split_automatically(tmp_path: Path) -> None:
     policy = HotAccountsConfig(policy=HotAccountsPolicy.AUTOMATIC, window_s=1, windows_min=1)
     async with running(msgspec.structs.replace(two_groups(tmp_path), hot_accounts=policy)) as cluster:
-        merchants, customers = cluster.accounts(0, 40), cluster.accounts(1, 3)
-        await cluster.node.make_accounts(*merchants, *customers)
+        merchants, (bank, *customers) = cluster.accounts(0, 40), cluster.accounts(1, 4)
+        await cluster.node.make_accounts(*merchants, bank)
+        # Without a limit, the customers could be split first, and the merchants' payments would no longer cross groups.
+        await cluster.node.make_accounts(*customers, flags=[LIMITED])
+        assert set(await cluster.post(*(cluster.pay(bank, customer, MONEY) for customer in customers))) == {POSTED}
         loading = asyncio.create_task(pay_fees(cluster, dict.fromkeys(merchants, 3), customers))
         await until(lambda: all(merchant in cluster.buckets.map for merchant in merchants), "all merchants are split")
         loading.cancel()
         await asyncio.gather(loading, return_exceptions=True)
+        assert {split.account for split in cluster.buckets.map.splits} == set(merchants)
 
 
 @pytest.mark.long
