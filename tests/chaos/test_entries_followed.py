@@ -85,7 +85,9 @@ async def test_consumer_of_entries_reproduces_every_balance(cluster: Cluster) ->
         consuming = tasks.create_task(consumer.run(client))
         payers = [tasks.create_task(pay(random.Random(seed))) for seed in range(4)]
         await kill_under_load(1)
-        (await asyncio.to_thread(run, "groups", "add", "--folder", str(cluster.folder))).check_returncode()
+        await asyncio.to_thread(cluster.describe)  # `groups add` refuses to run until the group has a new leader.
+        added = await asyncio.to_thread(run, "groups", "add", "--folder", str(cluster.folder))
+        assert added.returncode == 0, added.stderr
         cluster.read()
         for process in cluster.running.values():
             process.send_signal(RELOAD_SIGNAL)
