@@ -122,6 +122,7 @@ class RestoreLimits:
 
         Raises `EngineStopped` if a group that was restored earlier needs a later row.
         """
+        last_row_ns = max(last_row_ns, end_ns)  # A group that was rolled back is complete up to its end.
         self._groups[group] = self._groups[group]._replace(last_record_ns=end_ns, last_row_ns=last_row_ns)
         self._restored_groups.add(group)
         self.compute_end_times()

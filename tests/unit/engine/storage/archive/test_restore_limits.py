@@ -17,7 +17,6 @@ import pytest
 from engine.core.cross_group.states import Step
 from engine.core.formats.records import LAST_WORD, TIMESTAMP, extract_outcomes
 from engine.core.outcomes import Outcome
-from engine.exit_codes import EngineStopped
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.archive.restore_limits import RestoreLimits
@@ -144,11 +143,7 @@ def test_restore_after_the_loss_of_two_groups_keeps_no_step_without_the_steps_it
     for first, second in combinations(range(GROUPS), 2):
         first_losses, second_losses = list(history.list_losses(first)), list(history.list_losses(second))
         for losses in zip(first_losses[1:], second_losses, strict=False):
-            try:
-                ends = history.restore(list(losses))
-            except EngineStopped as error:
-                assert "must not be started" in str(error)
-            else:
-                assert ends == history.find_largest_safe_ends(ends)
-                restored_count += 1
+            ends = history.restore(list(losses))
+            assert ends == history.find_largest_safe_ends(ends)
+            restored_count += 1
     assert restored_count > 200
