@@ -400,12 +400,14 @@ async def test_previous_release_installs_and_reopens_a_snapshot_with_the_new_rel
     cluster.plant("pads-small-stores", "c")
     cluster.start("c")
     cluster.until_level()
+    await post_more(caller, 20_000)
     await post_until_padded(caller, cluster, {"c": padded_pages})
     caller.books.unknown.update(list(caller.books.acknowledged.items())[:20])
     await caller.settle()
     assert await caller.differences() == []
     cluster.until_level()
     assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
+    assert count_padded_pages(cluster, "c") > padded_pages
     assert len(cluster.heads(outcomes=False)) == 1
 
 
