@@ -76,7 +76,7 @@ class Replica(ReplicaCore):
         """
         super().__init__(place, machine, log, failed, clock or GroupClock(clock_ns))
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
-        self.prepare_gate = PrepareGate(self.now_ns, lambda: self.clock.apart_groups)
+        self.prepare_gate = PrepareGate(self.now_ns)
         self.deadlocks = DeadlockPreventer(self.now_ns, self.prepare_gate)
         self.recalls = Recalls(self, BucketScanner(machine))
         self.batcher.context.has_buckets = lambda: self.recalls.buckets.has_buckets

@@ -48,20 +48,6 @@ def list_warnings(running: SplitCluster) -> list[str]:
     return [node.replica.clock_monitor.warning for node in running.simulated.nodes]
 
 
-def test_groups_that_are_far_apart_give_faults_until_their_times_meet() -> None:
-    async def story(running: SplitCluster) -> None:
-        assert await running.send("post ann bob 1 id=across") == "no answer: MOMENT_UNKNOWN"
-        assert await running.send("post bob ann 1 id=back") == "no answer: MOMENT_UNKNOWN"
-        assert await running.send("post ann eve 1 id=within ; post ann cy 1 id=others") == "POSTED, POSTED"
-        await asyncio.sleep(5)
-        assert all("more than 60 s apart" in warning for warning in list_warnings(running))
-        running.simulated.nodes[1].skew_s = 0
-        await asyncio.sleep(35)
-        assert await running.send("post ann bob 1 id=across") == "POSTED"
-
-    play((0, 70, 0), story)
-
-
 def test_warning_names_the_groups_and_ends_after_the_correction() -> None:
     async def story(running: SplitCluster) -> None:
         await asyncio.sleep(5)

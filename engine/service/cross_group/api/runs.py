@@ -46,9 +46,7 @@ def mask_skipped_rows(replica: Replica, request: RunRequest) -> Mask | None:
     """
     is_held = mask_forced_on_limits(replica.machine.ledger_state, request.rows)
     if replica.prepare_gate.has_waiters:
-        gate = replica.prepare_gate
-        is_gated = gate.mask_held_rows(request.rows) | gate.mask_apart(request.sides[:, 1])
-        is_gated &= request.sides[:, 0] == replica.identity.group
+        is_gated = replica.prepare_gate.mask_held_rows(request.rows) & (request.sides[:, 0] == replica.identity.group)
         is_held = is_gated if is_held is None else is_held | is_gated
     return is_held if is_held is not None and is_held.any() else None
 

@@ -12,9 +12,6 @@ keep it in doubt until its deadline. The leader prevents that in three cases:
 
 A held prepare is reported as in doubt without being logged. The delay ends with the wait, or else after `TURN_NS`, so
 it cannot cause a deadlock. No outcome depends on this state, and a new leader starts without it.
-
-The gate also holds every prepare whose coordinator does not share this group's time
-(`engine.service.writing.shared_time`), because the two groups would book that transfer at different times.
 """
 
 from collections.abc import Callable, Hashable, Set
@@ -65,15 +62,14 @@ class _Waiter:
 class PrepareGate:
     """Tracks the requests that wait in one group, and selects the prepares to hold. Use it only on the event loop."""
 
-    def __init__(self, clock_ns: Callable[[], int], get_apart_groups: Callable[[], Set[int]] = frozenset) -> None:
-        """`clock_ns` returns the group's time, and `get_apart_groups` the groups that do not share that time."""
-        self._get_apart_groups = get_apart_groups
+    def __init__(self, clock_ns: Callable[[], int]) -> None:
+        """`clock_ns` returns the group's time."""
         self._clock_ns, self._waiters, self._expires_ns = clock_ns, dict[Hashable, _Waiter](), 0
 
     @property
     def has_waiters(self) -> bool:
         """Whether a request may be waiting. If not, prepares need not pass the gate."""
-        return bool((self._waiters and self._clock_ns() < self._expires_ns) or self._get_apart_groups())
+        return bool(self._waiters) and self._clock_ns() < self._expires_ns
 
     def add_waiter(
         self,
@@ -143,10 +139,6 @@ class PrepareGate:
         is_held |= _mask_ids(ids, balancing_accounts) & mask_variable_rows(rows)[:, None]
         return is_held[:, 0] | is_held[:, 1]
 
-    def mask_apart(self, coordinators: npt.NDArray[np.integer]) -> Mask:
-        """Return which of these coordinators do not share this group's time."""
-        return np.isin(coordinators, list(self._get_apart_groups()))
-
     def mask_held_steps(self, record: StepRecord) -> Mask:
         """Return which steps must be reported as in doubt without being logged."""
         is_held: Mask = np.logical_or.reduceat(self.mask_held_rows(record.rows), record.steps["first_row"])
@@ -155,8 +147,6 @@ class PrepareGate:
             # Waiting sweeps are held too, because a queue of them would pass the lock from one to the next.
             waiter = self._waiters.get(record.steps["chain_id"][index].tobytes())
             is_held[index] = waiter is None or waiter.is_new_balancing
-        if self._get_apart_groups():
-            is_held |= self.mask_apart(record.steps["decider"]) & (record.steps["step"] == Step.RESERVE)
         return is_held
 
 
