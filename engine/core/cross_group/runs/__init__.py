@@ -1,4 +1,4 @@
-"""Runs: the cheap form of cross-group commit for plain posts. Read `engine.core.cross_group` first.
+"""Runs: the cheap form of cross-group commit for plain posts. Read docs/internals/cross-group.md first.
 
 **The problem.** An ordinary step carries a digest, a plan and a response of its own, and the COMMIT step repeats the
 whole transfer. That generality costs more than posting the transfer does. Most transfers between groups need none of
