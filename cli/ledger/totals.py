@@ -45,7 +45,12 @@ from postingengine.totals import ACCOUNTS_MAX, WILDCARD
 )
 @click.option("--ledger", help="Only this ledger, by code or number.")
 @owners_option
-@click.option("--at", "end", type=POINT_IN_TIME, help="Time of the totals (inclusive), in UTC. A date means its start.")
+@click.option(
+    "--at",
+    "end",
+    type=POINT_IN_TIME,
+    help="Include entries up to this time in UTC. A date means its start, so that whole day is left out.",
+)
 @click.option(
     "--from",
     "start",

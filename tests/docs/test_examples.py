@@ -4,6 +4,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -13,7 +14,7 @@ import pytest
 from google.protobuf import json_format
 
 import postingengine
-from postingengine import Client, id_of_name
+from postingengine import Account, Client, id_of_name
 from postingengine.ids import NameId
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from tests.support.clients.typescript_client import build_client, run
@@ -38,7 +39,6 @@ RECIPES: Final = sorted(set(ROOT.glob("docs/recipes/*.md")) - {MIGRATION_RECIPE}
 OTHER_PAGES: Final = [
     ROOT / "README.md",
     ROOT / "client/README.md",
-    ROOT / "docs/tutorial.md",
     ROOT / "docs/http.md",
     CLIENT_GUIDE,
     *(page for page in sorted(ROOT.glob("docs/concepts/*.md")) if read_examples(page)),
@@ -96,6 +96,39 @@ def test_documentation_examples_print_the_documented_output(page: Path, cluster:
         cluster.serves_http = True
     start_for(cluster, examples)
     differences = run_examples(examples, cluster, {})
+    assert not differences, "\n".join(differences)
+
+
+@pytest.mark.long
+def test_tutorial_continues_on_the_cluster_of_the_readme(tmp_path: Path) -> None:
+    if shutil.which("curl") is None:
+        pytest.skip("curl is not installed: `make debian` installs it")
+    cluster = ExampleCluster(tmp_path, groups=1)
+    cluster.serves_http = True
+    try:
+        cluster.start()
+        examples = [*read_examples(ROOT / "README.md"), *read_examples(ROOT / "docs/tutorial.md")]
+        differences = run_examples(examples, cluster, {})
+    finally:
+        cluster.stop()
+    assert not differences, "\n".join(differences)
+
+
+@pytest.mark.long
+def test_mapping_example_matches_the_bank_file(cluster: ExampleCluster) -> None:
+    page = (ROOT / "docs/operating/matching.md").read_text()
+    section = page.partition("## A bank's CSV file")[2].partition("\n#")[0]
+    statement, mapping, command = re.findall(r"```[a-z]+\n(.*?)```", section, re.DOTALL)
+    (cluster.working_directory / "bank.csv").write_text(statement)
+    (cluster.working_directory / "bank.toml").write_text(mapping)
+    cluster.start_without_supervisor()
+    with Client(cluster.address) as client:
+        nostro, customer = id_of_name("nostro"), id_of_name("customer")
+        client.create_accounts([Account(nostro, "EUR"), Account(customer, "EUR")]).results()
+        value_date = datetime(2026, 12, 16, tzinfo=UTC)
+        assert client.post(nostro, customer, 25000, ledger="EUR", reference="INV-1041", effective_at=value_date).posted
+    report = "...\nmatched 1 1\n...\nmissing here 2026-12-17 -4.90 ...\n"
+    differences = run_examples([Example("console", command.strip(), report)], cluster, {})
     assert not differences, "\n".join(differences)
 
 

@@ -23,9 +23,9 @@ HASH_SEED: Final = 20261130
 
 
 class ExampleCluster:
-    """Two groups in `./data`, as `posting-engine up` makes them, but with one replica per group to save time."""
+    """A cluster in `./data`, as `posting-engine up` makes it, but with one replica per group to save time."""
 
-    def __init__(self, working_directory: Path) -> None:
+    def __init__(self, working_directory: Path, groups: int = 2) -> None:
         self.working_directory = working_directory
         self.address = ""
         """The router's host:port, once started."""
@@ -37,7 +37,7 @@ class ExampleCluster:
         """Chosen before the router's port, because `init` gives the ports above that one to the replicas."""
         self._process: subprocess.Popen[bytes] | None = None
         self._forked_cluster: Cluster | None = None
-        shape = ("--groups", "2", "--replicas", "1", "--port", str(free_port()))
+        shape = ("--groups", str(groups), "--replicas", "1", "--port", str(free_port()))
         run("init", "--folder", str(working_directory / "data"), *shape).check_returncode()
         config = working_directory / "data" / "cluster.yml"
         text, replaced = re.subn(r"(?m)^hash_seed: \d+", f"hash_seed: {HASH_SEED}", config.read_text())
