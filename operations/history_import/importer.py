@@ -4,7 +4,7 @@
 2. Record the batch as pending.
 3. Lock all data folders, make sure that no replica has ever started, and replace
    cluster.yml with a placeholder that no server accepts.
-4. Write the batch to every replica, and create the replicas' logs.
+4. Write the batch to every replica, check that all groups balance, and create the replicas' logs.
 5. Record the batch as written, and put cluster.yml back.
 
 The cluster can therefore start only if all groups have the same batches. A crash before step 2 leaves no trace. After a
@@ -35,6 +35,7 @@ from engine.storage.environment import translate_storage_errors
 from engine.storage.files import folder_contents, sync_folder, sync_parent, write_durably
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder
 from engine.storage.journal.journal import JournalHead
+from engine.storage.sums.balance_check import GroupTotals, find_balance_problems
 from operations.common.cluster_file import FILE_NAME, ClusterShape, new_cluster_text
 from operations.files.input_files import CHUNK_BYTES
 from operations.history_import.check import BatchCheck, BatchSummary, LimitsBelowUse
@@ -222,9 +223,16 @@ class HistoryImport:
         if state.must_clear:
             state.must_clear, state.heads = False, {}
             self._save_state()
+        totals = dict[int, GroupTotals]()
         for group, replicas in folders.items():
-            start = state.heads.get(group, JournalHead())
-            heads[group] = GroupWriter(group, state.settings, start, batch, state.batches[-1]).write(replicas)
+            writer = GroupWriter(group, state.settings, state.heads.get(group, JournalHead()), batch, state.batches[-1])
+            heads[group], totals[group] = writer.write(replicas)
+        if problems := find_balance_problems(totals.values()):
+            raise EngineStopped(
+                ExitCode.CHECK_FAILED,
+                f"the imported history does not balance ({problems[0]}), so the cluster in {self._folder} cannot be "
+                "started: keep that folder, report the error, and import all files again into a new folder",
+            )
         for group, paths in self.layout.items():
             create_logs(state.settings.cluster_id, group, paths, list(paths), heads[group], time.time_ns())
         state.is_pending, state.heads, state.logs_digest = False, heads, self._hash_logs()

@@ -21,6 +21,7 @@ from engine.storage.journal.imported_blocks import ImportedJournal
 from engine.storage.journal.journal import JournalHead
 from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
+from engine.storage.sums.balance_check import GroupTotals, summarize_group
 from engine.storage.views.views import Views
 from operations.common.output import report_progress
 from operations.history_import.check import BatchSummary
@@ -40,16 +41,16 @@ class GroupWriter:
     ) -> None:
         self._group, self._settings, self._start, self._batch, self._summary = group, settings, start, batch, summary
 
-    def write(self, folders: Sequence[DataFolder]) -> JournalHead:
-        """Bring all replicas to the end of the batch, and return that end. Raises `EngineStopped`.
+    def write(self, folders: Sequence[DataFolder]) -> tuple[JournalHead, GroupTotals]:
+        """Bring all replicas to the end of the batch, and return that end and its totals. Raises `EngineStopped`.
 
         The first batch is written once and copied. Each replica appends a later batch, because that is usually small.
         """
-        head = self._append(folders[0])
+        head, totals = self._append(folders[0])
         if self._start.log_index:
             for folder in folders[1:]:
                 self._append(folder)
-            return head
+            return head, totals
         self._build_views(folders[0], head)
         gc.collect()
         with report_progress(f"Copying group {self._group}", len(folders) - 1, "replicas") as advance:
@@ -57,9 +58,9 @@ class GroupWriter:
                 _copy_environment(folders[0].store, folder.store)
                 _copy_environment(folders[0].views, folder.views)
                 advance(1)
-        return head
+        return head, totals
 
-    def _append(self, folder: DataFolder) -> JournalHead:
+    def _append(self, folder: DataFolder) -> tuple[JournalHead, GroupTotals]:
         journal, row_count = ImportedJournal(self._group, self._settings, self._start), self._summary.row_count
         with (
             Store(folder.store) as store,
@@ -78,10 +79,17 @@ class GroupWriter:
                 store.append_spans(batch)
                 store.resident.release_pages()
         row_count = journal.head.next_position - self._start.next_position
-        with report_progress(f"Replaying group {self._group}", row_count, "rows") as advance:
-            open_state_machine(folder, self._group, advance=advance)[0].close()
+        totals = self._replay(folder, row_count)
         gc.collect()  # The state machine's arrays are in reference cycles.
-        return journal.head
+        return journal.head, totals
+
+    def _replay(self, folder: DataFolder, row_count: int) -> GroupTotals:
+        """Derive the accounts from the journal and checkpoint them. Raises `EngineStopped` unless they balance."""
+        with (
+            report_progress(f"Replaying group {self._group}", row_count, "rows") as advance,
+            closing(open_state_machine(folder, self._group, advance=advance)[0]) as machine,
+        ):
+            return summarize_group(machine.ledger_state)
 
     def _encode_blocks(self, journal: ImportedJournal, advance: Advance) -> Iterator[bytes]:
         start_ns, names = self._summary.start_ns, self._batch.read_names()

@@ -18,8 +18,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from engine.config import load_config
-from engine.core.formats.records import Kind
-from engine.exit_codes import EngineStopped
+from engine.core.formats.records import CREDITS_POSTED, Kind, as_records
+from engine.exit_codes import EngineStopped, ExitCode
+from engine.storage.apply.block_replay import replay_span
+from engine.storage.journal.imported_blocks import ImportedJournal
 from engine.storage.journal.texts import StoredTexts
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
@@ -60,6 +62,35 @@ def test_journals_of_three_groups_match_the_reference_model(tmp_path: Path) -> N
     reports = [verify(replica) for replica in tmp_path.glob("data/group-*/a")]
     assert [(len(report.transits), report.open_chains) for report in reports] == [(2, 0)] * 3
     assert max(report.open_reservations for report in reports) == 8
+
+
+def test_import_that_loses_a_payment_in_one_group_fails_and_cannot_start(tmp_path: Path) -> None:
+    encode_rows = ImportedJournal.encode_rows
+
+    def skip_payments_in_group_1(journal, rows, names):
+        is_kept = (as_records(rows)["kind"] != Kind.POST) | (journal._group != 1)
+        return encode_rows(journal, rows[is_kept], names) if is_kept.any() else iter(())
+
+    with (
+        mock.patch.object(ImportedJournal, "encode_rows", skip_payments_in_group_1),
+        pytest.raises(EngineStopped, match="the transit accounts of groups 0 and 1 differ") as stopped,
+    ):
+        import_books(tmp_path / "data", 2, accounts=ACCOUNTS, transfers=format_payments(PAYMENTS))
+    assert stopped.value.code == ExitCode.CHECK_FAILED
+    assert (tmp_path / "data" / "cluster.yml").read_bytes() == importer.PLACEHOLDER
+
+
+def test_import_whose_debits_and_credits_differ_fails_and_cannot_start(tmp_path: Path) -> None:
+    def replay_wrongly(ledger_state, span):
+        replay_span(ledger_state, span)
+        ledger_state.account_rows()[:1, CREDITS_POSTED] += np.uint64(100_000)
+
+    with (
+        mock.patch("engine.storage.recovery.replay_span", replay_wrongly),
+        pytest.raises(EngineStopped, match="do not balance"),
+    ):
+        import_books(tmp_path / "data", accounts=ACCOUNTS, transfers=HEADER + DEPOSIT)
+    assert (tmp_path / "data" / "cluster.yml").read_bytes() == importer.PLACEHOLDER
 
 
 @pytest.mark.parametrize(
