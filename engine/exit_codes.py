@@ -51,6 +51,8 @@ class ExitCode(IntEnum):
     """A group did not respond. That group's part of the output is missing or stale."""
     INDEX_DAMAGED = 79
     """The idempotency index fails its checksums. Restart the replica, which rebuilds the index from the journal."""
+    BALANCES_DAMAGED = 80
+    """Debits differ from credits in a replica's memory. Restart the replica, which rebuilds its accounts."""
 
 
 class EngineStopped(Exception):
@@ -69,6 +71,17 @@ class DerivedDataDamaged(EngineStopped):
             ExitCode.DATA_DAMAGED, f"{problem}: start this replica, which rebuilds the damaged data from its journal"
         )
         self.what = problem
+
+
+class BalancesDamaged(EngineStopped):
+    """The accounts in memory break invariant I1. They are never saved, and the next start rebuilds them."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(
+            ExitCode.BALANCES_DAMAGED,
+            f"this replica's accounts do not balance ({problem}): start it again, which rebuilds them from its journal",
+        )
+        self.problem = problem
 
 
 class JournalDamaged(EngineStopped):

@@ -186,6 +186,13 @@ groups:
           summary: Replica {{ $labels.replica }} of group {{ $labels.group }} found corruption in its stored data
           description: "Run `posting-engine describe` to locate the damage, and `posting-engine replace` to rebuild the replica from its peers. A group of one or two needs a restore instead."
 
+      - alert: PostingEngineBalanceError
+        expr: posting_engine_balance_error == 1
+        labels: {severity: critical}
+        annotations:
+          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} found that debits differed from credits
+          description: "Run `posting-engine describe` for the ledger, the amount and the next step. The wrong balances were not saved, but a payment may have been decided on them."
+
       - alert: PostingEngineClockWrong
         expr: posting_engine_clock_wrong == 1
         for: 5m

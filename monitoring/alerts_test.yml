@@ -29,6 +29,21 @@ tests:
               summary: A cross-group transaction has been open for 3m 45s in group 0
               description: A participating group is down; `posting-engine open` shows which. The transaction finishes after that group recovers.
 
+  - name: one replica rebuilds its accounts, and an operator resolves the error later
+    interval: 15s
+    input_series:
+      - {series: 'posting_engine_balance_error{cluster="c", group="0", replica="a"}', values: 0x12}
+      - {series: 'posting_engine_balance_error{cluster="c", group="0", replica="b"}', values: 0 stale _ 1x5 0x3}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: PostingEngineBalanceError
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c, group: "0", replica: b}
+            exp_annotations:
+              summary: Replica b of group 0 found that debits differed from credits
+              description: "Run `posting-engine describe` for the ledger, the amount and the next step. The wrong balances were not saved, but a payment may have been decided on them."
+      - {eval_time: 3m, alertname: PostingEngineBalanceError}
+
   - name: one disk stalls briefly, and another hangs until its replica exits
     interval: 15s
     input_series:

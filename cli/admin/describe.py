@@ -9,6 +9,7 @@ from engine.config import (
     LEDGERS_ADDED_PREFIX,
 )
 from engine.core.format_pin import find_pinned_level
+from engine.exit_codes import ExitCode, require
 from operations.common.cluster_reader import ClusterReader
 from operations.common.connection import (
     format_age,
@@ -77,14 +78,24 @@ def describe(cluster: ClusterReader, as_json: bool) -> None:
     """Show groups, replicas, leaders and lag.
 
     Lists each replica's role, term, log indexes, lag and metrics address. Unknown values are left blank. Also names
-    the resource that is closest to its limit. Exits with INCOMPLETE if a group has no leader that responds.
+    the resource that is closest to its limit. Exits with CHECK_FAILED if a replica reports that accounts did not
+    balance, and with INCOMPLETE if a group has no leader that responds.
     """
     description = cluster.description
     if as_json:
         print_json(_cluster_to_json(description, cluster))
     else:
         _print_description(description, cluster)
+    require_no_balance_error(description.groups)
     require_complete(description.unreachable)
+
+
+def require_no_balance_error(groups: Iterable[GroupDescription]) -> None:
+    """Raise `EngineStopped(CHECK_FAILED)` if a replica of these groups reports that accounts did not balance."""
+    for group in groups:
+        for replica in group.replicas:
+            message = f"replica {replica.replica} of group {group.group}: {replica.balance_error}"
+            require(not replica.balance_error, ExitCode.CHECK_FAILED, message)
 
 
 def _print_description(description: DescribeClusterResponse, cluster: ClusterReader) -> None:
@@ -199,9 +210,8 @@ def _collect_warnings(group: GroupDescription) -> list[str]:
     for replica in group.replicas:
         replica_name = f"replica {replica.replica} of group {group.group}"
         warnings += [replica.clock_warning] if replica.clock_warning else []
-        warnings += [
-            f"{replica_name}: {problem}" for problem in (replica.shortage, replica.damage, replica.copying) if problem
-        ]
+        problems = replica.shortage, replica.damage, replica.balance_error, replica.copying
+        warnings += [f"{replica_name}: {problem}" for problem in problems if problem]
         if replica.sync_stall_ms:
             warnings.append(
                 f"{replica_name}: its disk has not finished a sync for {replica.sync_stall_ms // 1000} s: check the "
@@ -339,6 +349,7 @@ def _replica_to_json(replica: ReplicaDescription) -> dict[str, object]:
         "reused_ids": replica.reused_ids,
         "capacities": _capacities_to_json(replica.capacities),
         "damage": replica.damage,
+        "balance_error": replica.balance_error,
         "copying": replica.copying,
         "standby": _standby_to_json(replica.standby) if replica.HasField("standby") else None,
         "voters": list(replica.voters),

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import click
 
+from cli.admin.describe import require_no_balance_error
 from cli.admin.group_forecast import Forecast, can_split, collect_payments, forecast, list_shared_accounts
 from cli.cluster.up import reload_cluster
 from cli.security.certs import certify_new_groups
@@ -299,7 +300,10 @@ def _print_forecast(result: Forecast, *, as_json: bool) -> None:
 
 
 def _reload_and_wait(target: ClusterTarget, group: int, wanted_slots: int) -> None:
-    """Have the new group started, and print its progress until it has accounts. Raises `EngineStopped` if it stalls."""
+    """Have the new group started, and print its progress until it has accounts.
+
+    Raises `EngineStopped` if the copy stalls, or if the cutover finds that the groups do not balance.
+    """
     if find_supervisor_pid(target.folder / LOGS_FOLDER) is None:
         print_line("now give every router and node the new file, send each SIGUSR1, and start the new group's nodes")
     else:
@@ -308,6 +312,7 @@ def _reload_and_wait(target: ClusterTarget, group: int, wanted_slots: int) -> No
     while time.monotonic() - printed_s < STALL_S_MAX:
         with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
             descriptions = [description for description in cluster.description.groups if description.group == group]
+        require_no_balance_error(descriptions)
         if slots := sum(map(_count_slots, descriptions)):
             print_line(f"group {group} has taken over its accounts")
             if slots < wanted_slots:

@@ -12,7 +12,7 @@ from typing import Final, Protocol
 from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
 from engine.core.settings import owns_all_slots
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import BalancesDamaged, EngineStopped, ExitCode
 from engine.host.clock_offset import has_test_clock
 from engine.host.memory import read_used_memory_bytes
 from engine.host.threads import deprioritize_process
@@ -72,6 +72,7 @@ from engine.service.cross_group.reused_ids.checker import IdChecker
 from engine.service.cross_group.reused_ids.fingerprint_store import FingerprintStore
 from engine.service.cross_group.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
 from engine.service.group_log import LOG_FOLDER, make_log
+from engine.service.health.balance_monitor import BalanceErrorMonitor
 from engine.service.health.data_marker import has_data, require_data_present
 from engine.service.health.disk_monitor import DataFolderMonitor, DiskScrubber
 from engine.service.health.health_monitors import LAST_CONTACT_S_MAX
@@ -92,6 +93,7 @@ from engine.service.subscriptions.feed import JournalFeed
 from engine.service.subscriptions.publisher import EventPublisher
 from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
 from engine.storage.apply.state_machine import StateMachine
+from engine.storage.balance_errors import record_balance_errors
 from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.cross_group.open_transactions import OpenTransaction as Found
 from engine.storage.folder import DataFolder, FolderIdentity, open_folder, record_fatal_errors
@@ -280,11 +282,14 @@ async def serve_node(
     with (
         open_folder(path, identity) as folder,
         record_fatal_errors(folder),
+        record_balance_errors(path),
         watch_certificates(replica_identity.security),
     ):
         machine = await _recover(folder, replica_identity, map_bytes)
         # After a failure the store is not closed, because nothing may be written after a failed sync.
         await _serve(replica_identity, folder, machine, lifetime, clock_ns)
+        if isinstance(lifetime.first_failure, BalancesDamaged):  # The last save found it, after the shutdown began.
+            raise lifetime.first_failure
         await asyncio.get_running_loop().run_in_executor(None, machine.close)
 
 
@@ -412,6 +417,7 @@ async def _serve(
         DiskScrubber(replica, feed, folder.path / LOG_FOLDER),
         ReadinessReporter(replica, server),
         DataFolderMonitor(replica, folder.path),
+        BalanceErrorMonitor(replica, folder.path),
         store_size,
         *(() if mover is None else (mover,)),
         exporter,

@@ -1,7 +1,7 @@
 """The part of a replica on which its other components build: its role, its log, and access to its applied state."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, TypeVar
 
@@ -11,6 +11,7 @@ from engine.core.cross_group.step_record import StepRecord
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, JournalDamaged
 from engine.host.memory import find_memory_bytes_max
+from engine.peer.v1.peer_service_pb2 import TransitReport
 from engine.replication.interface import ReplicatedLog, Role
 from engine.rpc.deadlines import DeadlineWatch
 from engine.rpc.faults import (
@@ -105,6 +106,12 @@ class ReplicaCore:
         """A sentence explaining why writes are refused for lack of space. Empty if there is enough space."""
         self.damage = ""
         """A sentence describing damage found in the journal or log. Empty if none was found."""
+        self.balance_error = ""
+        """A sentence about accounts that did not balance, until an operator deletes its record. Otherwise empty."""
+        self.cutover_error = ""
+        """On a new group's leader, a sentence about the transit accounts that prevent its cutover. Otherwise empty."""
+        self.fetch_transit_report: Callable[[int, float], Awaitable[TransitReport | None]] | None = None
+        """Reads another group's transit balances with a timeout in seconds. None if no other group can be called."""
         self.disk_bytes_free: int | None = None
         """Free space on the store's disk, or None before the first measurement."""
         self.disk_bytes = 0

@@ -6,13 +6,16 @@
 3. The transaction that writes the last chunk also writes the manifest and deletes the replaced chunks. A crash before
    that leaves the previous checkpoint in effect.
 
+No checkpoint takes effect unless its debits equal its credits (I1). The save thread sums each chunk that it writes, and
+`BalanceSums` remembers the sums of the unchanged chunks. Between checkpoints, `check_balances` advances the same sums.
+
 Startup loads the checkpoint and replays the journal from its position. A chunk of accounts is followed by the velocity
 limits of those accounts (`engine.core.accounts.velocity_limits`), and then by their controls
 (`engine.core.accounts.controls`), if there are any. The controls are padded with zeros to whole rows of sixteen words.
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import lmdb
@@ -23,6 +26,7 @@ import numpy.typing as npt
 from engine.core.accounts.controls import CONTROL_WORDS, find_controlled_accounts
 from engine.core.accounts.limit_zones import LimitZones
 from engine.core.business_days import DayEnds
+from engine.core.checks.balance_sums import BalanceSums
 from engine.core.formats.records import OPEN, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import CHUNK_ROWS, LedgerScalars, LedgerState, find_velocity_rows
@@ -191,6 +195,10 @@ CHUNKS_COPIED_PER_RECORD: Final = 2
 """Number of chunks that the apply thread copies after each log record, which takes about a millisecond."""
 CHUNKS_COPIED_PER_SAVE: Final = 8
 """Number of ledger table chunks that the apply thread copies for a checkpoint before each write to disk."""
+CHUNKS_SUMMED_PER_SAVE: Final = 8
+"""Number of account chunks that the apply thread sums before each write to disk, in about a quarter millisecond."""
+_SUMMED: Final = 2
+"""The dirty mark of a chunk that has not changed since it was summed. The kernel overwrites it with 1."""
 CHECKPOINT_INTERVAL_BYTES: Final = 64 << 20
 """Journal growth, in bytes, that triggers a checkpoint. Twice the account table's size is used if that is larger.
 
@@ -260,6 +268,7 @@ class Checkpoints:
         self._copied: _CopiedCheckpoint | None = None
         self._unwritten_chunks: list[_Chunk] = []
         self._next_manifest: CheckpointManifest | None = None
+        self._sums, self._next_rechecked_chunk = BalanceSums(), 0
 
     def load(self, group: int) -> LedgerState:
         """Build the ledger state as of the checkpoint. Raises `DerivedDataDamaged` if a chunk is missing or damaged."""
@@ -303,6 +312,36 @@ class Checkpoints:
         ledger_state.zones = manifest.zones
         ledger_state.ids_always_unique = were_ids_always_unique(self._store.journal, manifest.settings)
         return ledger_state
+
+    def check_all_balances(self, ledger_state: LedgerState) -> None:
+        """Sum all accounts, and raise `BalancesDamaged` unless they balance. Call this before the first checkpoint."""
+        self._sum_chunks(ledger_state, range(-(-ledger_state.account_count // CHUNK_ROWS)))
+        self._sums.require_even(ledger_state.next_position)
+
+    def check_balances(self, ledger_state: LedgerState) -> None:
+        """Sum a few chunks of accounts. If all sums are then current, raise `BalancesDamaged` unless they are even.
+
+        Changed chunks come first. The others take turns, because faulty memory sets no dirty mark. Nothing happens
+        while a checkpoint is in progress, because its chunks use the sums.
+        """
+        if self.in_progress:
+            return
+        chunk_count = -(-ledger_state.account_count // CHUNK_ROWS)
+        changed = np.flatnonzero(ledger_state.tables.dirty_accounts[:chunk_count] == 1)
+        selected = set(changed[:CHUNKS_SUMMED_PER_SAVE].tolist())
+        while len(selected) < min(CHUNKS_SUMMED_PER_SAVE, chunk_count):
+            selected.add(self._next_rechecked_chunk % chunk_count)
+            self._next_rechecked_chunk = (self._next_rechecked_chunk + 1) % chunk_count
+        self._sum_chunks(ledger_state, sorted(selected))
+        if len(changed) <= CHUNKS_SUMMED_PER_SAVE:
+            self._sums.require_even(ledger_state.next_position)
+
+    def _sum_chunks(self, ledger_state: LedgerState, chunks: Iterable[int]) -> None:
+        marks = ledger_state.tables.dirty_accounts
+        for chunk in chunks:
+            self._sums.update(chunk, ledger_state.account_chunk(chunk))
+            if marks[chunk]:
+                marks[chunk] = _SUMMED
 
     def delete_incomplete(self) -> None:
         """Delete the chunks of any checkpoint that was never completed."""
@@ -391,15 +430,21 @@ class Checkpoints:
         return _CopiedCheckpoint(manifest, chunks)
 
     def write(self, transaction: lmdb.Transaction, chunks: int = CHUNKS_PER_SAVE) -> None:
-        """Write some chunks of the checkpoint in progress. After the last chunk, make it the current checkpoint."""
+        """Write some chunks of the checkpoint in progress. After the last chunk, make it the current checkpoint.
+
+        Raises `BalancesDamaged` instead if its accounts do not balance.
+        """
         if self._next_manifest is None:
             return
         for _ in range(min(chunks, len(self._unwritten_chunks))):
             chunk = self._unwritten_chunks.pop()
+            if chunk.section == ACCOUNTS_SECTION:
+                self._sums.update(chunk.number, chunk.rows)
             key = KEY.pack(chunk.section, chunk.number, self._next_manifest.generation)
             rows = np.concatenate((chunk.rows, chunk.limits)) if len(chunk.limits) else chunk.rows
             transaction.put(key, with_checksum(rows.tobytes()), db=self._database)
         if not self._unwritten_chunks:
+            self._sums.require_even(self._next_manifest.next_position)
             self._switch_manifest(transaction, self._next_manifest)
 
     def _switch_manifest(self, transaction: lmdb.Transaction, new_manifest: CheckpointManifest) -> None:

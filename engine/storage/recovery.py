@@ -14,11 +14,12 @@ import numpy.typing as npt
 
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
-from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.exit_codes import BalancesDamaged, DerivedDataDamaged, EngineStopped, ExitCode
 from engine.progress import Advance
 from engine.storage.apply.block_replay import replay_span
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.apply.stored_state import StoredState
+from engine.storage.balance_errors import record_balance_error
 from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, Checkpoints, delete_checkpoint
 from engine.storage.cold.cold_blocks import NOT_CONFIGURED_MESSAGE
 from engine.storage.cold.cold_storage import ColdStorage, ColdStorageFailed
@@ -105,7 +106,8 @@ def open_state(
 ) -> tuple[StoredState, RecoverySummary]:
     """Open or create the store in a data folder, and bring its state up to the end of the journal.
 
-    Raises `EngineStopped`, with DATA_DAMAGED if a block after the checkpoint breaks the hash chain.
+    Raises `EngineStopped`, with DATA_DAMAGED if a block after the checkpoint breaks the hash chain, or if the
+    accounts do not balance even after they were rebuilt from the whole journal.
     """
     started_s = time.monotonic()
     try:
@@ -138,10 +140,35 @@ def _open(
             raise EngineStopped(ExitCode.CONFIG_INVALID, NOT_CONFIGURED_MESSAGE.format(hot_position))
         if source is not None and not store.head().log_index:
             store.set_origin(StoreOrigin((source, group), is_live_copy=True))
-        return _recover(store, group, limits, advance)
+        return _recover_balanced(store, group, limits, advance)
     except BaseException:
         store.close()
         raise
+
+
+def _recover_balanced(
+    store: Store, group: int, limits: StoreLimits, advance: Advance | None
+) -> tuple[StoredState, RecoverySummary]:
+    """Recover the state. If its accounts do not balance, discard the checkpoint and replay the whole journal."""
+    while True:
+        try:
+            return _recover(store, group, limits, advance)
+        except BalancesDamaged as error:
+            record_balance_error(store.folder.parent, error)
+            if not Checkpoints(store).manifest.generation:
+                raise EngineStopped(
+                    ExitCode.DATA_DAMAGED,
+                    f"the accounts do not balance even after a replay of the whole journal in {store.folder} "
+                    f"({error.problem}): keep this folder and report the error; then replace this replica on another "
+                    "machine, or restore a backup to an earlier time if all replicas of the group fail",
+                ) from error
+            LOG.error(
+                "the accounts in %s do not balance (%s), and are rebuilt from the whole journal, which may take "
+                "minutes",
+                store.folder,
+                error.problem,
+            )
+        delete_checkpoint(store)
 
 
 def _recover(
@@ -162,11 +189,18 @@ def _recover(
         return IdempotencyIndex(store.runs, limits.ids, partial(_mask_stored_if_readable, store.journal))
 
     checkpoints, ledger_state = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
+    checkpoints.check_all_balances(ledger_state)
     head, manifest = _read_verified_head(store), checkpoints.manifest
     ids = _load_or_rebuild(store, list_ids, store.runs.delete_all)
     replayer = _JournalReplayer(ledger_state, store, checkpoints, advance)
-    with closing(replayer.roll_forward(head, ids.covered_position)) as unindexed_spans:
-        ids.add_spans(unindexed_spans)
+    try:
+        with closing(replayer.roll_forward(head, ids.covered_position)) as unindexed_spans:
+            ids.add_spans(unindexed_spans)
+        if replayer.block_count:
+            checkpoints.check_all_balances(ledger_state)
+    except BalancesDamaged:
+        ids.close()
+        raise
     store.resident.release_pages()
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
     return StoredState(store, ledger_state, ids, checkpoints, head), RecoverySummary(

@@ -98,6 +98,7 @@ class Saver:
         store, checkpoints, stored_runs = self._store, self._checkpoints, self._ids.stored_runs
         head, unsaved_bytes = self._writer.head, self._writer.unsaved_bytes
         is_map_nearly_full = store.is_map_nearly_full  # The remaining space is reserved for journal blocks.
+        checkpoints.check_balances(self._ledger_state)
         self._ids.limit_backlog(head.log_index)
         if checkpoints.is_due(self._ledger_state, head.log_index) and not is_map_nearly_full:
             checkpoints.begin(self._ledger_state)

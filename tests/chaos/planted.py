@@ -3,6 +3,8 @@
 import asyncio
 import copy
 import sys
+import threading
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Final
@@ -14,15 +16,44 @@ from cli.main import main
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.cross_group.runs.results import RunResults
 from engine.core.cross_group.states import Step
+from engine.core.formats.records import CREDITS_POSTED, DEBITS_POSTED
 from engine.core.outcomes import Outcome
 from engine.rpc.messages.texts import Texts
 from engine.service.cross_group.writing.run_queue import RunSubmission
+from engine.service.reading.audit import are_transit
 from engine.service.writing.batcher import Batcher
+from engine.storage.apply.state_machine import StateMachine
 from tests.simulation.faults import short_write_unsynced
 from tests.simulation.groups.faults import skipped_transfer_decided
 
 LOGGING_DELAY_S: Final = 0.2
 """How long an acknowledged request stays unlogged, which leaves time for the response to reach the caller."""
+
+TRIGGER_FILE: Final = "plant-error"
+"""A file of this name in a replica's data folder makes `wrong_balance` plant its error, and is then deleted."""
+PLANTED_AMOUNT: Final = 100_000
+
+
+def wrong_balance(*, is_booked_to_transit: bool = False) -> AbstractContextManager[Any]:
+    """Credit 1,000.00 to the first account in memory. Debiting a transit account too leaves the group balanced."""
+    initialize = StateMachine.__init__
+
+    def plant(machine: StateMachine) -> None:
+        trigger = machine.store.folder.with_name(TRIGGER_FILE)
+        while not trigger.exists():
+            time.sleep(0.01)
+        accounts = machine.ledger_state.account_rows()
+        changes = np.zeros_like(accounts)
+        changes[0, CREDITS_POSTED] = PLANTED_AMOUNT
+        changes[are_transit(accounts).argmax(), DEBITS_POSTED] = PLANTED_AMOUNT * is_booked_to_transit
+        accounts += changes
+        trigger.unlink()
+
+    def initialize_and_wait(machine: StateMachine, state: Any) -> None:
+        initialize(machine, state)
+        threading.Thread(target=plant, args=(machine,), daemon=True).start()
+
+    return mock.patch.object(StateMachine, "__init__", initialize_and_wait)
 
 
 def decide_run_logged_late() -> AbstractContextManager[Any]:
@@ -71,6 +102,8 @@ PATCHES: Final[dict[str, Callable[[], AbstractContextManager[Any]]]] = {
     "short-write-unsynced": short_write_unsynced,
     "single-post-logged-late": single_post_logged_late,
     "skipped-transfer-decided": skipped_transfer_decided,
+    "wrong-balance": wrong_balance,
+    "wrong-transit-balance": lambda: wrong_balance(is_booked_to_transit=True),
 }
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from engine.core.checks.balance_sums import require_even_accounts
 from engine.core.formats.records import (
     COUNTER_MODULUS,
     CREDIT,
@@ -83,8 +84,10 @@ def apply_slot_cutover(ledger_state: LedgerState, cutover: SlotCutover, time_ns:
     """Apply a resharding cutover to this group's accounts and reservations.
 
     Call this before adopting the settings that result from the cutover. `time_ns` and the ledger state's next position
-    belong to the journal row that marks the cutover.
+    belong to the journal row that marks the cutover. Raises `BalancesDamaged`.
     """
+    if ledger_state.group == cutover.source:  # The new group's transit accounts would absorb an error and hide it.
+        require_even_accounts(ledger_state.account_rows(), ledger_state.next_position)
     if ledger_state.group != cutover.source:
         _apply_as_other_group(ledger_state, cutover, time_ns)
     elif ledger_state.future_groups[:1] == (cutover.group,):

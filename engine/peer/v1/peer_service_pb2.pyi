@@ -458,7 +458,7 @@ class LogAnnotationsResponse(_message.Message):
     def __init__(self, conflicts: _Optional[_Iterable[int]] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class ChangeLedgersRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms")
+    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms", "reads_transits")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
@@ -466,6 +466,7 @@ class ChangeLedgersRequest(_message.Message):
     NOT_BEFORE_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
+    READS_TRANSITS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     change: bytes
@@ -473,10 +474,17 @@ class ChangeLedgersRequest(_message.Message):
     not_before: int
     attempt: int
     patience_ms: int
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ...) -> None: ...
+    reads_transits: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ..., reads_transits: _Optional[bool] = ...) -> None: ...
+
+class TransitReport(_message.Message):
+    __slots__ = ("balances",)
+    BALANCES_FIELD_NUMBER: _ClassVar[int]
+    balances: _containers.RepeatedCompositeFieldContainer[_admin_service_pb2.TransitBalance]
+    def __init__(self, balances: _Optional[_Iterable[_Union[_admin_service_pb2.TransitBalance, _Mapping]]] = ...) -> None: ...
 
 class ChangeLedgersResponse(_message.Message):
-    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits", "supports_limit_exempt", "supports_pinned_accounts")
+    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits", "supports_limit_exempt", "supports_pinned_accounts", "transits")
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -486,6 +494,7 @@ class ChangeLedgersResponse(_message.Message):
     HAS_LIMITS_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_LIMIT_EXEMPT_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_PINNED_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    TRANSITS_FIELD_NUMBER: _ClassVar[int]
     ledgers: _containers.RepeatedCompositeFieldContainer[_types_pb2.Ledger]
     announced: _containers.RepeatedScalarFieldContainer[int]
     roles: bytes
@@ -495,7 +504,8 @@ class ChangeLedgersResponse(_message.Message):
     has_limits: bool
     supports_limit_exempt: bool
     supports_pinned_accounts: bool
-    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ..., supports_pinned_accounts: _Optional[bool] = ...) -> None: ...
+    transits: TransitReport
+    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ..., supports_pinned_accounts: _Optional[bool] = ..., transits: _Optional[_Union[TransitReport, _Mapping]] = ...) -> None: ...
 
 class ClaimIdsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "claims")

@@ -75,6 +75,8 @@ class ProcessLifetime:
 
     def __init__(self) -> None:
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.first_failure: EngineStopped | None = None
+        """The first fatal failure, even if it came after a clean shutdown was requested."""
 
     def watch_signals(self) -> None:
         """Request a clean shutdown on SIGTERM and SIGINT."""
@@ -90,6 +92,7 @@ class ProcessLifetime:
     def fail(self, stopped: EngineStopped) -> None:
         """Log a fatal failure and request shutdown. The first shutdown request determines the exit code."""
         LOG.critical("%s", stopped)
+        self.first_failure = self.first_failure or stopped
         if not self._ended.done():
             self._ended.set_exception(stopped)
 

@@ -426,6 +426,7 @@ class AdminServicer:
             reused_ids=len(replica.reused_ids.report.reused_ids),
             backup_as_of=replica.backed_up_ns,
             damage=replica.damage,
+            balance_error=replica.cutover_error or replica.balance_error,
             sync_stall_ms=round(status.sync_stall_s * 1000),
             capacities=build_capacity_messages(list_capacities(replica)),
             voters=status.voters,

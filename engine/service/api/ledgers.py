@@ -31,6 +31,7 @@ from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from engine.service.resharding.cutover_participant import end_attempt, log_cutover, log_cutover_announcement
+from engine.service.resharding.transit_check import build_transit_report
 from engine.settings.ledgers import ledger_messages
 from postingengine.v1.types_pb2 import Consistency
 
@@ -42,6 +43,11 @@ async def change_ledgers(
 
     `address` identifies the sender, `deadline_s` is in event loop time, and `epoch` is the sender's placement epoch.
     """
+    if request.reads_transits:
+        if not replica.is_leader:
+            raise CallFailed(replica.not_leader_fault())
+        transits = await replica.applier.run(lambda: build_transit_report(replica.machine.ledger_state))
+        return ChangeLedgersResponse(transits=transits)
     change = _parse_change(request.change)
     if isinstance(change, AwaitCutover):
         since_ns = await _handle_cutover_announcement(
@@ -52,7 +58,7 @@ async def change_ledgers(
         require_epoch(epoch, replica)
     if isinstance(change, MoveSlots):
         identity = _format_identity(request.changed_by, address)
-        await log_cutover(replica, change, identity, request.not_before, request.attempt)
+        await log_cutover(replica, change, identity, request.not_before, request.attempt, request.patience_ms / 1000)
         return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:

@@ -18,10 +18,12 @@ The steps
    is reachable. The driver derives the timeout for steps 3 to 5 from the faster of the two rounds. It then checks that
    the copy is close to the log of the source group's leader.
 3. Announce to the source group. The source group logs `AwaitCutover`. The timestamp of that record is the attempt id.
+   Here and in step 4, the group first checks that its debits equal its credits.
 4. Announce to the other groups. Each group pauses new cross-group transactions, *drains* (waits for its open
    transactions to finish), logs `AwaitCutover` and responds.
 5. Cut over. The driver sends `MoveSlots` with the attempt id to the source group. If that attempt is still current, the
-   source group also pauses and drains, and then logs the *cutover record*. This record is the commit point.
+   source group also pauses and drains, compares the transit accounts of all groups (`transit_check`), and then logs
+   the *cutover record*. This record is the commit point.
 6. Take over. The cutover record reaches the new group through the copy. Each replica applies the record, keeps only the
    moved accounts, stops copying and starts to apply the new group's own log.
 7. Notify. Concurrently with step 6, the driver sends `MoveSlots` to the other groups. Each logs the new placement and

@@ -22,6 +22,7 @@ from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TI
 from engine.service.replica import Replica
 from engine.service.resharding.cutover_plan import plan_cutover
 from engine.service.resharding.journal_copy import JournalCopier
+from engine.service.resharding.transit_check import TRANSIT_FIELD
 
 LOG: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.01
@@ -88,6 +89,8 @@ class CutoverDriver:
         self._replica, self._source, self._copier, self._send_change = replica, source, copier, send_change
         self._fetch_source_index, self._timeout_floor_s = fetch_source_index, BASE_CUTOVER_TIMEOUT_S
         self._query_pin_support = query_pin_support
+        self._transit_problem = ""
+        """The difference between transit accounts that an attempt has found last."""
         self._task: asyncio.Task[None] | None = None
         self._notify_task: asyncio.Task[bool] | None = None
 
@@ -115,6 +118,7 @@ class CutoverDriver:
                 next_attempt_s = now_s() + backoff_s * jitter.uniform(*RETRY_JITTER_RANGE)
                 backoff_s = min(2 * backoff_s, RETRY_BACKOFF_RANGE_S[1])
             await asyncio.sleep(POLL_INTERVAL_S)
+        self._replica.cutover_error = ""
         while not await self._notify_if_leader():
             await asyncio.sleep(NOTIFY_RETRY_INTERVAL_S if self._replica.is_leader else FOLLOWER_POLL_INTERVAL_S)
 
@@ -155,6 +159,10 @@ class CutoverDriver:
             )
             return True
         LOG.warning("group %d cannot take over its accounts yet: %s", group, fault.message)
+        if fault.field == TRANSIT_FIELD:
+            if fault.message == self._transit_problem:
+                self._replica.cutover_error = fault.message
+            self._transit_problem = fault.message
         # Without this confirmation the source group may still log the cutover, so the others must query it later.
         if await self._send_change(self._source, attempt_over, timeout_s) is None:
             await self._send_to_groups(other_groups, attempt_over, timeout_s)

@@ -26,7 +26,9 @@ from engine.rpc.faults import CallFailed, Fault, overloaded
 from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S, TIMEOUT_MULTIPLIER_MAX
 from engine.service.replica import Replica
+from engine.service.resharding.transit_check import require_matching_transits
 
 
 async def log_cutover_announcement(
@@ -35,9 +37,10 @@ async def log_cutover_announcement(
     """Log that accounts are about to move to a new group, and return that record's timestamp, which is the attempt id.
 
     A group other than the source group first waits for its open cross-group transactions to finish. The source group
-    does that later, when it logs the cutover. Raises `CallFailed`.
+    does that later, when it logs the cutover. Raises `CallFailed`. The replica stops if its accounts do not balance.
     """
     pause, is_source = replica.cross_group_pause, source == replica.identity.group
+    await replica.applier.run(replica.machine.check_all_balances)
     async with pause.log_lock:
         pause.restart_overdue_timer(timeout_s)
         if replica.identity.config.unique_ids and not replica.settings().unique_ids:
@@ -92,16 +95,21 @@ async def end_attempt(replica: Replica, new_group: int, identity: str) -> None:
 
 
 async def log_cutover(
-    replica: Replica, change: MoveSlots, identity: str, not_before_ns: int = 0, attempt_ns: int = 0
+    replica: Replica,
+    change: MoveSlots,
+    identity: str,
+    not_before_ns: int = 0,
+    attempt_ns: int = 0,
+    timeout_s: float = 0.0,
 ) -> None:
     """Log a cutover in this group, and return after it has been applied.
 
     `not_before_ns` is the time of the source group's cutover record. This group's clock advances to that time unless it
     is too far ahead. `attempt_ns` is the attempt id that the source group must still be waiting for; 0 matches any
-    attempt.
+    attempt. `timeout_s` is the driver's timeout for this attempt.
 
     The work continues if the caller times out, and a retry waits for the same task. Raises `CallFailed` if open
-    cross-group transactions do not finish in time.
+    cross-group transactions do not finish in time, or if the groups' transit accounts differ.
     """
     if not replica.is_leader:
         raise CallFailed(replica.not_leader_fault())
@@ -117,7 +125,7 @@ async def log_cutover(
         pause.reported_new_group = new_group
     if pause.cutover_task is None or pause.cutover_task.done():
         pause.cutover_task = asyncio.create_task(
-            _drain_and_log_cutover(replica, change, identity, not_before_ns, attempt_ns)
+            _drain_and_log_cutover(replica, change, identity, not_before_ns, attempt_ns, timeout_s)
         )
         pause.cutover_group = new_group
     elif pause.cutover_group != new_group:
@@ -146,7 +154,7 @@ def _require_same_cutover(replica: Replica, change: MoveSlots) -> None:
 
 
 async def _drain_and_log_cutover(
-    replica: Replica, change: MoveSlots, identity: str, not_before_ns: int, attempt_ns: int
+    replica: Replica, change: MoveSlots, identity: str, not_before_ns: int, attempt_ns: int, timeout_s: float
 ) -> None:
     """Wait for open cross-group transactions to finish, then log the cutover record."""
     pause, new_group = replica.cross_group_pause, change.cut.group
@@ -157,6 +165,10 @@ async def _drain_and_log_cutover(
                 replica.gate.require("moving the slots of split accounts", LEVEL_10)
         await pause.pause_and_drain(new_group)
         try:
+            if change.cut.source == replica.identity.group:
+                timeout_s = min(max(timeout_s, BASE_CUTOVER_TIMEOUT_S), TIMEOUT_MULTIPLIER_MAX * BASE_CUTOVER_TIMEOUT_S)
+                await require_matching_transits(replica, timeout_s)
+                _require_attempt(replica, new_group, attempt_ns)  # Another leader may have ended it meanwhile.
             if not_before_ns > replica.now_ns():
                 await replica.batcher.advance_time(not_before_ns)
             version = ROUTE_RULES if change.cut.pinned_accounts else FORMAT_VERSION

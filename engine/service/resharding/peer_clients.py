@@ -9,7 +9,7 @@ import grpc
 
 from engine.config import group_config
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange, encode_change
-from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
+from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse, TransitReport
 from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.groups.group_client import epoch_metadata as by_epoch
@@ -56,6 +56,7 @@ def build_resharding_tasks(
     replaces the RPC that reads the source journal. `snapshots` installs the snapshot from which a new group starts.
     """
     send_change = _build_change_sender(replica, group_clients)
+    replica.fetch_transit_report = partial(_fetch_transit_report, replica, group_clients)
     monitor = StalledCutoverMonitor(replica, lambda group, change: send_change(group, change, BACKGROUND_TIMEOUT_S))
     identity, settings, log = replica.identity, replica.machine.ledger_state.settings, replica.log
     source = group_config(identity.config, identity.group).splits
@@ -139,6 +140,18 @@ async def _query_pin_support(replica: Replica, group_clients: PeerGroupClients, 
     request = ChangeLedgersRequest(cluster_id=replica.identity.config.cluster_id, group=group).SerializeToString()
     response = await group_clients.client(group).call(CHANGE_LEDGERS, request, time.monotonic() + BACKGROUND_TIMEOUT_S)
     return ChangeLedgersResponse.FromString(response).supports_pinned_accounts
+
+
+async def _fetch_transit_report(
+    replica: Replica, group_clients: PeerGroupClients, group: int, timeout_s: float
+) -> TransitReport | None:
+    """Return a group's transit balances, or None if its leader runs an earlier release. Raises `CallFailed`."""
+    request = ChangeLedgersRequest(cluster_id=replica.identity.config.cluster_id, group=group, reads_transits=True)
+    data = await group_clients.client(group).call(
+        CHANGE_LEDGERS, request.SerializeToString(), time.monotonic() + timeout_s
+    )
+    response = ChangeLedgersResponse.FromString(data)
+    return response.transits if response.HasField("transits") else None
 
 
 def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> SendChange:

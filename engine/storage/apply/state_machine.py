@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import NO_RESULTS
+from engine.core.checks.balance_sums import require_even_accounts
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.cross_group.step_responses import StepResponses
 from engine.core.formats.log_record import RecordKind
@@ -282,6 +283,13 @@ class StateMachine:
             self._checkpoints.continue_copy(self.ledger_state, self._writer.head, None)
             while self._checkpoints.in_progress:
                 self.save()
+
+    def check_all_balances(self) -> None:
+        """Sum all accounts at once, and raise `BalancesDamaged` unless they balance. Saves check them gradually."""
+        self._require_not_failed()
+        self._failed = True
+        require_even_accounts(self.ledger_state.account_rows(), self.ledger_state.next_position)
+        self._failed = False
 
     def persist_past(self, position: int) -> bool:
         """Return whether a start would read only journal blocks after `position`.

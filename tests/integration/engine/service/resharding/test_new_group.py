@@ -97,6 +97,9 @@ class Idle:
     def group_has_slots(self, _: int) -> bool:
         return False
 
+    def check_all_balances(self) -> None:
+        """Pass, because there are no accounts."""
+
     async def log_change(self, extra: bytes, _: str, *, frees: bool = False) -> None:
         change = decode_change(extra)
         assert isinstance(change, AwaitCutover) and frees is change.is_over, "others wait for that"

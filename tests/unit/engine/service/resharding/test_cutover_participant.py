@@ -24,7 +24,7 @@ BEFORE = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0,
 class Leader:
     """A replica whose log takes a change once it is let."""
 
-    is_leader, identity = True, SimpleNamespace(group=0)
+    is_leader, identity, fetch_transit_report = True, SimpleNamespace(group=0), None
 
     def __init__(self) -> None:
         self.now, self.asked, self.takes = BEFORE, 0, asyncio.Event()
