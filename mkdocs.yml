@@ -54,7 +54,6 @@ nav:
       - recipes/marketplace.md
       - recipes/balancing-legs.md
       - recipes/exchange.md
-      - recipes/opening-balances.md
       - recipes/migration.md
       - recipes/events-to-database.md
       - recipes/personal-data.md
@@ -90,6 +89,7 @@ nav:
       - reference/python.md
       - reference/http.md
       - reference/clients.md
+      - reference/roles.md
       - reference/ids.md
       - reference/import.md
       - reference/csv-files.md

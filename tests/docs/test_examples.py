@@ -88,7 +88,7 @@ def salted_id(salt: int, name: str, key: str | None = None) -> UUID:
 @pytest.mark.long
 @pytest.mark.parametrize("page", OTHER_PAGES, ids=page_name)
 def test_documentation_examples_print_the_documented_output(page: Path, cluster: ExampleCluster) -> None:
-    examples = [example for example in read_examples(page) if example.language != "ts"]
+    examples = read_examples(page)
     assert any(example.output for example in examples)
     if any(PRINTED_HTTP_ADDRESS in example.code for example in examples):
         if shutil.which("curl") is None:
@@ -158,10 +158,6 @@ def test_cookbook_example_prints_the_documented_output_and_a_rerun_moves_no_mone
 
 EDITS_AFTER_IMPORT = {
     "back-office": {
-        "EUR     total               3          900.00           900.00": (
-            "EUR     900                 3            3.00             3.00     0.00  credit\n"
-            "EUR     total               6          903.00           903.00"
-        ),
         # The order of the two accounts depends on the random hash seed, so a second command checks the frozen one.
         "ida (...)  EUR     ...600.00": "...\nida (...)  EUR     ...600.00",
         "$ posting-engine accounts list --overdrawn": (
@@ -229,8 +225,8 @@ def test_migration_recipe_moves_the_books_out_of_postgresql_and_back(cluster: Ex
         ("A general ledger", ["chart.csv", "journal.csv", "ledger.toml"], "3000.00"),
     ],
 )
-def test_migration_recipe_maps_other_exports(tmp_path: Path, heading: str, names: list[str], total: str) -> None:
-    section = MIGRATION_RECIPE.read_text().partition(f"### {heading}")[2].partition("\n#")[0]
+def test_import_reference_maps_other_exports(tmp_path: Path, heading: str, names: list[str], total: str) -> None:
+    section = (ROOT / "docs/reference/import.md").read_text().partition(f"### {heading}")[2].partition("\n#")[0]
     *files, command = re.findall(r"~~~[a-z]+\n(.*?)~~~", section, re.DOTALL)
     for name, text in zip(names, files, strict=True):
         (tmp_path / name).write_text(text)
@@ -258,7 +254,7 @@ def test_python_cookbook_examples_print_the_same_output_for_any_group_placement(
 def test_typescript_example_prints_the_documented_output(cluster: ExampleCluster, tmp_path: Path) -> None:
     package = build_client(tmp_path)
     cluster.start_without_supervisor()
-    (example,) = (example for example in read_examples(CLIENT_GUIDE) if example.language == "ts")
+    example = read_examples(ROOT / "client/typescript/README.md")[0]
     (package / "example.mjs").write_text(example.code.replace(PRINTED_ADDRESS, cluster.address))
     output = run(package, "node", "example.mjs")
     assert output_matches(example.output, output), output

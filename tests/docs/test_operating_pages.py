@@ -18,11 +18,9 @@ PAGES: Final = [
     *sorted(OPERATING.glob("*.md")),
     ROOT / "docs" / "security.md",
     ROOT / "docs" / "performance.md",
-    *(
-        ROOT / "docs" / "reference" / f"{name}.md"
-        for name in ("benchmarks", "chaos", "measurements", "older-releases", "operations")
-    ),
+    *(ROOT / "docs" / "reference" / f"{name}.md" for name in ("benchmarks", "chaos", "measurements", "operations")),
     ROOT / "UPGRADING.md",
+    ROOT / "CHANGELOG.md",
 ]
 COMMAND: Final = re.compile(r"`posting-engine ([^`]+)`|^ *posting-engine (.+)$", re.MULTILINE)
 OVERRIDE_FLAGS: Final = {
