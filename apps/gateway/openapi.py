@@ -56,7 +56,9 @@ _EXAMPLE_TRANSFER: Final = {"debit": "name:dana", "credit": "name:bakery", "amou
 _EXAMPLE_FEE: Final = {"debit": "name:bakery", "credit": "name:bakery-fees", "amount": "0.30", "ledger": "EUR"}
 _EXAMPLES: Final[dict[str, Json]] = {
     "create_account": {"id": "name:dana", "ledger": "EUR"},
-    "create_accounts": {"accounts": [{"id": f"name:{name}", "ledger": "EUR"} for name in ("bakery", "bakery-fees")]},
+    "create_accounts": {
+        "accounts": [{"id": f"name:{name}", "ledger": "EUR"} for name in ("bakery", "bakery-fees", "dana-promo")]
+    },
     "close_day": {"closed_by": "nightly job"},
     "update_account": {"id": "name:freeze-1", "expected_version": 1, "frozen": True},
     "create_transfer": {"id": "name:sale-1", **_EXAMPLE_TRANSFER},
@@ -64,7 +66,7 @@ _EXAMPLES: Final[dict[str, Json]] = {
     "annotate_transfer": {"id": "name:dispute-1-opened", "set": {"dispute": "open"}},
     "redact_transfer": {"id": "name:sale-1-redaction"},
     "create_hold": {"id": "name:deposit-1", **_EXAMPLE_TRANSFER, "expires_after_s": 3600},
-    "commit_hold": {"id": "name:deposit-1-capture", "amount": "10.00"},
+    "commit_hold": {"id": "name:deposit-1-capture", "amount": "10.00", "keep_rest": True},
     "adjust_hold": {"id": "name:deposit-1-tip", "amount": "14.00"},
     "release_hold": {"id": "name:deposit-1-cancel"},
     "create_chain": {
@@ -79,7 +81,7 @@ _EXAMPLES: Final[dict[str, Json]] = {
         "kind": "reserve",
     },
     "commit_payment": {"id": "name:sale-5-capture", "amount": "10.00"},
-    "release_payment": {"id": "name:sale-5-cancel"},
+    "release_payment": {"id": "name:sale-6-cancel"},
     "create_split": {
         "id": "name:sale-4",
         "debit": "name:dana",
@@ -100,6 +102,11 @@ _EXAMPLE_PATH_IDS: Final = {
     "hold": "name:deposit-1",
     "payment": "name:sale-5",
 }
+_EXAMPLE_PARAMETERS: Final[dict[str, Json]] = {
+    "release_payment": {"payment": "name:sale-6"},
+    "stream_events": {"from": "2026-01-30T00:00:00Z", "kind": ["reverse"]},
+}
+"""The parameters that an operation's example needs in addition to, or instead of, the examples of their types."""
 _REPLAYED: Final = {
     "description": "Present if the response is the stored outcome of an earlier request.",
     "schema": {"type": "string", "enum": ["true"]},
@@ -146,12 +153,16 @@ def _describe_operation(operation: Operation) -> Json:
         str(status): {"$ref": f"#/components/responses/Status{status}"}
         for status in (_WRITE_STATUSES if is_write else _READ_STATUSES)
     }
+    examples = _EXAMPLE_PARAMETERS.get(name, {})
     described: Json = {
         "operationId": name,
         "tags": [operation.path.split("/")[2]],
         "summary": summary.removesuffix("."),
         "description": " ".join(description.split()) or summary,
-        "parameters": _describe_parameters(operation),
+        "parameters": [
+            parameter | {"example": examples[parameter["name"]]} if parameter["name"] in examples else parameter
+            for parameter in _describe_parameters(operation)
+        ],
         "responses": {str(operation.status): success, **errors},
     }
     if is_write:

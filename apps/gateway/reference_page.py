@@ -5,6 +5,8 @@ import re
 from collections.abc import Iterable
 from html import escape
 from importlib.resources import files
+from typing import Final
+from urllib.parse import urlencode
 
 from apps.gateway.decoding import JSON_MEDIA_TYPE
 from apps.gateway.openapi import SCHEMA_PREFIX, Json
@@ -12,10 +14,14 @@ from apps.gateway.problem_codes import PROBLEM_CODES
 from apps.gateway.problems import PROBLEM_TYPES
 from apps.gateway.schema_types import AMOUNT_PATTERN, UUID_PATTERN
 
+RESPONSES_FILE: Final = "example_responses.json"
+"""The response to each operation's example request, as tests/docs/test_http_examples.py has recorded it."""
+
 
 def render_reference_page(document: Json) -> str:
     """Return the reference page for an OpenAPI document from `build_document`."""
     info, schemas = document["info"], document["components"]["schemas"]
+    responses = json.loads(files(__package__).joinpath(RESPONSES_FILE).read_text())
     navigation, sections = ['<a href="#errors">Errors</a><a href="#objects">Objects</a>'], []
     for tag in (tag["name"] for tag in document["tags"]):
         navigation.append(f"<b>{tag.title()}</b>")
@@ -24,7 +30,8 @@ def render_reference_page(document: Json) -> str:
             for method, operation in methods.items():
                 if tag in operation["tags"]:
                     navigation.append(f'<a href="#{operation["operationId"]}">{escape(operation["summary"])}</a>')
-                    sections.append(_render_operation(method.upper(), path, operation, schemas))
+                    response = responses.get(operation["operationId"], "")  # A new operation must run to be recorded.
+                    sections.append(_render_operation(method.upper(), path, operation, schemas, response))
     bodies = {_body_name(operation) for methods in document["paths"].values() for operation in methods.values()}
     nested = set(re.findall(rf"{SCHEMA_PREFIX}(\w+)", json.dumps(schemas)))
     objects = (
@@ -55,7 +62,7 @@ which <code>posting-engine errors</code> explains.</p><table>{"".join(codes)}</t
 <nav aria-label="Contents">{"".join(navigation)}</nav></body></html>"""
 
 
-def _render_operation(method: str, path: str, operation: Json, schemas: Json) -> str:
+def _render_operation(method: str, path: str, operation: Json, schemas: Json, response: Json | str) -> str:
     rows = [
         _render_row(
             parameter["name"], parameter["schema"], parameter["description"], parameter["required"], parameter["in"]
@@ -68,11 +75,14 @@ def _render_operation(method: str, path: str, operation: Json, schemas: Json) ->
     content = success["content"].get(JSON_MEDIA_TYPE)
     returned = _describe_type(content["schema"]) if content else 'a stream of <a href="#Event">Event</a>'
     description = "" if operation["description"].startswith(operation["summary"]) else _text(operation["description"])
+    response_text = response if isinstance(response, str) else json.dumps(response, indent=2)
     return (
         f'<section id="{operation["operationId"]}"><h3>{escape(operation["summary"])}</h3>'
         f'<p><code class="route"><b class="{method}">{method}</b> {path}</code></p>'
         f"<p>{description} Returns {status} with {returned}.</p>"
-        f'<pre tabindex="0">{escape(_build_example(path, operation))}</pre><table>{"".join(rows)}</table></section>'
+        f'<pre tabindex="0">{escape(build_example_request(path, operation))}</pre>'
+        f'<details><summary>Example response</summary><pre tabindex="0">{escape(response_text)}</pre></details>'
+        f"<table>{''.join(rows)}</table></section>"
     )
 
 
@@ -82,16 +92,16 @@ def _body_name(operation: Json) -> str:
     return str(operation["requestBody"]["content"][JSON_MEDIA_TYPE]["schema"]["$ref"]).removeprefix(SCHEMA_PREFIX)
 
 
-def _build_example(path: str, operation: Json) -> str:
+def build_example_request(path: str, operation: Json) -> str:
     """Return a curl command for an operation."""
-    query = []
+    query = {}
     for parameter in operation["parameters"]:
-        name, example = parameter["name"], parameter["schema"].get("examples", [""])[0]
+        name, example = parameter["name"], parameter.get("example", parameter["schema"].get("examples", [""])[0])
         if parameter["in"] == "path":
             path = path.replace(f"{{{name}}}", example)
-        elif parameter["required"] or (name == "account" and example):
-            query.append(f"{name}={example}")
-    command = f'curl "$URL{path}{"?" if query else ""}{"&".join(query)}"'
+        elif parameter["required"] or "example" in parameter or (name == "account" and example):
+            query[name] = example
+    command = f'curl "$URL{path}{"?" if query else ""}{urlencode(query, doseq=True, safe=":")}"'
     if "requestBody" not in operation:
         return command
     return f"{command} \\\n  --json '{json.dumps(operation['requestBody']['content'][JSON_MEDIA_TYPE]['example'])}'"
