@@ -14,9 +14,11 @@ from unittest import mock
 from chaos.generator.operations import Batch, Opening, legs_of
 from engine.core.placement import compute_account_slot
 from engine.core.settings import NEWEST_HASH_VERSION
+from engine.rpc.faults import Fault, needs_explicit_claims
 from engine.storage.ids.claim_filter import ClaimFilter
 from postingengine import Kind
-from tests.checker.history import History
+from tests.checker.history import History, Request
+from tests.checker.recorder import Recorder
 from tests.checker.scenario import Operation, Scenario, Start
 from tests.equality.cluster import HASH_SEED, OTHER_ROUTER, config_of
 from tests.equality.names import TIME_ORDERED_CHARACTERS_MAX, build_time_ordered_id, time_ordered_ids
@@ -31,6 +33,30 @@ PLANTED_FAULTS: Final = {
         "engine.storage.apply.record_applier.mask_time_ordered": lambda claims: claims[:, 0] != claims[:, 0]
     },
 }
+
+
+class ImplicitClaimRecorder(Recorder):
+    """A recorder that lets a direct attempt lose its implicit claim to a concurrent request with the same id.
+
+    A leader admits a transfer again after funding its bucket. If a router has claimed the id in the meantime, only a
+    router can finish the transfer, so the client must repeat it there. Every other retry is still a violation.
+    """
+
+    def _list_unexpected_faults(self, request: Request) -> list[Fault]:
+        faults = super()._list_unexpected_faults(request)
+        is_direct_fault = self._history.scenario.is_direct and bool(faults) and faults[0] is request.faults[0]
+        if is_direct_fault and needs_explicit_claims(faults[0]) and self._shares_id(request):
+            return faults[1:]
+        return faults
+
+    def _shares_id(self, request: Request) -> bool:
+        ids = {leg.id for leg in legs_of(request.operation.command)}
+        return any(
+            leg.id in ids
+            for other in self._history.requests
+            if other is not request and (not other.end_s or other.end_s > request.start_s)
+            for leg in legs_of(other.operation.command)
+        )
 
 
 def generate_scenario(generate: Callable[[int], Scenario], seed: int) -> Scenario:
@@ -65,6 +91,7 @@ def run(run_scenario: Callable[[Scenario, int], Iterable[History]], scenario: Sc
     with (
         generated_ids(groups, [owned.slots for owned in config_of(scenario.layout()).groups]),
         mock.patch("engine.service.cross_group.writing.implicit_claims.ClaimFilter", lambda: ClaimFilter(claims_max)),
+        mock.patch("tests.checker.runner.Recorder", ImplicitClaimRecorder),
     ):
         yield from run_scenario(scenario, seed)
 

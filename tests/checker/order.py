@@ -156,8 +156,26 @@ def _build_spans(history: History) -> Iterator[Span[Step]]:
             # keeps its booking time as its rank, because the groups' clocks may be far from the callers' clock.
             shown_s = [other.end_s for other in sharing_ids if not other.chain and NOT_FOUND not in other.response]
             rank = min([step.booked_s or end_s, *([] if is_posted else shown_s)])
+            if _is_undisputed_refusal(step, sharing_ids):
+                rank = start_s
             spans.append(Span(step, start_s, end_s, is_read_only, keys=_list_keys(step), after=earlier, rank=rank))
         yield from spans
+
+
+def _is_undisputed_refusal(step: Step, sharing_ids: list[Step]) -> bool:
+    """Return whether a step is a refusal, and every concurrent step with one of its ids has found that id in use.
+
+    The search tries such a refusal as early as possible. Its reason may have held only briefly, long before its booking
+    time, and the search would otherwise try every order of the steps in between before it returns to that moment.
+    """
+    return (
+        bool(step.chain)
+        and not step.response.startswith((POSTED, ID_REUSED))
+        and all(
+            other.response.startswith(ID_REUSED) if other.chain else NOT_FOUND not in other.response
+            for other in sharing_ids
+        )
+    )
 
 
 def _list_ids(step: Step) -> set[str]:

@@ -32,6 +32,19 @@ def test_contending_callers_get_prompt_responses_that_fit_one_serial_order(seed:
 
 
 @pytest.mark.long
+@pytest.mark.money
+@pytest.mark.parametrize(
+    ("mode", "seed"),
+    [
+        pytest.param("generated-contention", 50002, id="a refusal is booked long after its reason has ended"),
+        pytest.param("generated-direct-contention", 50003, id="a direct attempt loses its implicit claim"),
+    ],
+)
+def test_checker_accepts_an_unusual_but_valid_history(mode: str, seed: int) -> None:
+    assert main([mode, "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seed_that_finds_a_planted_fault_passes_without_the_fault(name: str) -> None:
     seed, _ = FINDINGS[name]
