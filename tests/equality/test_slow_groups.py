@@ -24,7 +24,7 @@ from router.split.splitting import AccountSplitter
 from tests.equality import cluster as clusters
 from tests.equality import play
 from tests.equality.acts import read_lines
-from tests.equality.cluster import Cluster, Layout, cluster
+from tests.equality.cluster import ROUTER, Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of, transfers_of
 from tests.support.router.paging import Caller
 from tests.support.router.split_cluster import rounds_of
@@ -253,8 +253,16 @@ def test_funds_check_waits_for_slow_groups_if_the_fast_group_missed_the_account_
 @pytest.mark.long
 def test_freeze_reaches_a_recovered_group_without_a_client_retry() -> None:
     def misses_it(one: Cluster) -> None:
-        one.nodes[2].crash()
-        one.loop.run_until_complete(Player(one).play_on(read_lines("update hot id=u version=1 frozen")))
+        deliver = one.wire.call
+
+        async def crash_before_the_copy(caller: str, address: str, method: str, *rest: Any) -> bytes:
+            if caller == ROUTER and method.endswith("MakeBuckets"):
+                one.nodes[2].crash()
+            return await deliver(caller, address, method, *rest)
+
+        with patch.object(one.wire, "call", crash_before_the_copy):
+            one.loop.run_until_complete(Player(one).play_on(read_lines("update hot id=u version=1 frozen")))
+        assert not one.nodes[2].alive
         one.loop.run_until_complete(one.nodes[2].start())
         runs_maintenance(one)
 

@@ -1,7 +1,6 @@
 """Tests that a split account closes if and only if it is empty, even while money moves between its buckets."""
 
 import asyncio
-import math
 
 import pytest
 
@@ -179,15 +178,3 @@ def test_split_account_accepts_payments_again_after_its_close_request_is_lost() 
         return await cluster.send("post far shop 5 id=late", OTHER_ROUTER)
 
     assert run_scenario(HOMES, EMPTY, scenario) == "POSTED"
-
-
-@pytest.mark.long
-def test_account_freeze_applies_on_reachable_groups_while_one_group_is_unavailable() -> None:
-    async def scenario(cluster: SplitCluster) -> list[str]:
-        cluster.simulated.be_late(2, math.inf)
-        assert NO_ANSWER in await cluster.send(FREEZE)
-        outcomes = [await cluster.send(f"post {payer} shop 5 id={payer}") for payer in ("bank", "near")]
-        cluster.simulated.be_late(2, 0)
-        return outcomes
-
-    assert run_scenario(HOMES, EMPTY, scenario) == ["CREDIT_ACCOUNT_FROZEN"] * 2

@@ -3,10 +3,14 @@
 import asyncio
 import math
 
+import grpc
 import pytest
 
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
 from engine.service.cross_group.api.transaction_steps import handle_steps
+from postingengine.v1.posting_service_pb2 import PostTransfersResponse
+from tests.checker.responses import build_message
+from tests.checker.scenario import parse_script
 from tests.equality.cluster import OTHER_ROUTER
 from tests.support.router.split_cluster import NO_ANSWER, run_scenario
 
@@ -100,3 +104,20 @@ def test_forced_overdraft_retry_waits_until_other_groups_know_of_the_overdraft(f
         assert (await first_attempt).startswith("POSTED")
 
     run_scenario(HOMES, f"{SPLIT_ACCOUNTS}post {customer} wallet 50 id=in", scenario)
+
+
+def test_forced_overdraft_with_a_short_deadline_has_no_outcome_until_a_slow_group_knows_of_it():
+    forced = "post wallet bank 100 id=forced flags=FORCE"
+
+    async def scenario(cluster):
+        address = cluster.simulated.nodes[HOMES["shop"]].address
+        cluster.before(
+            lambda call: call.address == address and call.is_method("ReadBuckets"), lambda: asyncio.sleep(0.6)
+        )
+        with pytest.raises(grpc.aio.AioRpcError):
+            request = build_message(parse_script(forced).operations[0].command)
+            await cluster.simulated.call("PostTransfers", request, PostTransfersResponse, 0.3)
+        assert await cluster.send_with_retries(forced) == "POSTED"
+        assert await cluster.send_with_retries("post wallet shop 50 id=pay") == "INSUFFICIENT_FUNDS"
+
+    run_scenario(HOMES, f"{SPLIT_ACCOUNTS}post shop wallet 50 id=in", scenario)

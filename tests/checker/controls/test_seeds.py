@@ -18,6 +18,10 @@ def test_controls_and_prepared_transfers_fit_one_serial_order(seed: int) -> None
     assert main(["controls", "--seed", str(seed)]) == 0
 
 
+def test_block_with_a_short_deadline_does_not_overtake_a_slow_bucket() -> None:
+    assert main(["controls", "--seed", "50006"]) == 0
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED_FAULTS)
 def test_seeds_find_a_past_fault_of_controls_only_if_its_fix_is_reverted(name: str) -> None:

@@ -37,6 +37,7 @@ from engine.rpc.messages.texts import Texts
 from engine.service.cross_group.writing.prepare_gate import PrepareGate, find_briefly_locked, mask_waiting_controls
 from engine.service.cross_group.writing.transaction_waiters import TransactionWaiter
 from engine.service.split.marked_queue import MarkedSubmission
+from engine.service.split.recall.needs import BucketUse
 from engine.service.split.recall.recalls import EXTENSION_S, Recalls
 from engine.service.split.recall.waits import RecallWait
 from engine.service.writing.applier import Applier
@@ -128,25 +129,54 @@ class InDoubtResolver:
         if caller.never_waits and recalls.may_delay(use):
             raise MustWait
         await recalls.wait_for_buckets(use, deadline_s)
-        is_indebted, needs_mark_rules = recalls.find_indebted_sides(use).any(), use.needs_mark_rules.any()
-        if texts and not caller.texts and (is_indebted or needs_mark_rules):
+        toggles_freeze = use.toggles_freeze.any()
+        is_marked = toggles_freeze or recalls.find_indebted_sides(use).any() or use.needs_mark_rules.any()
+        if texts and not caller.texts and is_marked:
             await self._batcher.log_texts(texts, frees=False)
-        async with recalls.pause_for_freezes(use, deadline_s):
-            if is_indebted or needs_mark_rules:
-                submission = await self._post_marked(rows, caller, deadline_s, b"")
-            else:
-                submission = await self._batcher.post(rows, caller, deadline_s, texts)
-            await self.resolve(submission, rows, deadline_s)
+        if toggles_freeze:
+            # If a cancelled call ended the pauses, the buckets could pay again just before its record is committed
+            # (`test_buckets_stay_paused_while_the_record_of_an_abandoned_block_can_still_commit`).
+            posting = asyncio.create_task(self._post_freezes(rows, use, caller, deadline_s))
+            posting.add_done_callback(lambda task: task.cancelled() or task.exception())
+            return await asyncio.shield(posting)
+        if is_marked:
+            submission = await self._post_marked(rows, caller, deadline_s, b"")
+        else:
+            submission = await self._batcher.post(rows, caller, deadline_s, texts)
+        await self.resolve(submission, rows, deadline_s)
         await recalls.pay_forced_debts(use, deadline_s)
         return submission
 
-    async def resolve(self, submission: Submission, words: Words, deadline_s: float) -> None:
+    async def _post_freezes(self, rows: Words, use: BucketUse, caller: Caller, deadline_s: float) -> Submission:
+        """Log account updates, of which some change a split account's freeze or blocks. Raises `CallFailed`.
+
+        If a bucket is not paused, all updates of those accounts fail, because a later update that overtook the freeze
+        would be refused permanently. The updates of other accounts are still logged.
+
+        No update is logged after this method has ended the pauses: unlike an ordinary submission, a marked one waits
+        for its proposed record even after the deadline, and no recall goes on in the background.
+        """
+        accounts, submission = use.list_accounts(use.toggles_freeze), self._wrap(rows, caller, b"", deadline_s)
+        async with self._recalls.pause_for_freezes(accounts, deadline_s) as fault:
+            is_logged = np.ones(len(rows), np.bool_)
+            if fault is not None:
+                is_logged = ~use.select(accounts)[:, 0]
+                submission.fail_rows(np.flatnonzero(~is_logged), fault)
+            if is_logged.any():
+                part = await self._post_marked(rows[is_logged], caller.select_rows(is_logged), deadline_s, b"")
+                await self.resolve(part, rows[is_logged], deadline_s, may_extend=False)
+                submission.merge_retry(np.flatnonzero(is_logged), part)
+        return submission
+
+    async def resolve(
+        self, submission: Submission, words: Words, deadline_s: float, *, may_extend: bool = True
+    ) -> None:
         """Retry a call's transfers that undecided transactions or underfunded buckets block, until each has an outcome.
 
         Transfers that are still blocked at the deadline get a fault. `words` holds all of the call's transfer rows,
         shape (n, 16). If several callers share the batch, the deadline is shortened so that one blocked transfer does
         not delay the other callers. The affected callers then retry. A merged or tentative batch is not retried here,
-        and keeps its flags for the router.
+        and keeps its flags for the router. With `may_extend`, a recall goes on in the background after the deadline.
         """
         if submission.caller.is_merged or submission.caller.is_tentative:
             return
@@ -166,6 +196,8 @@ class InDoubtResolver:
                 remainder = self._wrap(words[rows], submission.caller, b"", deadline_s + EXTENSION_S)
                 remainder.results[:] = submission.results[rows]
                 submission.fail_rows(rows, self._recalls.build_pending_fault())
+                if not may_extend:
+                    return
                 if task := self._recalls.extend(self._finish_in_background(remainder, words[rows], wait), len(rows)):
                     wait, pending_posts, key = None, self._recalls.pending_posts, _digest(words[rows])
                     pending_posts[key] = task

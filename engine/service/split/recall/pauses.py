@@ -9,17 +9,16 @@ account.
 1. The home's leader marks the account as *being updated*, in memory.
 2. It has every other group log a BUCKET record that pauses its bucket. A paused bucket stores no outcome for a
    transfer, which therefore waits in its leader. The group responds after the bucket's prepared legs have ended.
-3. The home logs the update, and forgets the mark of step 1.
+3. If every group has responded, the home logs the update. Otherwise the update gets a retryable fault and changes
+   nothing. The home forgets the mark of step 1 only after the update can no longer be logged.
 4. The router copies the account's new version to the buckets, which ends their pauses.
 
 **After a crash or a refusal.** The leader of a paused bucket polls the home. It copies a newer version itself. It also
 resumes the bucket if the home is no longer updating the account, unless another pause has arrived since the poll began.
 The poll is a linearizable read, so an update that an earlier leader of the home has proposed is either visible or lost.
 
-**The invariant.** A bucket that has acknowledged a pause accepts no transfer until the home's update has an outcome.
-
-A closing needs every bucket to be paused. A freeze goes ahead without a group that does not respond, because it must
-stop the payments in the other groups.
+**The invariant.** A bucket that has acknowledged a pause accepts no transfer until the home's update has an outcome or
+has failed. No bucket therefore pays after another bucket has refused a payment because of the update.
 """
 
 import asyncio
@@ -44,7 +43,7 @@ from engine.core.split.buckets import (
     view_bucket_states,
 )
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
 from engine.service.replica_core import ReplicaCore
 from engine.service.split.marked_queue import MarkedSubmission
 from engine.service.split.recall.peers import BucketPeers, advance_past
@@ -84,14 +83,13 @@ class Pauses:
         return any(account in self._updating_counts for account in accounts)
 
     @asynccontextmanager
-    async def pause_other_buckets(self, accounts: Sequence[bytes], timeout_s: float) -> AsyncIterator[None]:
-        """Keep the other buckets of these accounts paused, except in groups that do not respond within `timeout_s`."""
+    async def pause_other_buckets(self, accounts: Sequence[bytes], timeout_s: float) -> AsyncIterator[list[int]]:
+        """Keep the other buckets of these accounts paused. Yields the groups that did not confirm it in `timeout_s`."""
         self._updating_counts.update(accounts)
         try:
             reports = read_local_buckets(self._replica, accounts)
-            if rows := [report.build_row(account, PAUSING_FLAG) for account, report in reports.items()]:
-                await self._peers.send_to_other_buckets(rows, timeout_s)
-            yield
+            rows = [report.build_row(account, PAUSING_FLAG) for account, report in reports.items()]
+            yield await self._peers.send_to_other_buckets(rows, timeout_s) if rows else []
         finally:
             self._updating_counts -= Counter(accounts)
 
@@ -159,6 +157,17 @@ class Pauses:
         submission = MarkedSubmission(rows, caller, b"", now_ns=self._replica.now_ns(), deadline_s=deadline_s)
         await self._replica.batcher.step(submission)
         return submission
+
+
+def build_unpaused_fault(groups: Sequence[int]) -> Fault:
+    """Return the fault for a change of a freeze or block, if these groups have not confirmed their pauses."""
+    names = " and ".join(f"group {group}" for group in groups)
+    message = (
+        f"this attempt did not change the split account, because {names} did not pause its bucket in time and could "
+        "have kept paying; bring every group back (`posting-engine describe`), and retry with the same id; to stop an "
+        "account with a balance limit from spending in the other groups meanwhile, reserve more than it has, with FORCE"
+    )
+    return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=groups[0])
 
 
 def read_local_buckets(replica: ReplicaCore, accounts: Sequence[bytes]) -> dict[bytes, BucketReport]:

@@ -158,8 +158,8 @@ class BucketPeers:
         for group in self._list_groups():
             self._start(self._send_read(group, request, self._replica.placement_epoch, deadline_s))
 
-    async def send_to_other_buckets(self, rows: Sequence[bytes], timeout_s: float) -> None:
-        """Have all other groups log BUCKET records, and wait up to `timeout_s` for each to succeed or fail."""
+    async def send_to_other_buckets(self, rows: Sequence[bytes], timeout_s: float) -> list[int]:
+        """Have all other groups log BUCKET records, and return the groups that fail or exceed `timeout_s`."""
         cluster_id, metadata = self._replica.identity.config.cluster_id, ((CALLER_KEY, self.identity),)
 
         async def send(group: int, deadline_s: float) -> bytes:
@@ -168,12 +168,15 @@ class BucketPeers:
             return await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, metadata)
 
         other_groups = (group for group in self._list_groups() if group != self._group)
-        requests = [self._start(_repeat_until_answered(partial(send, group))) for group in other_groups]
+        requests = {group: self._start(_repeat_until_answered(partial(send, group))) for group in other_groups}
         try:
             if requests:
-                await asyncio.wait(requests, timeout=timeout_s)
+                await asyncio.wait(requests.values(), timeout=timeout_s)
+            return [
+                group for group, task in requests.items() if not task.done() or task.cancelled() or task.exception()
+            ]
         finally:
-            for request in requests:
+            for request in requests.values():
                 request.cancel()
 
     def find_home(self, account: bytes) -> int:

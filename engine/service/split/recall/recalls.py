@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Coroutine
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import numpy as np
@@ -14,12 +14,12 @@ from engine.core.split.bucket_scan import may_balance_or_force_bucket
 from engine.core.split.buckets import mask_debts
 from engine.core.split.marks import decode_marks
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, unavailable
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.service.replica_core import ReplicaCore
 from engine.service.split.bucket_scanner import BucketScanner
 from engine.service.split.recall.needs import BucketUse, Mask, Need, Needs
-from engine.service.split.recall.pauses import read_local_states
-from engine.service.split.recall.peers import BucketPeers, Connections
+from engine.service.split.recall.pauses import build_unpaused_fault, read_local_states
+from engine.service.split.recall.peers import REQUEST_S_MAX, BucketPeers, Connections
 from engine.service.split.recall.rounds import Rounds
 from engine.service.split.recall.turns import SEAL_S_MAX, Turns
 from engine.service.split.recall.waits import RecallWait
@@ -38,14 +38,18 @@ DEBT_CHECK_INTERVAL_S: Final = 1.0
 """The interval at which a leader tries to pay the debts of its buckets, and reminds the other groups of them."""
 TAKEOVER_S_MAX: Final = 2.0
 """How long a new leader delays spending from its buckets, while it waits for the debts of the other groups."""
-FREEZE_WAIT_S_MAX: Final = 2.5
-"""How long a freeze waits for the other groups to pause their buckets, before it goes ahead without them."""
+PAUSE_DEADLINE_FRACTION: Final = 0.75
+"""The part of a call's time after which a freeze fails without its pauses. The rest is for the call's other updates."""
 
 _UNUSUAL_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT | Flag.FORCE) << int(FLAGS_SHIFT)
 _FORCE_BIT: Final = int(Flag.FORCE) << int(FLAGS_SHIFT)
 _LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _KIND_BITS: Final = 0xFF << 16
 _UPDATE_BITS: Final = Kind.UPDATE_ACCOUNT << 16
+_DEBT_UNANNOUNCED: Final = outcome_unknown(
+    "the money may have moved, but the other buckets of a split account are still being notified of the overdraft that "
+    "FORCE has caused; retry with the same ids"
+)
 
 
 class Recalls:
@@ -116,12 +120,20 @@ class Recalls:
             timeout_s = min(SEAL_S_MAX, (deadline_s - loop.time()) / 2)
             await self.turns.seals.wait_until_ended(set(use.list_accounts(use.is_bucket)), timeout_s)
 
-    def pause_for_freezes(self, use: BucketUse, deadline_s: float) -> AbstractAsyncContextManager[None]:
-        """Return a context that pauses the other buckets of the accounts whose freeze or blocks a call changes."""
-        if self.rounds is None or not self._replica.is_leader or not use.toggles_freeze.any():
-            return nullcontext()
-        timeout_s = min(FREEZE_WAIT_S_MAX, 0.75 * (deadline_s - asyncio.get_running_loop().time()))
-        return self.rounds.pauses.pause_other_buckets(use.list_accounts(use.toggles_freeze), max(0.0, timeout_s))
+    @asynccontextmanager
+    async def pause_for_freezes(self, accounts: list[bytes], deadline_s: float) -> AsyncIterator[Fault | None]:
+        """Pause the other buckets of the accounts whose freeze or blocks a call changes. Raises `CallFailed`.
+
+        Yields None if the updates may be logged inside the block, and otherwise the fault that they must get.
+        """
+        replica, leadership = self._replica, self._replica.leader_changes
+        if self.rounds is None or not replica.is_leader:
+            raise CallFailed(replica.not_leader_fault())
+        timeout_s = min(REQUEST_S_MAX, PAUSE_DEADLINE_FRACTION * (deadline_s - asyncio.get_running_loop().time()))
+        async with self.rounds.pauses.pause_other_buckets(accounts, max(0.0, timeout_s)) as unpaused_groups:
+            if leadership != replica.leader_changes:  # Another leader may have let the buckets resume.
+                raise CallFailed(replica.not_leader_fault())
+            yield build_unpaused_fault(unpaused_groups) if unpaused_groups else None
 
     def classify(self, rows: Words, is_local: Mask | None = None) -> BucketUse:
         """Return how rows, shape (n, 16), use this group's buckets."""
@@ -151,7 +163,7 @@ class Recalls:
 
     def extend(self, work: Coroutine[Any, Any, None], row_count: int) -> "asyncio.Task[None] | None":
         """Run a call's recall in the background, and return its task, or None if too many are running."""
-        if self._extended_rows >= EXTENDED_ROWS_MAX:
+        if row_count and self._extended_rows >= EXTENDED_ROWS_MAX:
             work.close()
             return None
 
@@ -191,13 +203,16 @@ class Recalls:
         """After FORCE transfers were applied, keep the other buckets from spending the money that they took.
 
         A retry must call this too, because its first attempt may still be waiting here, or its leader may have crashed.
-        The wait is bounded, because FORCE must work while other groups are unavailable.
+        The rounds give up on a group after a fixed time, because FORCE must work while other groups are unavailable.
+        Raises `CallFailed` if they are still running at `deadline_s`, so that a short deadline skips no slow group.
         """
         accounts = use.list_accounts(use.is_forced)
         if self.rounds is None or self._select_announced(self.rounds).issuperset(accounts):
             return
         if task := self.extend(self._pay_debts(self.rounds, accounts), 0):
-            await asyncio.wait([task], timeout=max(0.0, (deadline_s - asyncio.get_running_loop().time()) / 2))
+            await asyncio.wait([task], timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
+            if not task.done() and not self._unannounced.isdisjoint(accounts):
+                raise CallFailed(_DEBT_UNANNOUNCED)
 
     def record_reading(self, accounts: list[bytes]) -> None:
         """Record which debts a reading makes another group forget, so that a new debt is announced again.

@@ -190,6 +190,7 @@ class Rounds:
         try:
             first = second = await self._read(turn, needs, REQUEST_S_MAX, seals=seals)
             paused = {account for account, need in needs.items() if need.closed_version and _is_zero(first, account)}
+            # `_guard_closing` requires the next reading to show every pause, so a missed pause closes nothing.
             await pauses.enter_async_context(self.pauses.pause_other_buckets(sorted(paused), REQUEST_S_MAX))
             for attempt in range(SEALED_READINGS_MAX if seals else 1):
                 has_moved = await self._move_money(second, needs, REQUEST_S_MAX, gathered_accounts, takes_all=True)
