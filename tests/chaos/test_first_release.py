@@ -14,8 +14,8 @@ from engine.core.formats.log_record import read_format_version
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
-from postingengine import AccountUpdate, Client, Outcome, new_id
-from tests.release import fifth, fourth, requests, second, sixth, third
+from postingengine import AccountUpdate, Client, Fault, Outcome, new_id
+from tests.release import fifth, fourth, requests, second, seventh, sixth, third
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes.backed_up_cluster import restored
 from tests.support.processes.cluster import Cluster
@@ -184,3 +184,29 @@ def test_sixth_release_data_and_its_restored_backup_return_the_responses_recorde
     require_sound(cluster)
     with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
         assert sixth.read_all(client) == expected["reads"]
+
+
+@pytest.mark.parametrize("opened", ["hot"], indirect=True)
+def test_seventh_release_data_and_its_restored_backup_return_the_responses_recorded_by_that_release(
+    opened: Opened, tmp_path: Path
+) -> None:
+    cluster, expected = opened("seventh.tar.xz"), json.loads((STORED / "seventh.json").read_text())
+    with Client(cluster.router, timeout_s=WAIT_S_MAX) as client:
+        assert seventh.read_all(client) == expected["reads"]
+        results = [*seventh.create_shared_accounts(client), *seventh.send_round(client, 0)]
+        results += seventh.send_round(client, 1)
+        assert fourth.describe_results(results) == expected["outcomes"]
+        assert all(result.replayed for result in results)
+        assert seventh.read_all(client) == expected["reads"]
+
+        annotated, redacted, *_ = seventh.list_sales(0)  # The stored versions, redactions and owners still apply.
+        assert client.annotate(annotated, {"review": "reopened"}, expected_version=2).applied
+        assert client.annotate(redacted, {"review": "reopened"}).outcome.name == "TRANSFER_REDACTED"
+        with pytest.raises(Fault, match="owner"):
+            client.update_account(AccountUpdate(seventh.list_tenants(0)[0], 1, 1, owner="another"))
+        for merchant in seventh.MERCHANTS:  # All buckets of a pinned account are found.
+            assert client.post(merchant, sixth.BANK, 81, ledger=1).outcome is Outcome.INSUFFICIENT_FUNDS
+            assert client.post(merchant, sixth.BANK, 80, ledger=1).posted
+    require_sound(cluster)
+    with restored(cluster.folder / "archive", tmp_path / "restored") as new, Client(new.router) as client:
+        assert seventh.read_all(client) == expected["reads"]

@@ -1,6 +1,6 @@
 """Tests upgrades from the previous release and rollbacks to it, with real processes of both releases under load.
 
-Set PREVIOUS_RELEASE to a folder with the source of release 0.2.2, as `.ci/run` does. That source runs with this
+Set PREVIOUS_RELEASE to a folder with the source of release 0.3.0, as `.ci/run` does. That source runs with this
 checkout's dependencies. The tests are skipped without the variable.
 """
 
@@ -9,8 +9,8 @@ import os
 import re
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Final
 
@@ -19,18 +19,20 @@ import msgspec
 import pytest
 
 from engine.core.formats.log_record import read_format_version
-from engine.rpc.upgrade_gate.levels import PREVIOUS_LEVEL
+from engine.rpc.process.process import installed_version
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_10
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
-from postingengine import Client
+from postingengine import Client, Result
+from postingengine.annotations import AnnotationResult
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.runs import BATCH_TRANSFERS, BatchCaller, PurchaseCaller, count_run_transfers, read_run_records
 from tests.chaos.waits import at_rest, until_fallen
-from tests.release import sixth
+from tests.release import seventh
 from tests.support.ports import LOOPBACK, free_address
 from tests.support.processes import forked_servers
 from tests.support.processes.backed_up_cluster import back_up
@@ -42,7 +44,9 @@ from tests.support.processes.mixed_caller import Ask
 CHECKOUT: Final = os.environ.get("PREVIOUS_RELEASE", "")
 OLD_RELEASE: Final = Path(CHECKOUT)
 SHORT_LOG_LIMITS: Final = "limits: {segment_bytes: 1400000, log_retained_bytes_min: 1, log_retained_bytes_max: 1400000}"
-PREVIOUS_RECORD_VERSION: Final = 20
+PREVIOUS_VERSION: Final = "0.3.0"
+PREVIOUS_LEVEL: Final = LEVEL_10
+PREVIOUS_RECORD_VERSION: Final = 21
 GROUPS: Final = 2
 STAGE_TRANSFERS: Final = 6 * BATCH_TRANSFERS
 """The number of transfers that are answered in each stage of an upgrade."""
@@ -284,7 +288,7 @@ async def test_upgrade_rollback_and_finalized_second_upgrade_under_load_lose_no_
     await caller.settle()
     assert await caller.check_answers(caller.books.told) == []
     await check_books(cluster, caller, "router1")
-    assert read_newest_record_version(cluster) > PREVIOUS_RECORD_VERSION
+    assert read_newest_record_version(cluster) >= PREVIOUS_RECORD_VERSION
     assert set(cluster.stop(*cluster.routers, *cluster.nodes)) == {0}, cluster.outputs()
     for name in cluster.nodes:  # The archive's outcomes are verified above.
         result = run("verify", "--no-outcomes", str(cluster.data_folder(name)), timeout_s=VERIFY_S_MAX)
@@ -312,19 +316,19 @@ def test_stored_folder_of_the_previous_release_survives_an_upgrade_a_rollback_an
     def switch(*names: str, is_old: bool) -> None:
         """Kill processes, so that the other release must replay their logs, and check that no response changes."""
         with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
-            reads = sixth.read_all(client, len(rounds))
+            reads = seventh.read_all(client, seventh.STORED_ROUNDS + len(rounds))
         for name in names:
             cluster.kill(name)
         asyncio.run(restart(cluster, *names, is_old=is_old))
         with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
-            retries = list(sixth.send_round(client, len(rounds) - 1))
-            assert [(result.outcome, result.moved) for result in retries] == rounds[0]
+            retries = list(seventh.send_round(client, seventh.STORED_ROUNDS + len(rounds) - 1))
+            assert list_outcomes(retries) == rounds[0]
             assert all(result.replayed for result in retries)
-            assert sixth.read_all(client, len(rounds)) == reads
+            assert seventh.read_all(client, seventh.STORED_ROUNDS + len(rounds)) == reads
 
     def send_next_round() -> None:
         with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
-            rounds.append([(result.outcome, result.moved) for result in sixth.send_round(client, len(rounds))])
+            rounds.append(list_outcomes(seventh.send_round(client, seventh.STORED_ROUNDS + len(rounds))))
         assert rounds[-1] == rounds[0]
 
     def run_upgrade(*options: str) -> str:
@@ -332,25 +336,33 @@ def test_stored_folder_of_the_previous_release_survives_an_upgrade_a_rollback_an
         assert result.returncode == 0, result.stderr
         return result.stdout
 
-    shutil.unpack_archive(Path(sixth.__file__).with_name("sixth.tar.xz"), tmp_path)
+    shutil.unpack_archive(Path(seventh.__file__).with_name("seventh.tar.xz"), tmp_path)
     cluster, rounds = open_old_cluster(tmp_path / "folder"), list[list[object]]()
     send_next_round()
     assert f"format level {PREVIOUS_LEVEL}" in run_upgrade("--reversible", "--no-restart")
-    switch("a", "1a", "router", is_old=False)
+    switch(*cluster.nodes, "router", is_old=False)
     send_next_round()
     assert read_newest_record_version(cluster) <= PREVIOUS_RECORD_VERSION
 
-    switch("a", "1a", "router", is_old=True)
+    switch("a", "1a", is_old=True)  # Blocks and annotations now span groups of both releases.
+    send_next_round()
+    switch("2a", "router", is_old=True)
     send_next_round()
 
-    switch("a", "1a", "router", is_old=False)
+    switch(*cluster.nodes, "router", is_old=False)
     assert "The upgrade is final" in run_upgrade("--finalize")
     send_next_round()
-    assert read_newest_record_version(cluster) > PREVIOUS_RECORD_VERSION
-    with pytest.raises(AssertionError, match="may be unable to read"):
+    # The old release refuses a rollback only if this release has a newer format level or version.
+    is_newer = FORMAT_LEVEL > PREVIOUS_LEVEL or not installed_version().startswith(f"{PREVIOUS_VERSION}+")
+    with pytest.raises(AssertionError, match="may be unable to read") if is_newer else nullcontext():
         run_old("upgrade", "--check", "--folder", cluster.folder, "--deadline", HEAL_S_MAX)
     assert set(cluster.stop("router", *cluster.nodes)) == {0}, cluster.outputs()
     assert cluster.verify(cluster.nodes) == []
+
+
+def list_outcomes(results: Iterable[Result | AnnotationResult]) -> list[object]:
+    """Return each result's outcome, with its moved amount or with its version of the annotations."""
+    return [(result.outcome, result.moved if isinstance(result, Result) else result.version) for result in results]
 
 
 def read_newest_record_version(cluster: MixedCluster) -> int:

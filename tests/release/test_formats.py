@@ -6,11 +6,13 @@ from contextlib import closing
 from pathlib import Path
 
 import lmdb
+import numpy as np
 import pytest
 
 from engine.core.accounts.amounts import has_amounts
 from engine.core.formats.log_record import RecordKind, read_format_version, read_record_kind
-from engine.core.formats.tagged_settings import decode_settings_payload, decode_tagged_settings
+from engine.core.formats.records import AMOUNT, LAST_WORD, Kind, extract_kinds
+from engine.core.formats.tagged_settings import OWNER, decode_settings_payload, decode_tagged_settings
 from engine.core.formats.texts import decode_texts
 from engine.core.settings import ChainRouting, decode_settings
 from engine.replication.wal import segment_format
@@ -24,6 +26,7 @@ from engine.storage.journal.packs import is_pack
 from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
+from tests.release.seventh import SPLIT_ACCOUNTS
 from tests.support.storage.histories import ROOMY
 
 
@@ -45,6 +48,11 @@ def fifth(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def sixth(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack("sixth", tmp_path_factory.mktemp("sixth"))
+
+
+@pytest.fixture(scope="module")
+def seventh(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack("seventh", tmp_path_factory.mktemp("seventh"))
 
 
 def test_fourth_release_backup_fixture_contains_the_record_formats_added_in_that_release(fourth: Path) -> None:
@@ -102,6 +110,23 @@ def test_sixth_release_fixture_contains_tagged_settings_combined_records_packs_k
         assert any(map(is_pack, read_database(replica / "store", DATABASE).values()))
 
 
+def test_seventh_release_fixture_contains_route_rules_ranks_annotations_owners_and_pins(seventh: Path) -> None:
+    archive = seventh / "archive"
+    blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
+    new_blocks = [block for block in blocks if read_format_version(block.preamble) == 21]
+    kinds = {read_record_kind(block.preamble) for block in new_blocks}
+    assert kinds == {RecordKind.EVENTS, RecordKind.STEPS, RecordKind.ANNOTATIONS, RecordKind.CHANGE}
+    events = [block for block in new_blocks if read_record_kind(block.preamble) == RecordKind.EVENTS]
+    rows = np.concatenate([block.rows for block in events])
+    assert rows[extract_kinds(rows[:, LAST_WORD]) == Kind.BUCKET, AMOUNT].any(), "only a rank has an amount"
+    payloads = [decode_settings_payload(block.extra) for block in events if b"tenant:" in block.extra]
+    assert any(OWNER in decode_tagged_settings(row) for payload in payloads for row in payload.by_row.values())
+    changes = [block.extra for block in new_blocks if read_record_kind(block.preamble) == RecordKind.CHANGE]
+    assert any(
+        account in change or account.hex().encode() in change for account in SPLIT_ACCOUNTS for change in changes
+    )
+
+
 def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
     with (
         lmdb.open(str(folder), max_dbs=1, readonly=True, lock=False) as environment,
@@ -111,7 +136,7 @@ def read_database(folder: Path, name: bytes) -> dict[bytes, bytes]:
 
 
 @pytest.mark.parametrize("group", [0, 1])
-@pytest.mark.parametrize("release", ["fourth", "fifth", "sixth"])
+@pytest.mark.parametrize("release", ["fourth", "fifth", "sixth", "seventh"])
 def test_log_of_a_release_replays_to_the_state_hash_that_the_release_stored(
     request: pytest.FixtureRequest, tmp_path: Path, release: str, group: int
 ) -> None:

@@ -1,7 +1,7 @@
 """Describes the public surface of the client, the command line and the HTTP gateway.
 
-The files `first_release.json` to `sixth_release.json` in `golden` hold this description for commits ce02de2, 6013257c,
-351d2de2, 59b1e38d, de45fffd and e1690eda. Those files never change.
+The files `first_release.json` to `seventh_release.json` in `golden` hold this description for commits ce02de2,
+6013257c, 351d2de2, 59b1e38d, de45fffd, e1690eda and 66cfdb39. Those files never change.
 """
 
 import enum

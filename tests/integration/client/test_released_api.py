@@ -41,9 +41,9 @@ from tests.support.released_api import describe_http_routes, seen_of_client, see
 GOLDEN = TESTS / "golden"
 RELEASES = {
     name: json.loads((GOLDEN / f"{name}_release.json").read_text())
-    for name in ("first", "second", "third", "fourth", "fifth", "sixth")
+    for name in ("first", "second", "third", "fourth", "fifth", "sixth", "seventh")
 }
-"""The recorded public API of commits ce02de2, 6013257c, 351d2de2, 59b1e38d, de45fffd and e1690eda."""
+"""The recorded public API of commits ce02de2, 6013257c, 351d2de2, 59b1e38d, de45fffd, e1690eda and 66cfdb39."""
 KEPT = frozenset({"--money-in"})
 """Options whose default is what was said before, and at first what it was."""
 NOW_ON_BY_DEFAULT = {"--unique-ids": "--unique-ids --no-unique-ids"}
@@ -107,8 +107,9 @@ def test_cli_commands_options_and_defaults_stay_backward_compatible(seen_then: A
 
 def test_http_api_keeps_every_previously_released_route_and_parameter() -> None:
     routes = describe_http_routes(build_document(OPERATIONS, needs_tokens=False))
-    for route, parameters in (*RELEASES["fourth"]["http"].items(), *RELEASES["fifth"]["http"].items()):
-        assert set(parameters) <= set(routes[route]), route
+    for release in RELEASES.values():
+        for route, parameters in release.get("http", {}).items():
+            assert set(parameters) <= set(routes[route]), route
 
 
 def test_stored_transfer_still_unpacks_as_a_ten_field_tuple() -> None:

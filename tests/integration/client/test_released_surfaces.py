@@ -13,7 +13,7 @@ from tests.support.clients.typescript_client import build_client
 
 pytestmark = pytest.mark.long
 
-RELEASES: Final = ("de45fffd", "e1690eda")
+RELEASES: Final = ("de45fffd", "e1690eda", "66cfdb39")
 GO_DIFFERENCES: Final = {
     # Programs of e1690eda rely on these additions. `Money` has always promoted `MarshalText`, so a struct that embeds
     # it was never written with its own fields. No encoder looks for the other two methods.
@@ -23,8 +23,9 @@ GO_DIFFERENCES: Final = {
     },
     # These methods broke every struct that embeds a transfer. `UnmarshalTransfer` replaces them.
     "e1690eda": {"lost method *Transfer.UnmarshalJSON", "lost method *StoredTransfer.UnmarshalJSON"},
+    "66cfdb39": set(),
 }
-"""The points on which the two releases contradict each other, so that only one can be kept."""
+"""The points on which two releases contradict each other, so that only one can be kept."""
 
 
 @pytest.mark.parametrize("commit", RELEASES)
