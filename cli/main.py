@@ -75,6 +75,7 @@ COMMANDS_BY_TASK: Final = {
         "route-chains": ("cli.admin.route_chains", "route_chains"),
         "replicas": ("cli.admin.replicas", "replicas"),
         "lead": ("cli.admin.replicas", "lead"),
+        "accept-time": ("cli.admin.accept_time", "accept_time"),
         "replace": ("cli.admin.replicas", "replace"),
         "shrink": ("cli.backups.cold_history", "shrink"),
         "repair-cold": ("cli.backups.cold_history", "repair_cold"),

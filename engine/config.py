@@ -746,6 +746,11 @@ def resolve_wildcard(address: str | int | None, section: ReplicaConfig | RouterC
     return f"{section.grpc.rpartition(':')[0]}:{port}" if is_wildcard_host(host) else str(address)
 
 
+def list_hosts(groups: Iterable[GroupConfig]) -> set[str]:
+    """Return the hosts on which the replicas of some groups run, as their `peer` addresses name them."""
+    return {split_address(replica.peer)[0] for group in groups for replica in group.replicas}
+
+
 def split_address(address: str) -> tuple[str, int]:
     """Split host:port (an IPv6 host in brackets); raises ValueError with the reason."""
     host, _, port = address.rpartition(":")

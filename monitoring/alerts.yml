@@ -199,7 +199,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A machine in group {{ $labels.group }} has the wrong time
-          description: "Run `posting-engine describe` to find the machine, then correct its clock."
+          description: "Run `posting-engine describe` to find the machine, then correct its clock. If the clocks are right, run `posting-engine accept-time`."
 
       - alert: PostingEngineCertificateExpires
         expr: posting_engine_certificate_expires_seconds < 1e6

@@ -12,6 +12,7 @@ import click
 
 from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.chart import CODE_MAX, load_chart
+from operations.common.connection import UNORDERED_WARNING
 from operations.common.output import json_option, print_json, print_line, print_table
 from operations.common.report_calendar import CalendarName
 from operations.common.target import ClusterTarget
@@ -137,13 +138,16 @@ def totals(
     if not reports:
         advice = "; names must match exactly, and a prefix must end in *" if name and WILDCARD not in name else ""
         click.echo(f"no such account existed at that time{advice}", err=True)
+    if result.is_unordered:
+        click.echo(UNORDERED_WARNING, err=True)
     at_ns = at.written_ns if at and result.at == at.last_ns else result.at
     if as_csv:
         click.echo(render_totals_csv(reports, grouping, from_ns, at_ns, basis, calendar), nl=False)
     elif as_json:
         period = {"from": format_timestamp(from_ns) if from_ns else None, "at": format_timestamp(at_ns)}
         ledgers = [_report_to_json(report, grouping) for report in reports]
-        print_json(period | {"basis": basis, "calendar": dates.used, "ledgers": ledgers})
+        marks = {"is_unordered": True} if result.is_unordered else {}
+        print_json(period | {"basis": basis, "calendar": dates.used, "ledgers": ledgers} | marks)
     elif reports:
         _print_reports(reports, grouping, has_period=bool(from_ns))
         print_line(f"{'value dates' if basis == 'value' else 'booked'} up to {format_timestamp(at_ns)}")

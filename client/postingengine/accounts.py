@@ -237,6 +237,17 @@ class ReadPoint(NamedTuple):
     stale_ms: int | None = None
     """For a stale read, its maximum age in milliseconds. None if the replica has not had a leader yet."""
 
+    @property
+    def is_unordered(self) -> bool:
+        """Whether the group's time is far from another group's, so that reads of several groups are unordered."""
+        return isinstance(self, UnorderedReadPoint)
+
+
+class UnorderedReadPoint(ReadPoint):
+    """A `ReadPoint` with `is_unordered`. It is a subclass, because a fifth field would break callers that unpack it."""
+
+    __slots__ = ()
+
 
 class _Balance(NamedTuple):
     """The tuple fields of `Balance`."""

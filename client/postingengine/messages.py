@@ -24,6 +24,7 @@ from postingengine.accounts import (
     ControlChanges,
     Limits,
     ReadPoint,
+    UnorderedReadPoint,
 )
 from postingengine.amounts import minor_units, signed, uint128, unsigned
 from postingengine.faults import ErrorStatus, decode_status, invalid, wrong_type
@@ -317,7 +318,8 @@ def log_index_pairs(log_indexes: Iterable[types_pb2.GroupLogIndex]) -> tuple[tup
 def read_point(point: types_pb2.ReadPoint) -> ReadPoint:
     """Decode a `ReadPoint` message."""
     stale_ms = point.stale_ms if point.HasField("stale_ms") else None
-    return _new_tuple(ReadPoint, (point.group, point.log_index, point.as_of, stale_ms))
+    point_class = UnorderedReadPoint if point.is_unordered else ReadPoint
+    return _new_tuple(point_class, (point.group, point.log_index, point.as_of, stale_ms))
 
 
 def decode_read_points(points: Sequence[types_pb2.ReadPoint]) -> tuple[ReadPoint, ...]:

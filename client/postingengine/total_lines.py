@@ -32,6 +32,7 @@ def decode_totals(response: totals_pb2.GetTotalsResponse) -> Totals:
         codes=[_decode_line(line) for line in response.codes],
         levels=[_decode_line(line) for line in response.levels],
         has_more_levels=response.has_more_levels,
+        is_unordered=response.is_unordered,
     )
 
 

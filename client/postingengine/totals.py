@@ -166,6 +166,8 @@ class Totals:
     """With `by="level"`, a line per next level of the names, ledger and code, for the first 8190 levels by name."""
     has_more_levels: bool = False
     """Whether `levels` was cut off. `ledgers` and `codes` still cover all matching accounts."""
+    is_unordered: bool = False
+    """Whether the groups' times are too far apart to share a cutoff, so that a transfer may count on only one side."""
 
 
 class _Sums(NamedTuple):
@@ -220,7 +222,7 @@ class TotalsReader:
     ) -> None:
         """Create a reader. `next_deadline_s` returns the deadline for a request that starts now."""
         self._reads, self._search, self._accounts_max = reads, search, accounts_max
-        self._next_deadline_s = next_deadline_s
+        self._next_deadline_s, self._is_unordered = next_deadline_s, False
 
     async def read(self, from_ns: int, at_ns: int | None, basis: Basis) -> Totals:
         """Return the totals from `from_ns` to `at_ns`, both inclusive. 0 means the beginning, and None means now."""
@@ -238,8 +240,8 @@ class TotalsReader:
             raise invalid(message, "name")
         ledgers = await self._reads.ledgers(self._next_deadline_s())
         if len(period.accounts) <= INLINE_ACCOUNTS_MAX:
-            return _add_up(period, ledgers)
-        return await asyncio.to_thread(_add_up, period, ledgers)
+            return _add_up(period, ledgers, self._is_unordered)
+        return await asyncio.to_thread(_add_up, period, ledgers, self._is_unordered)
 
     async def _read_by_booking_time(self, from_ns: int, until_ns: int) -> _Period:
         is_past = until_ns < max(await self._read_group_times())
@@ -284,13 +286,14 @@ class TotalsReader:
         # A search by reference goes to every group, and each group advances its time to the end of the period.
         search = ListTransfersRequest(reference=as_id(new_id()), to_time=cutoff_ns + 1)
         await self._reads.read(wire.LIST_TRANSFERS, search, ListTransfersResponse, self._next_deadline_s())
-        if min(await self._read_group_times()) < cutoff_ns:
+        if min(await self._read_group_times()) < cutoff_ns and not self._is_unordered:
             raise _unavailable("the clocks of the groups are too far apart for totals: synchronize the clocks")
 
     async def _read_group_times(self) -> list[int]:
         """Return the time of each group's latest log record. Every group must respond to a lookup of an unused id."""
         lookup = GetTransfersRequest(ids=[as_id(new_id())])
         response = await self._reads.read(wire.GET_TRANSFERS, lookup, GetTransfersResponse, self._next_deadline_s())
+        self._is_unordered |= any(point.is_unordered for point in response.read_at)
         return [point.as_of for point in response.read_at]
 
     async def require_all_groups(self) -> None:
@@ -349,13 +352,13 @@ class TotalsReader:
         return sums
 
 
-def _add_up(period: _Period, ledgers: Mapping[int, Ledger]) -> Totals:
+def _add_up(period: _Period, ledgers: Mapping[int, Ledger], is_unordered: bool) -> Totals:
     accounts = sorted(_list_account_totals(period), key=lambda account: (account.ledger, account.name, account.id))
     accounts_by_ledger = defaultdict[int, list[AccountTotal]](list)
     for account in accounts:
         accounts_by_ledger[account.ledger].append(account)
     totals = (Total.add_up(ledgers[number], members) for number, members in accounts_by_ledger.items())
-    return Totals(period.until_ns, {total.ledger.code: total for total in totals}, accounts)
+    return Totals(period.until_ns, {total.ledger.code: total for total in totals}, accounts, is_unordered=is_unordered)
 
 
 def _round_up(time_ns: int) -> int:

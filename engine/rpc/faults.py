@@ -135,7 +135,9 @@ class Reason(StrEnum):
     BUCKETS_CONTENDED = "BUCKETS_CONTENDED"
     """The buckets of a split account kept changing. Retry shortly with the same ids."""
     MOMENT_UNKNOWN = "MOMENT_UNKNOWN"
-    """The groups could not be read, or book a transfer, at one time. Retry, and check that the clocks agree."""
+    """The groups could not be read at one point in time. Retry, and check that the clocks agree."""
+    CLOCKS_DIFFER = "CLOCKS_DIFFER"
+    """The caller's clock does not confirm the replicas' clocks. Correct the wrong clock, and then accept the time."""
     BALANCING_OUT_OF_REACH = "BALANCING_OUT_OF_REACH"
     """A router of an earlier release could not balance the overdraft of a split account.
 

@@ -14,6 +14,7 @@ from engine.rpc.faults import CallFailed, Reason, deadline_passed, overloaded, u
 from engine.service.replica_identity import GroupAddresses
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
+from engine.service.writing.clock import GroupClock
 from engine.storage.apply.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
@@ -32,11 +33,10 @@ class ConsistentReader:
         log: ReplicatedLog,
         batcher: Batcher,
         applier: Applier,
-        now_ns: Callable[[], int],
+        clock: GroupClock,
     ) -> None:
-        """`now_ns` returns the timestamp that a new log record would get."""
         self._group, self._members, self._machine, self._log = group, members, machine, log
-        self._batcher, self._applier, self._now_ns = batcher, applier, now_ns
+        self._batcher, self._applier, self._clock = batcher, applier, clock
         self._advance_task: asyncio.Task[None] | None = None
         self._read_since_s: float | None = None
 
@@ -86,6 +86,7 @@ class ConsistentReader:
             log_index=self._machine.applied_index,
             as_of=self._machine.ledger_state.last_timestamp_ns,
             stale_ms=None if self._read_since_s is None else ceil((time.monotonic() - self._read_since_s) * 1000),
+            is_unordered=bool(self._clock.apart_groups),
         )
 
     def last_current_s(self, consistency: Consistency) -> float | None:
@@ -122,7 +123,7 @@ class ConsistentReader:
         """Run a job on the apply thread after expiring every reservation that is already due, so that a read agrees
         with the next write.
         """
-        read_time_ns = self._now_ns()
+        read_time_ns = self._clock.stamp_ns()
 
         def run() -> "tuple[bool, T | None]":  # Without quotes, every read would build this type.
             due_ns = self._machine.ledger_state.next_deadline_ns()

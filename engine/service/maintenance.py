@@ -66,6 +66,7 @@ class Maintenance:
         replica = self._replica
         if (
             replica.is_leader
+            and not replica.clock.is_joining
             and replica.machine.ledger_state.settings is None
             and (self._initial_settings_task is None or self._initial_settings_task.done())
         ):
@@ -135,6 +136,8 @@ class Maintenance:
         """Return whether the next ticks would have no work unless a record arrives."""
         replica, machine = self._replica, self._replica.machine
         if replica.batcher.in_flight or machine.synced_log_index < machine.applied_index or replica.clock.is_skewed:
+            return False
+        if replica.is_leader and replica.clock.is_joining:
             return False
         due_ns = machine.ledger_state.next_deadline_ns() if replica.is_leader else None
         is_expiry_near = due_ns is not None and due_ns - replica.clock.stamp_ns() < 2 * IDLE_SLEEP_S_MAX * NS_PER_S

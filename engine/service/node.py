@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
-from engine.config import ClusterConfig, group_config, metrics_address, replica_config, settings_differences
+from engine.config import ClusterConfig, group_config, list_hosts, metrics_address, replica_config, settings_differences
 from engine.core.roles import Roles
 from engine.core.settings import owns_all_slots
 from engine.exit_codes import BalancesDamaged, EngineStopped, ExitCode
@@ -488,7 +488,9 @@ def _make_clock(replica_identity: ReplicaIdentity, clock_ns: Callable[[], int] |
         return GroupClock(clock_ns, replicas=replicas)
     if has_test_clock(replica_identity.config.cluster_id):
         return SingleMachineClock()
-    return GroupClock(steady_ns=since_boot_ns, replicas=replicas)
+    # Only a cluster on one machine follows a large step by itself, because such a machine may be a laptop that slept.
+    is_on_one_machine = len(list_hosts(replica_identity.config.groups)) == 1
+    return GroupClock(steady_ns=since_boot_ns, replicas=replicas, follows_steps=is_on_one_machine)
 
 
 def _applied_roles(replica: Replica) -> Roles | None:
@@ -650,3 +652,4 @@ class SingleMachineClock(GroupClock):
 
     def synchronize(self, last_record_ns: int, *, leads: bool) -> None:
         """Compare no clocks, because peer readings from before a jump would make this clock look wrong."""
+        self._finish_joining()

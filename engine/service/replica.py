@@ -251,10 +251,10 @@ class Replica(ReplicaCore):
         self.activity.record()
         self.clock_exchange.stop()
         if role is Role.LEADER:
-            self.clock_monitor.on_elected()
+            self.clock_monitor.on_elected(has_accounts=self.is_leader)
             self.clock_exchange.check()
         else:
-            self.clock.stop_sharing()
+            self.clock.stop_leading()
         self._is_taking_over = self.is_leader and (
             self.clock.is_joining
             or self._may_have_unapplied_change()
@@ -289,6 +289,7 @@ class Replica(ReplicaCore):
         """Catch up as a new leader: apply earlier leaders' records and expire due reservations, then admit writes."""
         while self.clock.is_joining:
             await asyncio.sleep(LEADERSHIP_POLL_INTERVAL_S)
+        self.maintenance.ensure_settings()
         while self._is_taking_over and self.is_leader:
             try:
                 await self.barrier()

@@ -94,7 +94,7 @@ class ReplicaCore:
         self.gate = UpgradeGate(place.group, log, self._loop.time, lambda: machine.ledger_state.cursors)
         self.memory_bytes_max = find_memory_bytes_max(MAPS_PER_REPLICA * machine.store.map_bytes_max)
         self.batcher, self.applier = self._build_write_path(failed)
-        self.reader = ConsistentReader(place.group, self.members, machine, log, self.batcher, self.applier, self.now_ns)
+        self.reader = ConsistentReader(place.group, self.members, machine, log, self.batcher, self.applier, clock)
         self.batcher.placement_epoch = partial(getattr, self, "placement_epoch")
         self._step_deadlines = DeadlineWatch[QueuedRequest](self._loop, lambda steps: steps.fail(_STEPS_EXPIRED))
         self.cross_group_pause = CrossGroupPause(machine, self.applier, place.config)

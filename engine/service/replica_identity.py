@@ -8,7 +8,15 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 from prometheus_client.metrics_core import Metric
 
-from engine.config import ClusterConfig, ReplicaConfig, group_config, is_wildcard_host, metrics_address, split_address
+from engine.config import (
+    ClusterConfig,
+    ReplicaConfig,
+    group_config,
+    is_wildcard_host,
+    list_hosts,
+    metrics_address,
+    split_address,
+)
 from engine.replication.transport.transport import PeerAddress
 from engine.rpc.faults import Fault
 from engine.rpc.grpc.server import Context, RequestObserver
@@ -160,3 +168,10 @@ class ReplicaIdentity(NamedTuple):
     def other_groups(self) -> list[int]:
         """The numbers of all other groups in cluster.yml."""
         return [group_section.group for group_section in self.config.groups if group_section.group != self.group]
+
+    @property
+    def witness_groups(self) -> list[int]:
+        """The other groups that have a replica on another host or, if no group has one, all other groups."""
+        own_host = split_address(self.replica.peer)[0]
+        remote_groups = [group.group for group in self.config.groups if list_hosts([group]) != {own_host}]
+        return [group for group in remote_groups if group != self.group] or self.other_groups

@@ -577,6 +577,12 @@ class LimitedListing(Generic[T]):
         )
 
 
+UNORDERED_WARNING: Final = (
+    "the groups' times are over a minute apart, so this result is not from one point in time, and may show only one "
+    "side of a transfer between groups: see `posting-engine describe`"
+)
+
+
 def record_stalest_read(points: dict[int, ReadPoint], point: ReadPoint) -> None:
     """Store `point` in `points`, unless its group already has a read point there that is at least as stale.
 
@@ -612,18 +618,21 @@ def mark_last_entry(
     """Return the entries of a JSON list, with facts about the whole list added to the last entry.
 
     `more_follow` is added if the list was cut short. `stale_ms`, the maximum age of the data, is added after a stale
-    read.
+    read. `is_unordered` is added while the groups' times are apart.
     """
-    age_ms = staleness_ms(read_at)
+    age_ms = staleness_ms(points := list(read_at))
     marks = ({"more_follow": True} if more_follow else {}) | ({} if age_ms is None else {"stale_ms": age_ms})
+    marks |= {"is_unordered": True} if any(point.is_unordered for point in points) else {}
     return [*entries[:-1], entries[-1] | marks] if entries and marks else list(entries)
 
 
 def print_staleness(read_at: Iterable[ReadPoint]) -> None:
-    """Print the maximum age of a stale response. Prints nothing for a current response."""
-    age_ms = staleness_ms(read_at)
+    """Print the maximum age of a stale response, and warn if it is unordered. Prints nothing for other responses."""
+    age_ms = staleness_ms(points := list(read_at))
     if age_ms is not None:
         click.echo(f"stale: at most {age_ms} ms old")
+    if any(point.is_unordered for point in points):
+        click.echo(UNORDERED_WARNING, err=True)
 
 
 def staleness_ms(read_at: Iterable[ReadPoint]) -> int | None:

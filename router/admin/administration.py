@@ -23,7 +23,7 @@ from router.request_context import (
     build_handlers,
 )
 
-GroupCommand = messages.TransferLeadershipRequest | messages.ChangeReplicasRequest
+GroupCommand = messages.TransferLeadershipRequest | messages.ChangeReplicasRequest | messages.AcceptTimeRequest
 VERSION: Final = installed_version()
 """The running version. It is read once, because an upgrade changes the installed version while this process runs."""
 
@@ -51,6 +51,7 @@ class AdminHandlers:
             "ReportHeat": status_reader.report_heat,
             "TransferLeadership": partial(self._forward, "TransferLeadership"),
             "ChangeReplicas": partial(self._forward, "ChangeReplicas"),
+            "AcceptTime": partial(self._forward, "AcceptTime"),
             "AddLedger": settings.add_ledger,
             "RenameLedger": settings.rename_ledger,
             "RouteChains": settings.route_chains,

@@ -27,7 +27,7 @@ from router.reading.fan_out import (
     separate_faults,
 )
 from router.split.buckets import BucketManager
-from router.split.reads import is_bucket, set_staleness_to_oldest, sum_balances
+from router.split.reads import combine_read_points, is_bucket, sum_balances
 
 READINGS_MAX: Final = 4
 """The buckets are read until two consecutive readings agree, or this many times."""
@@ -77,7 +77,7 @@ class PartialBucketReader:
             ]
             response.state.balances.CopyFrom(sum_balances([head.state.balances for head in buckets.values()], moved))
             response.missing.extend(sorted(missing))
-            set_staleness_to_oldest(response.read_at, buckets.values())
+            combine_read_points(response.read_at, buckets.values())
         return responses
 
     def _choose_deadline_s(self) -> float:

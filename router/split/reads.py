@@ -258,7 +258,7 @@ class SplitAccountReader:
             combined_response.buckets.extend(
                 _build_bucket_state(bucket_responses[group], responses[share][group]) for group, share in shares.items()
             )
-            set_staleness_to_oldest(combined_response.read_at, bucket_responses.values())
+            combine_read_points(combined_response.read_at, bucket_responses.values())
         return combined_response
 
     def _home_response(self, account: bytes, responses: Mapping[int, M]) -> M:
@@ -290,7 +290,7 @@ class SplitAccountReader:
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
         home_response = self._home_response(request.account, responses)
-        set_staleness_to_oldest(home_response.read_at, responses.values())
+        combine_read_points(home_response.read_at, responses.values())
         return GetBalanceAtResponse(balance=balance, read_at=home_response.read_at, ledger=home_response.ledger)
 
     async def _read_group_balances(
@@ -351,7 +351,7 @@ class SplitAccountReader:
             pending_by_group[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
-            set_staleness_to_oldest(read_at, pages.values())
+            combine_read_points(read_at, pages.values())
         entries = list(_merge_entries(pending_by_group, cursors, request, size))
         for group, _ in open_cursors:
             next_cursor = pending_by_group[group].cursor() if group in pending_by_group else _END_CURSOR
@@ -591,9 +591,11 @@ def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketStat
     )
 
 
-def set_staleness_to_oldest(point: ReadPoint, responses: Iterable[_BalanceResponse | ListEntriesResponse]) -> None:
-    """Set the staleness of a combined response to that of the stalest group response in it."""
-    if ages := [response.read_at.stale_ms for response in responses if response.read_at.HasField("stale_ms")]:
+def combine_read_points(point: ReadPoint, responses: Iterable[_BalanceResponse | ListEntriesResponse]) -> None:
+    """Make a combined response as stale as its stalest group response, and unordered if any of them is."""
+    points = [response.read_at for response in responses]
+    point.is_unordered = any(part.is_unordered for part in points)
+    if ages := [part.stale_ms for part in points if part.HasField("stale_ms")]:
         point.stale_ms = max(ages)
 
 
@@ -664,7 +666,8 @@ async def _read_snapshot(
     never delays or fails a snapshot read that succeeds, because the cause may be a slow group instead of a slow clock.
 
     A group of an earlier release ignores the snapshot time without an error, and its response is accepted unless an
-    account is split. Raises `CallFailed`.
+    account is split. Groups whose times are apart have no common snapshot, so their current values are returned with
+    the mark `is_unordered`. Raises `CallFailed`.
     """
     fault, slow_after_s = _KEEPS_CHANGING, CLOCK_WAIT_THRESHOLD_S + account_count * READ_S_PER_ACCOUNT_MAX
     for _ in range(SNAPSHOT_ATTEMPTS_MAX):
@@ -698,9 +701,11 @@ async def _read_snapshot(
             snapshot_read.cancel()
             if current_read is not None:
                 current_read.cancel()
-        if before is not None and is_same(extract_responses(before), extract_responses(new_result)):
+        responses = extract_responses(new_result)
+        is_unordered = any(response.read_at.is_unordered for response in responses.values())
+        if is_unordered or (before is not None and is_same(extract_responses(before), responses)):
             return new_result
-        before, snapshot_ns = new_result, max(_read_times(extract_responses(new_result).values()))
+        before, snapshot_ns = new_result, max(_read_times(responses.values()))
     raise CallFailed(fault)
 
 

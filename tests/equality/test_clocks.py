@@ -8,13 +8,23 @@ import grpc
 import pytest
 
 from engine.service.cross_group.clock_exchange import EXCHANGE_CLOCKS, IDLE_INTERVAL_S
-from postingengine.v1.posting_service_pb2 import GetBalanceAtRequest, GetBalanceAtResponse
+from postingengine.v1.admin_service_pb2 import AcceptTimeRequest, AcceptTimeResponse
+from postingengine.v1.posting_service_pb2 import (
+    GetAccountsRequest,
+    GetAccountsResponse,
+    GetBalanceAtRequest,
+    GetBalanceAtResponse,
+)
+from postingengine.v1.totals_pb2 import GetTotalsRequest, GetTotalsResponse
+from postingengine.v1.types_pb2 import BASIS_BOOKED, BASIS_VALUE
 from tests.equality.cluster import Layout, cluster
 from tests.equality.play import id_of
+from tests.simulation.groups.node import Node
 from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.groups.wire import failed
 from tests.support.router.split_cluster import SplitCluster
 
+YEAR_S = 365 * 86_400
 LAYOUT = Layout(3, (("ann", 0), ("eve", 0), ("bob", 1), ("cy", 2)))
 
 
@@ -85,6 +95,138 @@ def test_restarted_group_books_nothing_by_its_own_wrong_clock() -> None:
         await node.start()
         assert await running.send_with_retries("post ann bob 1 id=after") == "POSTED"
         assert node.replica.machine.ledger_state.last_timestamp_ns < BEGIN_NS + 10 * 10**9
+
+    play((0, 0, 0), story)
+
+
+async def stop_all(running: SplitCluster, errors_s: tuple[float, ...]) -> None:
+    """Stop every node, and set the wall clock with which it will start."""
+    for node, error_s in zip(running.simulated.nodes, errors_s, strict=True):
+        node.replica.machine.save()
+        node.crash()
+        node.skew_s = error_s
+    await asyncio.sleep(0.01)
+
+
+def read_lead_s(node: Node) -> float:
+    """Return how far a node's last record is ahead of the simulation's true time."""
+    return (node.replica.machine.ledger_state.last_timestamp_ns - BEGIN_NS) / 1e9 - node.loop.time()
+
+
+async def set_group_apart(running: SplitCluster) -> None:
+    """Let group 0 log a time that is a year ahead, and then start all groups with correct clocks."""
+    first = running.simulated.nodes[0]
+    await stop_all(running, (YEAR_S, 0, 0))
+    first.shares_time = False
+    await first.start()
+    assert await running.send_with_retries("post ann eve 1 id=ahead") == "POSTED"
+    first.replica.machine.save()
+    first.crash()
+    first.shares_time, first.skew_s = True, 0
+    await asyncio.sleep(0.01)
+    for node in running.simulated.nodes:
+        await node.start()
+    await asyncio.sleep(15)
+
+
+@pytest.mark.parametrize("downtime_s", [0, 8 * 3600])
+def test_first_group_up_with_a_wrong_clock_expires_nothing_and_then_takes_the_right_time(downtime_s: int) -> None:
+    async def story(running: SplitCluster) -> None:
+        first, *others = running.simulated.nodes
+        assert await running.send("reserve ann eve 5 id=hold timeout=604800") == "POSTED"
+        await stop_all(running, (YEAR_S, downtime_s, downtime_s))
+        await first.start()
+        await asyncio.sleep(15)
+        assert await running.send_with_retries("post ann eve 1 id=alone") == "POSTED"
+        assert read_lead_s(first) < 10
+        assert "posting-engine accept-time" in first.replica.clock_monitor.warning
+        for node in others:
+            await node.start()
+        await asyncio.sleep(5)
+        assert await running.send_with_retries("post ann bob 1 id=across") == "POSTED"
+        assert [read_lead_s(node) for node in (first, others[0])] == pytest.approx([downtime_s] * 2, abs=10)
+        assert await running.send("commit ann eve 5 id=capture of=hold") == "POSTED"
+
+    play((0, 0, 0), story)
+
+
+@pytest.mark.parametrize("errors_s", [(YEAR_S, 0, 0), (0, 0, YEAR_S), (0, -YEAR_S, 0)])
+def test_new_cluster_ignores_one_wrong_clock(errors_s: tuple[float, ...]) -> None:
+    async def story(running: SplitCluster) -> None:
+        await asyncio.sleep(15)
+        assert await running.send("post ann bob 1 id=first ; post bob cy 1 id=second") == "POSTED, POSTED"
+        assert [read_lead_s(node) for node in running.simulated.nodes] == pytest.approx([0] * 3, abs=10)
+
+    play(errors_s, story)
+
+
+def test_operator_accepts_a_step_of_all_clocks_only_with_a_clock_that_agrees() -> None:
+    async def accept(running: SplitCluster, lead_s: float) -> float:
+        node = running.simulated.nodes[1]
+        request = AcceptTimeRequest(group=1, time=BEGIN_NS + int((node.loop.time() + lead_s) * 1e9))
+        method = "/postingengine.v1.AdminService/AcceptTime"
+        response = await running.simulated.wire.call(
+            "operator", node.address, method, request.SerializeToString(), 5, ()
+        )
+        return AcceptTimeResponse.FromString(response).step / 1e9
+
+    async def story(running: SplitCluster) -> None:
+        for node in running.simulated.nodes:
+            node.skew_s = 8 * 3600
+        await asyncio.sleep(30)
+        assert all("posting-engine accept-time" in warning for warning in list_warnings(running))
+        with pytest.raises(grpc.aio.AioRpcError, match="correct the wrong clock first"):
+            await accept(running, 0)
+        assert await accept(running, 8 * 3600) == pytest.approx(8 * 3600, abs=10)
+        await asyncio.sleep(5)
+        assert await running.send("post ann bob 1 id=first ; post bob cy 1 id=second") == "POSTED, POSTED"
+        assert [read_lead_s(node) for node in running.simulated.nodes] == pytest.approx([8 * 3600] * 3, abs=10)
+        assert list_warnings(running) == ["", "", ""]
+        assert await accept(running, 8 * 3600) == 0
+
+    play((0, 0, 0), story)
+
+
+def test_groups_that_are_apart_keep_their_times_and_mark_reads_of_busy_accounts_as_unordered() -> None:
+    async def pay(running: SplitCluster) -> None:
+        for number in range(200):
+            assert await running.send(f"post ann bob 1 id=p{number}") == "POSTED"
+
+    async def read_marks(running: SplitCluster) -> set[bool]:
+        request = GetAccountsRequest(ids=[id_of("ann"), id_of("bob")])
+        response = await running.simulated.call("GetAccounts", request, GetAccountsResponse, 5)
+        assert all(account.HasField("state") for account in response.accounts)
+        return {account.read_at.is_unordered for account in response.accounts}
+
+    async def story(running: SplitCluster) -> None:
+        assert await read_marks(running) == {False}
+        await set_group_apart(running)
+        assert all("reads of several groups are unordered" in warning for warning in list_warnings(running))
+        payments = asyncio.ensure_future(pay(running))
+        while not payments.done():
+            assert await read_marks(running) == {True}
+        await payments
+        leads_s = [read_lead_s(node) for node in running.simulated.nodes[:2]]
+        assert leads_s == pytest.approx([YEAR_S, 0], abs=60)
+
+    play((0, 0, 0), story)
+
+
+@pytest.mark.parametrize("with_accounts", [False, True])
+@pytest.mark.parametrize("basis", [BASIS_BOOKED, BASIS_VALUE])
+def test_totals_of_groups_that_are_apart_are_complete_and_marked(basis: int, with_accounts: bool) -> None:
+    async def read_totals(running: SplitCluster) -> tuple[bool, str, str]:
+        request = GetTotalsRequest(basis=basis, with_accounts=with_accounts)
+        totals = await running.simulated.call("GetTotals", request, GetTotalsResponse, 5)
+        return totals.is_unordered, totals.ledgers[0].debits, totals.ledgers[0].credits
+
+    async def story(running: SplitCluster) -> None:
+        assert await running.send("post ann bob 10 id=before") == "POSTED"
+        assert await read_totals(running) == (False, "10", "10")
+        await set_group_apart(running)
+        assert await running.send("post ann bob 100 id=there ; post cy ann 1000 id=back") == "POSTED, POSTED"
+        await asyncio.sleep(1)
+        assert await read_totals(running) == (True, "1111", "1111")
 
     play((0, 0, 0), story)
 

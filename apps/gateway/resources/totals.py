@@ -59,7 +59,8 @@ async def get_totals(call: Call, query: inputs.TotalsQuery) -> outputs.Totals:
         raise request_error(504, "DEADLINE_EXCEEDED", message) from None
     ledgers = [_render_total(total) for total in totals.ledgers.values()]
     codes = [outputs.CodeTotal(**asdict(_render_total(line.total)), code=line.code) for line in totals.codes]
-    return outputs.Totals(format_time(totals.at), ledgers, codes if query.by == "code" else None, dates.render())
+    lines = codes if query.by == "code" else None
+    return outputs.Totals(format_time(totals.at), ledgers, lines, dates.render(), totals.is_unordered)
 
 
 def _render_total(total: Total) -> outputs.LedgerTotal:

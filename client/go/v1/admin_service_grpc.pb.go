@@ -46,6 +46,9 @@ type AdminServiceClient interface {
 	// (LEADER_UNCHANGED) if the target is not a voter, or if the target has a full disk, damaged data or a wrong clock
 	// while another voter is healthier.
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
+	// Moves a group's time forward to its replicas' wall clocks, if the caller's clock agrees with them. Reservations that
+	// are due by then expire. Groups that share their time jump together, three seconds later.
+	AcceptTime(ctx context.Context, in *AcceptTimeRequest, opts ...grpc.CallOption) (*AcceptTimeResponse, error)
 	// Takes the next step towards a new set of voters in a group, adding or removing one voter at a time. Repeat the call
 	// until `waits_for` is empty. It fails with FAILED_PRECONDITION (REPLICAS_UNCHANGED) if the group would lose its
 	// majority or depend on a replica with a full disk, or if another change is in progress.
@@ -163,6 +166,15 @@ func (c *adminServiceClient) RouteChains(ctx context.Context, in *RouteChainsReq
 func (c *adminServiceClient) TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error) {
 	out := new(TransferLeadershipResponse)
 	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/TransferLeadership", in, out, opts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) AcceptTime(ctx context.Context, in *AcceptTimeRequest, opts ...grpc.CallOption) (*AcceptTimeResponse, error) {
+	out := new(AcceptTimeResponse)
+	err := c.cc.Invoke(ctx, "/postingengine.v1.AdminService/AcceptTime", in, out, opts...)
 	if err != nil {
 		return nil, err
 	}
@@ -319,6 +331,9 @@ type AdminServiceServer interface {
 	// (LEADER_UNCHANGED) if the target is not a voter, or if the target has a full disk, damaged data or a wrong clock
 	// while another voter is healthier.
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
+	// Moves a group's time forward to its replicas' wall clocks, if the caller's clock agrees with them. Reservations that
+	// are due by then expire. Groups that share their time jump together, three seconds later.
+	AcceptTime(context.Context, *AcceptTimeRequest) (*AcceptTimeResponse, error)
 	// Takes the next step towards a new set of voters in a group, adding or removing one voter at a time. Repeat the call
 	// until `waits_for` is empty. It fails with FAILED_PRECONDITION (REPLICAS_UNCHANGED) if the group would lose its
 	// majority or depend on a replica with a full disk, or if another change is in progress.
@@ -390,6 +405,9 @@ func (UnimplementedAdminServiceServer) RouteChains(context.Context, *RouteChains
 }
 func (UnimplementedAdminServiceServer) TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method TransferLeadership not implemented")
+}
+func (UnimplementedAdminServiceServer) AcceptTime(context.Context, *AcceptTimeRequest) (*AcceptTimeResponse, error) {
+	return nil, status.Errorf(codes.Unimplemented, "method AcceptTime not implemented")
 }
 func (UnimplementedAdminServiceServer) ChangeReplicas(context.Context, *ChangeReplicasRequest) (*ChangeReplicasResponse, error) {
 	return nil, status.Errorf(codes.Unimplemented, "method ChangeReplicas not implemented")
@@ -583,6 +601,24 @@ func _AdminService_TransferLeadership_Handler(srv interface{}, ctx context.Conte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).TransferLeadership(ctx, req.(*TransferLeadershipRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_AcceptTime_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcceptTimeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).AcceptTime(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: "/postingengine.v1.AdminService/AcceptTime",
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).AcceptTime(ctx, req.(*AcceptTimeRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -856,6 +892,10 @@ var _AdminService_serviceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "TransferLeadership",
 			Handler:    _AdminService_TransferLeadership_Handler,
+		},
+		{
+			MethodName: "AcceptTime",
+			Handler:    _AdminService_AcceptTime_Handler,
 		},
 		{
 			MethodName: "ChangeReplicas",

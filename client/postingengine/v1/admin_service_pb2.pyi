@@ -497,6 +497,20 @@ class TransferLeadershipResponse(_message.Message):
     waits_for: str
     def __init__(self, leader: _Optional[str] = ..., waits_for: _Optional[str] = ...) -> None: ...
 
+class AcceptTimeRequest(_message.Message):
+    __slots__ = ("group", "time")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    group: int
+    time: int
+    def __init__(self, group: _Optional[int] = ..., time: _Optional[int] = ...) -> None: ...
+
+class AcceptTimeResponse(_message.Message):
+    __slots__ = ("step",)
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    def __init__(self, step: _Optional[int] = ...) -> None: ...
+
 class ChangeReplicasRequest(_message.Message):
     __slots__ = ("group", "replicas")
     GROUP_FIELD_NUMBER: _ClassVar[int]

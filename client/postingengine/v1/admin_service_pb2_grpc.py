@@ -77,6 +77,11 @@ class AdminServiceStub:
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipRequest.SerializeToString,
                 response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipResponse.FromString,
                 _registered_method=True)
+        self.AcceptTime = channel.unary_unary(
+                '/postingengine.v1.AdminService/AcceptTime',
+                request_serializer=postingengine_dot_v1_dot_admin__service__pb2.AcceptTimeRequest.SerializeToString,
+                response_deserializer=postingengine_dot_v1_dot_admin__service__pb2.AcceptTimeResponse.FromString,
+                _registered_method=True)
         self.ChangeReplicas = channel.unary_unary(
                 '/postingengine.v1.AdminService/ChangeReplicas',
                 request_serializer=postingengine_dot_v1_dot_admin__service__pb2.ChangeReplicasRequest.SerializeToString,
@@ -212,6 +217,14 @@ class AdminServiceServicer:
         """Asks a group's leader to hand over to a replica that has caught up. It fails with FAILED_PRECONDITION
         (LEADER_UNCHANGED) if the target is not a voter, or if the target has a full disk, damaged data or a wrong clock
         while another voter is healthier.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AcceptTime(self, request, context):
+        """Moves a group's time forward to its replicas' wall clocks, if the caller's clock agrees with them. Reservations that
+        are due by then expire. Groups that share their time jump together, three seconds later.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -365,6 +378,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.TransferLeadership,
                     request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipRequest.FromString,
                     response_serializer=postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipResponse.SerializeToString,
+            ),
+            'AcceptTime': grpc.unary_unary_rpc_method_handler(
+                    servicer.AcceptTime,
+                    request_deserializer=postingengine_dot_v1_dot_admin__service__pb2.AcceptTimeRequest.FromString,
+                    response_serializer=postingengine_dot_v1_dot_admin__service__pb2.AcceptTimeResponse.SerializeToString,
             ),
             'ChangeReplicas': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeReplicas,
@@ -649,6 +667,33 @@ class AdminService:
             '/postingengine.v1.AdminService/TransferLeadership',
             postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipRequest.SerializeToString,
             postingengine_dot_v1_dot_admin__service__pb2.TransferLeadershipResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AcceptTime(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/postingengine.v1.AdminService/AcceptTime',
+            postingengine_dot_v1_dot_admin__service__pb2.AcceptTimeRequest.SerializeToString,
+            postingengine_dot_v1_dot_admin__service__pb2.AcceptTimeResponse.FromString,
             options,
             channel_credentials,
             insecure,

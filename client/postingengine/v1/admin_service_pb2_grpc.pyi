@@ -20,6 +20,7 @@ class AdminServiceStub:
     MergeAccount: grpc.UnaryUnaryMultiCallable[messages.MergeAccountRequest, messages.MergeAccountResponse]
     RouteChains: grpc.UnaryUnaryMultiCallable[messages.RouteChainsRequest, messages.RouteChainsResponse]
     TransferLeadership: grpc.UnaryUnaryMultiCallable[messages.TransferLeadershipRequest, messages.TransferLeadershipResponse]
+    AcceptTime: grpc.UnaryUnaryMultiCallable[messages.AcceptTimeRequest, messages.AcceptTimeResponse]
     ChangeReplicas: grpc.UnaryUnaryMultiCallable[messages.ChangeReplicasRequest, messages.ChangeReplicasResponse]
     AddLedger: grpc.UnaryUnaryMultiCallable[messages.AddLedgerRequest, messages.AddLedgerResponse]
     RenameLedger: grpc.UnaryUnaryMultiCallable[messages.RenameLedgerRequest, messages.RenameLedgerResponse]
@@ -44,6 +45,7 @@ class AdminServiceAsyncStub:
     MergeAccount: grpc.aio.UnaryUnaryMultiCallable[messages.MergeAccountRequest, messages.MergeAccountResponse]
     RouteChains: grpc.aio.UnaryUnaryMultiCallable[messages.RouteChainsRequest, messages.RouteChainsResponse]
     TransferLeadership: grpc.aio.UnaryUnaryMultiCallable[messages.TransferLeadershipRequest, messages.TransferLeadershipResponse]
+    AcceptTime: grpc.aio.UnaryUnaryMultiCallable[messages.AcceptTimeRequest, messages.AcceptTimeResponse]
     ChangeReplicas: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeReplicasRequest, messages.ChangeReplicasResponse]
     AddLedger: grpc.aio.UnaryUnaryMultiCallable[messages.AddLedgerRequest, messages.AddLedgerResponse]
     RenameLedger: grpc.aio.UnaryUnaryMultiCallable[messages.RenameLedgerRequest, messages.RenameLedgerResponse]
@@ -83,6 +85,9 @@ class AdminServiceServicer:
     def TransferLeadership(
         self, request: messages.TransferLeadershipRequest, context: grpc.aio.ServicerContext[messages.TransferLeadershipRequest, messages.TransferLeadershipResponse]
     ) -> Awaitable[messages.TransferLeadershipResponse]: ...
+    def AcceptTime(
+        self, request: messages.AcceptTimeRequest, context: grpc.aio.ServicerContext[messages.AcceptTimeRequest, messages.AcceptTimeResponse]
+    ) -> Awaitable[messages.AcceptTimeResponse]: ...
     def ChangeReplicas(
         self, request: messages.ChangeReplicasRequest, context: grpc.aio.ServicerContext[messages.ChangeReplicasRequest, messages.ChangeReplicasResponse]
     ) -> Awaitable[messages.ChangeReplicasResponse]: ...

@@ -90,7 +90,7 @@ class TotalLine(_message.Message):
     def __init__(self, total: _Optional[_Union[LedgerTotal, _Mapping]] = ..., code: _Optional[int] = ..., name: _Optional[str] = ..., account: _Optional[bytes] = ...) -> None: ...
 
 class GetTotalsResponse(_message.Message):
-    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners")
+    __slots__ = ("time", "ledgers", "accounts", "codes", "levels", "has_more_levels", "knows_lines", "knows_owners", "is_unordered")
     TIME_FIELD_NUMBER: _ClassVar[int]
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +99,7 @@ class GetTotalsResponse(_message.Message):
     HAS_MORE_LEVELS_FIELD_NUMBER: _ClassVar[int]
     KNOWS_LINES_FIELD_NUMBER: _ClassVar[int]
     KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
+    IS_UNORDERED_FIELD_NUMBER: _ClassVar[int]
     time: int
     ledgers: _containers.RepeatedCompositeFieldContainer[LedgerTotal]
     accounts: _containers.RepeatedCompositeFieldContainer[AccountTotal]
@@ -107,4 +108,5 @@ class GetTotalsResponse(_message.Message):
     has_more_levels: bool
     knows_lines: bool
     knows_owners: bool
-    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ...) -> None: ...
+    is_unordered: bool
+    def __init__(self, time: _Optional[int] = ..., ledgers: _Optional[_Iterable[_Union[LedgerTotal, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[AccountTotal, _Mapping]]] = ..., codes: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., levels: _Optional[_Iterable[_Union[TotalLine, _Mapping]]] = ..., has_more_levels: _Optional[bool] = ..., knows_lines: _Optional[bool] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ...) -> None: ...

@@ -564,14 +564,16 @@ class AccountSums(_message.Message):
     def __init__(self, ledger: _Optional[int] = ..., code: _Optional[int] = ..., accounts: _Optional[int] = ..., opening: _Optional[str] = ..., debits: _Optional[str] = ..., credits: _Optional[str] = ..., debit_balance: _Optional[str] = ..., level: _Optional[str] = ..., level_account: _Optional[bytes] = ..., split_account: _Optional[bytes] = ...) -> None: ...
 
 class SumAccountsResponse(_message.Message):
-    __slots__ = ("lines", "buckets", "knows_owners")
+    __slots__ = ("lines", "buckets", "knows_owners", "is_unordered")
     LINES_FIELD_NUMBER: _ClassVar[int]
     BUCKETS_FIELD_NUMBER: _ClassVar[int]
     KNOWS_OWNERS_FIELD_NUMBER: _ClassVar[int]
+    IS_UNORDERED_FIELD_NUMBER: _ClassVar[int]
     lines: _containers.RepeatedCompositeFieldContainer[AccountSums]
     buckets: _containers.RepeatedCompositeFieldContainer[AccountSums]
     knows_owners: bool
-    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., knows_owners: _Optional[bool] = ...) -> None: ...
+    is_unordered: bool
+    def __init__(self, lines: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., buckets: _Optional[_Iterable[_Union[AccountSums, _Mapping]]] = ..., knows_owners: _Optional[bool] = ..., is_unordered: _Optional[bool] = ...) -> None: ...
 
 class ClockCourse(_message.Message):
     __slots__ = ("start", "offset", "target_offset")
@@ -584,7 +586,7 @@ class ClockCourse(_message.Message):
     def __init__(self, start: _Optional[int] = ..., offset: _Optional[int] = ..., target_offset: _Optional[int] = ...) -> None: ...
 
 class ClockReading(_message.Message):
-    __slots__ = ("term", "monotonic", "wall", "time", "current", "announced", "is_joining")
+    __slots__ = ("term", "monotonic", "wall", "time", "current", "announced", "is_joining", "is_confirmed")
     TERM_FIELD_NUMBER: _ClassVar[int]
     MONOTONIC_FIELD_NUMBER: _ClassVar[int]
     WALL_FIELD_NUMBER: _ClassVar[int]
@@ -592,6 +594,7 @@ class ClockReading(_message.Message):
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
     IS_JOINING_FIELD_NUMBER: _ClassVar[int]
+    IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     term: int
     monotonic: int
     wall: int
@@ -599,7 +602,8 @@ class ClockReading(_message.Message):
     current: ClockCourse
     announced: ClockCourse
     is_joining: bool
-    def __init__(self, term: _Optional[int] = ..., monotonic: _Optional[int] = ..., wall: _Optional[int] = ..., time: _Optional[int] = ..., current: _Optional[_Union[ClockCourse, _Mapping]] = ..., announced: _Optional[_Union[ClockCourse, _Mapping]] = ..., is_joining: _Optional[bool] = ...) -> None: ...
+    is_confirmed: bool
+    def __init__(self, term: _Optional[int] = ..., monotonic: _Optional[int] = ..., wall: _Optional[int] = ..., time: _Optional[int] = ..., current: _Optional[_Union[ClockCourse, _Mapping]] = ..., announced: _Optional[_Union[ClockCourse, _Mapping]] = ..., is_joining: _Optional[bool] = ..., is_confirmed: _Optional[bool] = ...) -> None: ...
 
 class ExchangeClocksRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "sender_group", "reading")

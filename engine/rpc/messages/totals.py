@@ -136,7 +136,7 @@ class TotalsHandler:
             response = build(lambda: None)
         else:  # The thread must pause, because payments need the GIL.
             response = await asyncio.to_thread(build, TimeSlicer().pause_if_due)
-        response.time = request.query.time
+        response.time, response.is_unordered = request.query.time, any(part.is_unordered for part in responses)
         _check_selection(query, sum(total.accounts for total in response.ledgers))
         return response
 
@@ -153,7 +153,7 @@ class TotalsHandler:
 
         def build() -> totals_pb2.GetTotalsResponse:
             response = build_totals(query, list_account_sums(totals.accounts, query.name), ledgers)
-            response.time = totals.at
+            response.time, response.is_unordered = totals.at, totals.is_unordered
             response.accounts.extend(map(_encode_account, totals.accounts if query.with_accounts else ()))
             return response
 

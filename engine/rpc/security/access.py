@@ -652,6 +652,7 @@ ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
         (Role.OPERATE,), build_account_lookup=_make_account_lookup(admin.MergeAccountRequest)
     ),
     ADMIN_PREFIX + "TransferLeadership": _OPERATE,
+    ADMIN_PREFIX + "AcceptTime": _OPERATE,
     ADMIN_PREFIX + "ChangeReplicas": _OPERATE,
     ADMIN_PREFIX + "AddLedger": _OPERATE,
     ADMIN_PREFIX + "RouteChains": _OPERATE,

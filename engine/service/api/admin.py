@@ -7,6 +7,7 @@ from typing import Final
 from engine.config import ReplicaConfig, SecurityConfig, resolve_wildcard, settings_differences
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
+from engine.formatting import NS_PER_S
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
 from engine.replication.new_group_log import NewGroupLog
@@ -53,6 +54,8 @@ from engine.settings.ledgers import (
 )
 from engine.settings.roles import RoleChanges
 from postingengine.v1.admin_service_pb2 import (
+    AcceptTimeRequest,
+    AcceptTimeResponse,
     AddLedgerRequest,
     AddLedgerResponse,
     AuditRequest,
@@ -257,6 +260,23 @@ class AdminServicer:
             waits_for = await replica.transfer_leadership(*candidates, within_s=NEXT_LEADER_TIMEOUT_S)
         return TransferLeadershipResponse(leader=await replica.leader(NEXT_LEADER_TIMEOUT_S), waits_for=waits_for)
 
+    async def AcceptTime(self, request: AcceptTimeRequest, _: Context) -> AcceptTimeResponse:  # noqa: N802
+        """Move the group's time forward to its wall clocks, if the caller's clock agrees with them."""
+        replica = self._replica
+        self._require_changeable(request.group)
+        if not replica.leads_log:
+            raise CallFailed(replica.not_leader_fault())
+        if (clock_ns := replica.clock.find_clock_near(request.time)) is None:
+            message = (
+                f"the time of group {request.group} was not changed, because its leader's clock differs from the "
+                f"caller's by {abs(replica.clock.reading().wall_ns - request.time) / NS_PER_S:,.0f} s: correct the "
+                "wrong clock first"
+            )
+            raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLOCKS_DIFFER, message, field="time"))
+        step_ns = replica.clock.accept_step(clock_ns) if replica.is_leader else 0
+        replica.clock_exchange.check()
+        return AcceptTimeResponse(step=step_ns)
+
     async def ChangeReplicas(  # noqa: N802
         self, request: ChangeReplicasRequest, _: Context
     ) -> ChangeReplicasResponse:
@@ -272,7 +292,7 @@ class AdminServicer:
         return ChangeReplicasResponse(replicas=change.voters, waits_for=change.waits_for)
 
     def _require_changeable(self, group: int) -> None:
-        """Raise `CallFailed` unless this node may change the leader and voters of `group`."""
+        """Raise `CallFailed` unless this node may change the leader, voters and time of `group`."""
         own_group = self._replica.identity.group
         if group != own_group:
             message = f"this node serves group {own_group}, not group {group}; send the request to a router"

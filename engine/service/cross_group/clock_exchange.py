@@ -33,7 +33,7 @@ BUSY_CALLS_PER_S_MAX: Final = 4
 """Lengthens the interval of a busy leader with more than four other groups, because each call costs a millisecond."""
 CALL_TIMEOUT_S: Final = 2.0
 JOINING_S_MAX: Final = 1.0
-"""How long a restarted group's writes wait for another group's time."""
+"""How long a restarted group's writes wait for a running group's time, if the group can also start without it."""
 _HAS_NO_CLOCK: Final = refused(Reason.CALL_UNKNOWN, "this node has a test clock, and does not share its time")
 
 
@@ -65,6 +65,7 @@ class ClockExchange:
         if self._replica.clock.can_share:
             self._get_client = get_client
             self._replica.clock.list_other_groups = lambda: self._replica.identity.other_groups
+            self._replica.clock.list_witness_groups = lambda: self._replica.identity.witness_groups
 
     def stop(self) -> None:
         """Cancel all calls, because a term has ended."""
@@ -81,8 +82,8 @@ class ClockExchange:
         if not replica.leads_log or replica.is_stopping or not (groups := replica.clock.list_other_groups()):
             return
         shared = replica.clock.start_sharing()
-        if shared.is_joining and self._joining_timer is None:
-            self._joining_timer = self._loop.call_later(JOINING_S_MAX, self._finish_joining, shared)
+        if replica.clock.is_joining and self._joining_timer is None:
+            self._joining_timer = self._loop.call_later(JOINING_S_MAX, self._stop_awaiting_groups)
         for group in groups:
             contact = self._contacts.setdefault(group, _Contact(started_s=now_s))
             interval_s = max(contact.pause_s, self._choose_interval(shared, contact, len(groups)))
@@ -100,12 +101,11 @@ class ClockExchange:
         if request.sender_group == replica.identity.group or not request.reading.time:
             message = "a clock reading must have a time, and come from another group: compare the cluster.yml of both"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="reading"))
-        shared = replica.clock.start_sharing()
         replica.clock.record_group_reading(request.sender_group, _decode_reading(request.reading))
         if (contact := self._contacts.get(request.sender_group)) is not None:
             contact.pause_s = min(contact.pause_s, BUSY_INTERVAL_S)
         self.check()
-        return peer.ExchangeClocksResponse(reading=self._encode_own_reading(shared))
+        return peer.ExchangeClocksResponse(reading=self._encode_own_reading())
 
     def _choose_interval(self, shared: SharedTime, contact: _Contact, group_count: int) -> float:
         if contact.revision != shared.revision:
@@ -115,12 +115,12 @@ class ClockExchange:
         interval_s = CHANGING_INTERVAL_S if shared.is_changing else busy_s if is_busy else IDLE_INTERVAL_S
         return max(interval_s, group_count / CALLS_PER_S_MAX)
 
-    def _finish_joining(self, shared: SharedTime) -> None:
-        shared.finish_joining()
+    def _stop_awaiting_groups(self) -> None:
+        self._replica.clock.stop_awaiting_groups()
         self.check()
 
     async def _exchange(self, shared: SharedTime, group: int, contact: _Contact) -> None:
-        revision, reading = shared.revision, await self._call_leader(shared, group, contact)
+        revision, reading = shared.revision, await self._call_leader(group, contact)
         contact.task = None
         if reading is None:
             contact.pause_s = min(max(CHANGING_INTERVAL_S, 2 * contact.pause_s), IDLE_INTERVAL_S)
@@ -128,10 +128,10 @@ class ClockExchange:
             contact.revision, contact.pause_s = revision, 0.0
             self._replica.clock.record_group_reading(group, reading)
         if all(other.pause_s or other.revision >= 0 for other in self._contacts.values()):
-            shared.finish_joining()
+            self._replica.clock.stop_awaiting_groups()
         self.check()
 
-    async def _call_leader(self, shared: SharedTime, group: int, contact: _Contact) -> LeaderReading | None:
+    async def _call_leader(self, group: int, contact: _Contact) -> LeaderReading | None:
         """Try each replica of a group once, the probable leader first. Return None if none responds as the leader."""
         if self._get_client is None:
             return None
@@ -144,7 +144,7 @@ class ClockExchange:
                 cluster_id=identity.config.cluster_id,
                 group=group,
                 sender_group=identity.group,
-                reading=self._encode_own_reading(shared),
+                reading=self._encode_own_reading(),
             )
             try:
                 data = await client.call_replica(address, EXCHANGE_CLOCKS, request.SerializeToString(), CALL_TIMEOUT_S)
@@ -159,8 +159,8 @@ class ClockExchange:
         contact.address = ""
         return None
 
-    def _encode_own_reading(self, shared: SharedTime) -> peer.ClockReading:
-        reading = shared.build_reading(self._replica.log.status().term)
+    def _encode_own_reading(self) -> peer.ClockReading:
+        reading = self._replica.clock.build_group_reading(self._replica.log.status().term)
         current, announced = (
             peer.ClockCourse(start=course.start_ns, offset=course.offset_ns, target_offset=course.target_offset_ns)
             for course in reading.plan
@@ -173,9 +173,11 @@ class ClockExchange:
             current=current,
             announced=announced,
             is_joining=reading.is_joining,
+            is_confirmed=reading.is_confirmed,
         )
 
 
 def _decode_reading(message: peer.ClockReading) -> LeaderReading:
     plan = Plan(*(Course(part.start, part.offset, part.target_offset) for part in (message.current, message.announced)))
-    return LeaderReading(message.term, message.monotonic, message.wall, message.time, plan, message.is_joining)
+    times_ns = message.monotonic, message.wall, message.time
+    return LeaderReading(message.term, *times_ns, plan, message.is_joining, message.is_confirmed)

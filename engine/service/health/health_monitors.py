@@ -32,6 +32,7 @@ TRANSFER_BACKOFF_S_MAX: Final = 600.0
 """Longest delay between leadership transfer attempts. Attempts must be rare because each one pauses posting."""
 LAST_CONTACT_S_MAX: Final = 1.0
 """Longest time since the last contact at which a follower still counts as responsive."""
+_ACCEPT_ADVICE: Final = "; if the clocks are right, `posting-engine accept-time` closes the gap at once"
 
 
 class ClockProblem(Enum):
@@ -72,12 +73,12 @@ class ClockMonitor:
         self.warning = ""
         """A sentence describing the problem with this replica's clock or its group's time. Empty if there is none."""
 
-    def on_elected(self) -> None:
+    def on_elected(self, *, has_accounts: bool = True) -> None:
         """Initialize the clock that timestamps the group's records after an election.
 
         Call this before the new leader proposes any record.
         """
-        self._clock.start_leading(self._last_record_ns())
+        self._clock.start_leading(self._last_record_ns(), has_accounts=has_accounts)
         self._hand_over_at_s, self._backoff_s = 0.0, TRANSFER_BACKOFF_S
 
     def check(self, *, leads: bool) -> None:
@@ -106,6 +107,7 @@ class ClockMonitor:
 
     def _format_warning(self, problem: ClockProblem | None) -> str:
         clock, group = self._clock, self._group
+        is_behind = clock.time_ahead_ns < -CLOCK_SKEW_NS_MAX
         if problem is None:
             return ""
         if problem is ClockProblem.CLOCK:
@@ -116,26 +118,19 @@ class ClockMonitor:
             )
         if problem is ClockProblem.APART:
             return (
-                f"{describe_apart_groups(group, min(clock.apart_groups))}; new transfers between them get faults until "
-                "the times meet again"
+                f"{describe_apart_groups(group, min(clock.apart_groups))}: payments work, but reads of several groups "
+                f"are unordered until the times meet; correct any wrong clock{_ACCEPT_ADVICE if is_behind else ''}"
             )
         if problem is ClockProblem.GROUPS and clock.shared and (lead := clock.shared.find_clock_ahead()):
             return (
                 f"the clock of group {lead[0]}'s leader is {lead[1] / NS_PER_S:,.1f} s ahead of the clock of group "
                 f"{group}'s leader: correct the wrong clock; until then, booking times and timeouts may follow either"
             )
-        ahead_ns, pace = (
-            clock.time_ahead_ns,
-            (SLOW_DOWN_RATE if clock.time_ahead_ns > 0 else CATCH_UP_RATE) / NORMAL_RATE,
-        )
-        scope = "the group" if clock.shared is None else "all groups"
-        at_once = (
-            "" if ahead_ns > 0 else f"; to close the gap at once, stop all replicas of {scope} and start them again"
-        )
+        pace = (CATCH_UP_RATE if is_behind else SLOW_DOWN_RATE) / NORMAL_RATE
         return (
-            f"the time of group {group}'s records is {_format_offset(ahead_ns)} its clocks: correct the clocks if "
-            "they are wrong; otherwise the gap closes automatically, because timestamps and timeouts advance at "
-            f"{pace:g} times their normal speed{at_once}"
+            f"the time of group {group}'s records is {_format_offset(clock.time_ahead_ns)} its clocks: correct the "
+            "clocks if they are wrong; otherwise the gap closes automatically, because timestamps and timeouts advance "
+            f"at {pace:g} times their normal speed{_ACCEPT_ADVICE if is_behind else ''}"
         )
 
     def _transfer_leadership(self, now_s: float) -> None:

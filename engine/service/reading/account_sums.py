@@ -38,7 +38,7 @@ from engine.storage.sums.account_selection import (
 from engine.storage.sums.account_totals import LINES_MAX, AccountSummer, LineKey, Period, TooManyLines
 from engine.storage.views.queries.query_types import SideTotals
 from engine.storage.views.views import Views
-from postingengine.v1.types_pb2 import Consistency
+from postingengine.v1.types_pb2 import BASIS_VALUE, Consistency
 
 T = TypeVar("T")
 
@@ -103,17 +103,22 @@ class AccountSumReader:
         query, replica, cutoff_ns = request.query, self._replica, request.cutoff
         if (fault := codes_fault(list(query.codes))) is not None:
             raise CallFailed(fault)
-        before_ns = min(query.from_time - 1, query.time) if query.from_time else None
-        period = Period(parse_basis(query.basis), before_ns, query.time, cutoff_ns)
         await advance_log_time(replica, cutoff_ns, deadline_s)
-        as_of_ns = await replica.read(Consistency(), deadline_s, lambda: replica.read_point().as_of)
-        if as_of_ns < cutoff_ns or replica.clock.apart_groups:
-            raise CallFailed(_CLOCKS_APART._replace(group=replica.identity.group))
+        point = await replica.read(Consistency(), deadline_s, replica.read_point)
+        if point.as_of < cutoff_ns:
+            if not point.is_unordered:
+                raise CallFailed(_CLOCKS_APART._replace(group=replica.identity.group))
+            cutoff_ns = point.as_of  # The cutoff is in another group's time, so this group reports its own present.
+        basis = parse_basis(query.basis)
+        until_ns = query.time if query.basis == BASIS_VALUE else min(query.time, cutoff_ns)
+        period = Period(basis, min(query.from_time - 1, until_ns) if query.from_time else None, until_ns, cutoff_ns)
         await wait_until_decided(replica, cutoff_ns, deadline_s)
         pacer = _Pacer(deadline_s)
         try:
             async with asyncio.timeout_at(deadline_s), self._permits:
-                return await self._add_up(request, period, pacer, deadline_s)
+                response = await self._add_up(request, period, pacer, deadline_s)
+                response.is_unordered = point.is_unordered
+                return response
         except TimeoutError:
             raise CallFailed(TOTALS_LATE) from None
         except TooManyLines:

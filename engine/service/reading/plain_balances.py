@@ -31,7 +31,7 @@ class PlainBalanceReader:
             np.frombuffer(self._id_bytes, np.uint64).reshape(-1, 2),
             np.empty(BATCH_IDS_MAX, np.int64),
         )
-        self._log_index, self._read_at = -1, b""
+        self._log_index, self._apart_groups, self._read_at = -1, frozenset[int](), b""
 
     def read(self, ids: list[bytes]) -> list[bytes] | None:
         """Return the results of `encode_accounts` for up to `BATCH_IDS_MAX` valid ids, without texts and not stale.
@@ -46,8 +46,8 @@ class PlainBalanceReader:
         may_wait = state.open_transaction_count or state.counter_words[REMOTE_DEADLINE_COUNT]
         if may_wait and len(find_undecided(replica, rows)):
             return None
-        if self._log_index != machine.applied_index:
-            self._log_index = machine.applied_index
+        if self._log_index != machine.applied_index or self._apart_groups is not replica.clock.apart_groups:
+            self._log_index, self._apart_groups = machine.applied_index, replica.clock.apart_groups
             self._read_at = AccountAnswer(read_at=replica.read_point()).SerializeToString()
         results = []
         for row in rows.tolist():

@@ -257,6 +257,8 @@ class StatementReader:
     def build_read_point(self, progress: ViewsProgress, consistency: Consistency) -> ReadPoint:
         """Return the point up to which a read is complete, with its age if the read is stale."""
         point = ReadPoint(group=self._replica.identity.group, log_index=progress.log_index, as_of=progress.timestamp_ns)
+        if self._replica.clock.apart_groups:
+            point.is_unordered = True
         if consistency.HasField("stale"):
             self._set_staleness(point, consistency)
         return point

@@ -15,8 +15,12 @@ caller then pays in group 1, no message carries a timestamp between the two paym
 **The invariant.** Time never decreases, and no group's time lags another's by more than one message between them. A
 response, the next request and a log sync take longer, so the later of two consecutive transfers gets the later time.
 
+Groups whose records are more than `FOLLOWED_NS_MAX` apart cannot share a time, because the earlier group would expire
+its reservations and the later group cannot go back. Such groups are *apart*: each books in its own time, and reads
+report that they have no common order.
+
 **After a crash.** Nothing is stored. A new leader inherits the time from its replicas. If none of them knows it, the
-leader is *joining*: it logs nothing until it has taken the time from another group, or has found none that responds.
+leader is *joining*, and no group follows its plan (`engine.service.writing.clock`).
 
 **Example.** The clock of group 0 is set five seconds forward at 12:00:00. Both groups jump from 12:00:03 to 12:00:08.
 After the clock is corrected, both groups need ten seconds to lose those five seconds again.
@@ -59,10 +63,7 @@ NEVER_NS: Final = 1 << 63
 
 def describe_apart_groups(group: int, other_group: int) -> str:
     """Return the start of a message about two groups that cannot share their time."""
-    return (
-        f"the times of groups {group} and {other_group} are more than {FOLLOWED_NS_MAX // NS_PER_S} s apart: correct "
-        "the wrong clock"
-    )
+    return f"the times of groups {group} and {other_group} are more than {FOLLOWED_NS_MAX // NS_PER_S} s apart"
 
 
 class Course(NamedTuple):
@@ -107,6 +108,8 @@ class LeaderReading(NamedTuple):
     """The shared time, as that leader knows it."""
     plan: Plan
     is_joining: bool
+    is_confirmed: bool = False
+    """Whether clocks that agreed have confirmed that leader's time."""
 
 
 class _OtherGroup(NamedTuple):
@@ -126,7 +129,7 @@ class SharedTime:
         self._others = dict[int, _OtherGroup]()
         self._followed: tuple[tuple[Plan, int], ...] = ()
         self._wall_offset_ns = self._announced_wall_offset_ns = wall_ns - steady_ns()
-        self._last_record_ns = self._changing_until_ns = 0
+        self._changing_until_ns = 0
         self.revision = 0
         """Rises whenever the other groups need a new reading at once."""
         self.apart_groups = frozenset[int]()
@@ -152,6 +155,30 @@ class SharedTime:
         course = Course(now_ns, time_ns - now_ns, time_ns - now_ns)
         self._set_plan(Plan(course, course))
 
+    def announce_jump(self, time_ns: int) -> None:
+        """Let all groups jump after `NOTICE_NS` to a clock that now shows `time_ns`."""
+        now_ns, (current, announced) = self._steady_ns(), self._plan
+        jump = Course(now_ns + NOTICE_NS, time_ns - now_ns, time_ns - now_ns)
+        self._set_plan(Plan(current if now_ns < announced.start_ns else announced, jump))
+
+    def may_take_time(self, reading: LeaderReading, last_record_ns: int) -> bool:
+        """Return whether a group that starts may take the time of a reading.
+
+        A time that is far ahead of that leader's own clock comes from a past error, which must not spread.
+        """
+        is_sound = reading.is_confirmed and reading.time_ns <= reading.wall_ns + FOLLOWED_NS_MAX
+        is_current = not reading.is_joining and reading.time_ns >= last_record_ns - FOLLOWED_NS_MAX
+        return is_current and (is_sound or self._is_near(reading))
+
+    def list_wall_clocks(self, groups: Sequence[int]) -> list[int]:
+        """Return the current wall clocks of those of `groups` that have sent a recent reading."""
+        now_ns = self._steady_ns()
+        return [
+            other.reading.wall_ns + now_ns - other.received_ns
+            for group, other in self._others.items()
+            if group in groups and now_ns - other.received_ns < READING_AGE_NS_MAX
+        ]
+
     def finish_joining(self) -> None:
         """Let the other groups follow this group's plan."""
         self.revision += self.is_joining
@@ -175,13 +202,8 @@ class SharedTime:
             shift_ns = max(shift_ns, known.shift_ns - (now_ns - known.received_ns) // DRIFT_DIVISOR)
         else:
             self._changing_until_ns = now_ns + NOTICE_NS
-        reached_ns = self.read(now_ns)[0]
-        is_near = reading.time_ns <= max(reached_ns, now_ns + self._wall_offset_ns) + FOLLOWED_NS_MAX
+        reached_ns, is_near = self.read(now_ns)[0], self._is_near(reading)
         is_followed = is_near and not reading.is_joining
-        if self.is_joining and not reading.is_joining:
-            self.finish_joining()
-            if is_near and reading.time_ns >= self._last_record_ns - FOLLOWED_NS_MAX:
-                self.set_time(reached_ns := max(reading.time_ns, self._last_record_ns))
         is_apart = not reading.is_joining and not (is_near and reading.time_ns >= reached_ns - FOLLOWED_NS_MAX)
         self._others[group] = _OtherGroup(reading, now_ns, shift_ns, is_apart)
         self.apart_groups = frozenset(number for number, other in self._others.items() if other.is_apart)
@@ -194,13 +216,20 @@ class SharedTime:
 
     def steer(self, wall_ns: int, last_record_ns: int, other_groups: Sequence[int]) -> None:
         """Announce a change of this group's plan if the plan does not lead to the wall-clock time `wall_ns`."""
-        now_ns, self._last_record_ns = self._steady_ns(), last_record_ns
+        now_ns = self._steady_ns()
         self._wall_offset_ns = wall_ns - now_ns
         if abs(self._wall_offset_ns - self._announced_wall_offset_ns) >= WALL_STEP_NS_MIN:
             self._announced_wall_offset_ns, self.revision = self._wall_offset_ns, self.revision + 1
         self._catch_up(last_record_ns, WARNING_NS)
         course, target_offset_ns = self._plan.announced, self._choose_target(now_ns)
-        if now_ns < course.start_ns or abs(target_offset_ns - course.target_offset_ns) < WALL_STEP_NS_MIN:
+        if now_ns < course.start_ns:
+            return
+        # After another group's jump, this plan would need days to follow. Skipping ahead changes no group's time.
+        reached_ns = min(self.read(now_ns)[0], now_ns + target_offset_ns)
+        if self._plan.read(now_ns)[0] < reached_ns - CLOCK_SKEW_NS_MAX:
+            self.set_time(reached_ns)
+            return
+        if abs(target_offset_ns - course.target_offset_ns) < WALL_STEP_NS_MIN:
             return
         self._changing_until_ns, start_ns = now_ns + NOTICE_NS, now_ns + NOTICE_NS
         reachable = {group for group, other in self._others.items() if now_ns - other.received_ns < CONTACT_AGE_NS_MAX}
@@ -220,6 +249,11 @@ class SharedTime:
         ]
         lead_ns, group = max(leads, default=(0, 0))
         return (group, lead_ns) if lead_ns > WARNING_NS else None
+
+    def _is_near(self, reading: LeaderReading) -> bool:
+        """Return whether this group's time or wall clock has nearly reached the time of a reading."""
+        now_ns = self._steady_ns()
+        return reading.time_ns <= max(self.read(now_ns)[0], now_ns + self._wall_offset_ns) + FOLLOWED_NS_MAX
 
     def _choose_target(self, now_ns: int) -> int:
         """Return the offset that this group's plan should reach. A wall clock far from the others is ignored."""

@@ -7,7 +7,7 @@ COMMANDS = (
     *("subscriptions list", "subscriptions forget nobody", "day report 2026-01-01", "day calendar", "day close"),
     *("split 7", "merge 7", "route-chains", "ledgers rename USD USX", "roles revoke client/nobody post"),
     *("audit", "reconcile", "open", "hot", "top --once", "targets FOLDER/targets.json", "certs --revoke client/nobody"),
-    *("lead a", "lead b", "replicas a b", "replicas a", "ledgers add GBP:2", "roles grant me admin"),
+    *("lead a", "lead b", "replicas a b", "replicas a", "ledgers add GBP:2", "roles grant me admin", "accept-time"),
     *("upgrade --check", "upgrade", "up --reload", "promote", "backup FOLDER/archive"),
     *("restore FOLDER/none --to FOLDER/restored", "standby FOLDER/none --to FOLDER/standby"),
     *("replace --config FOLDER/cluster.yml --replica a", "verify FOLDER/nowhere"),

@@ -59,6 +59,7 @@ CALLS: dict[str, tuple[Any, set[Role]]] = {
     "AdminService/ReportHeat": (admin.ReportHeatRequest(), {Role.AUDIT, Role.OPERATE}),
     "AdminService/SplitAccount": (admin.SplitAccountRequest(account=HOT, buckets=2), {Role.OPERATE}),
     "AdminService/MergeAccount": (admin.MergeAccountRequest(account=HOT), {Role.OPERATE}),
+    "AdminService/AcceptTime": (admin.AcceptTimeRequest(), {Role.OPERATE}),
     "AdminService/TransferLeadership": (admin.TransferLeadershipRequest(), {Role.OPERATE}),
     "AdminService/ChangeReplicas": (admin.ChangeReplicasRequest(replicas=["a"]), {Role.OPERATE}),
     "AdminService/AddLedger": (admin.AddLedgerRequest(code="EUR", scale=2), {Role.OPERATE}),
@@ -90,7 +91,7 @@ OF_THE_CLUSTER = {
     f"AdminService/{name}"
     for name in (
         *("TransferLeadership", "ChangeReplicas", "AddLedger", "ReportHeat", "ReadSettings", "ChangeRoles"),
-        *("CloseDay", "ReportDay", "ChangeCalendar", "RouteChains"),
+        *("CloseDay", "ReportDay", "ChangeCalendar", "RouteChains", "AcceptTime"),
     )
 } | NODES_ONLY
 """One ledger is not enough."""

@@ -45,7 +45,7 @@ ACCOUNTS, TRANSFERS = 5, 12
 WRITES = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "SplitAccount", "MergeAccount"),
     *("TransferLeadership", "ChangeReplicas", "AddLedger", "RenameLedger", "ChangeRoles", "CloseDay"),
-    *("ChangeCalendar", "MarkTime", "NoteBackup", "RouteChains", "AnnotateTransfers"),
+    *("ChangeCalendar", "MarkTime", "NoteBackup", "RouteChains", "AnnotateTransfers", "AcceptTime"),
 }
 SHARED_FIELDS = {
     *("timestamp", "effective_at", "created_at", "asked_at", "time", "age_ns", "BusinessDays.next"),

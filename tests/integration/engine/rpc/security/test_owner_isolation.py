@@ -67,6 +67,7 @@ METHODS = {
 NEW = make_id("new")
 OPERATOR_RPCS = (
     *("ListOpen", "Audit", "ReportHeat", "TransferLeadership", "ChangeReplicas", "AddLedger", "RouteChains"),
+    "AcceptTime",
     *("RenameLedger", "CloseDay", "ReportDay", "SumEntries", "ChangeCalendar", "ReadSettings", "MarkTime"),
     *("ReadJournal", "NoteBackup"),
 )

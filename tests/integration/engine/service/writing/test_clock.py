@@ -12,7 +12,13 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.replication.interface import ClockReading, ReplicaStatus, ReplicatedLog, Role
 from engine.service.health.health_monitors import ClockMonitor
-from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
+from engine.service.writing.clock import (
+    REMOTE_TIME_AHEAD_NS_MAX,
+    STEP_CONFIRMATION_NS,
+    WITNESS_WAIT_NS,
+    GroupClock,
+    since_boot_ns,
+)
 from tests.support.clusters.metrics_scrape import figures, with_metrics
 from tests.support.clusters.running_node import cluster, identity, running_node, transfer
 from tests.support.manual.runbook import advised
@@ -26,9 +32,11 @@ NOW = 1_800_000_000 * S
 class Clocks:
     """A machine's two clocks, and its peers' answers."""
 
-    def __init__(self, *, replicas: int = 3, wall: int = NOW) -> None:
+    def __init__(self, *, replicas: int = 3, wall: int = NOW, follows_steps: bool = False) -> None:
         self.wall, self.steady = wall, 5 * S
-        self.clock = GroupClock(lambda: self.wall, steady_ns=lambda: self.steady, replicas=replicas)
+        self.clock = GroupClock(
+            lambda: self.wall, steady_ns=lambda: self.steady, replicas=replicas, follows_steps=follows_steps
+        )
 
     def pass_(self, ns: int) -> None:
         self.wall, self.steady = self.wall + ns, self.steady + ns
@@ -73,16 +81,76 @@ def test_restarted_leader_continues_from_the_group_time_of_its_peers() -> None:
     assert clocks.clock.reading() == (NOW + DAY, NOW)
 
 
-@pytest.mark.parametrize(("other", "last_record"), [(NOW + DAY, NOW - S), (NOW - DAY, NOW - S), (0, NOW - 30 * DAY)])
-def test_leader_trusts_the_earlier_of_two_clocks_unless_it_is_behind_the_log(other: int, last_record: int) -> None:
+@pytest.mark.parametrize(
+    ("other", "last_record", "start"),
+    [
+        (NOW + DAY, NOW - S, NOW),
+        (NOW + DAY, NOW - 30 * DAY, NOW),
+        (NOW - DAY, NOW - S, NOW),
+        (NOW - DAY, NOW - 30 * DAY, NOW - DAY),
+        (0, NOW - 30 * DAY, NOW - 30 * DAY),
+    ],
+)
+def test_leader_jumps_only_to_a_time_that_two_clocks_have_reached(other: int, last_record: int, start: int) -> None:
     clocks = Clocks()
     clocks.hear("b", other)
     clocks.clock.start_leading(last_record)
-    assert clocks.clock.stamp_ns() == NOW
-    assert clocks.clock.reading().group_ns == 0  # but nobody else is told so
+    assert not clocks.clock.is_joining
+    assert clocks.clock.stamp_ns() == start
+    assert clocks.clock.reading().group_ns == 0  # The followers must not adopt an unconfirmed time.
     clocks.hear("c", NOW + S)
     clocks.clock.synchronize(last_record, leads=True)
     assert clocks.clock.reading().group_ns == NOW
+
+
+def test_leader_without_a_second_clock_waits_and_then_continues_from_its_last_record() -> None:
+    clocks = Clocks(wall=NOW + 365 * DAY)
+    clocks.clock.start_leading(NOW)
+    assert clocks.clock.is_joining
+    clocks.pass_(WITNESS_WAIT_NS)
+    clocks.clock.synchronize(NOW, leads=True)
+    assert not clocks.clock.is_joining
+    assert clocks.clock.stamp_ns() == pytest.approx(NOW + WITNESS_WAIT_NS, abs=2 * S)
+
+
+def test_only_replica_of_the_only_group_starts_from_its_clock() -> None:
+    clocks = Clocks(replicas=1)
+    clocks.clock.start_leading(NOW - 30 * DAY)
+    assert (clocks.clock.is_joining, clocks.clock.stamp_ns()) == (False, NOW)
+
+
+@pytest.mark.parametrize(
+    ("follows_steps", "peer_lag", "step_lasts", "is_followed"),
+    [
+        (True, 0, STEP_CONFIRMATION_NS + S, True),
+        (False, 0, STEP_CONFIRMATION_NS + S, False),
+        (True, DAY, STEP_CONFIRMATION_NS + S, False),
+        (True, 0, STEP_CONFIRMATION_NS - 2 * S, False),
+    ],
+)
+def test_cluster_on_one_machine_follows_a_step_on_which_all_clocks_keep_agreeing(
+    follows_steps: bool, peer_lag: int, step_lasts: int, is_followed: bool
+) -> None:
+    clocks = Clocks(follows_steps=follows_steps)
+    clocks.hear("b", NOW, NOW)
+    clocks.clock.start_leading(NOW)
+    for step, lag in [(DAY, peer_lag), (-DAY, 0)] * 2:
+        clocks.wall += step
+        for _ in range(step_lasts // S):
+            clocks.pass_(S)
+            clocks.hear("b", clocks.wall)
+            clocks.hear("c", clocks.wall - lag)
+            clocks.clock.synchronize(clocks.clock.stamp_ns(), leads=True)
+    assert (clocks.clock.stamp_ns() > NOW + DAY) == is_followed
+
+
+def test_step_is_accepted_only_for_a_clock_that_half_of_the_replicas_have_reached() -> None:
+    clocks = Clocks()
+    clocks.hear("b", NOW + DAY)
+    clocks.hear("c", NOW + 365 * DAY)
+    assert clocks.clock.find_clock_near(NOW + DAY + S) == NOW + DAY
+    assert clocks.clock.find_clock_near(NOW + 365 * DAY) is None
+    assert clocks.clock.find_clock_near(NOW + 2 * DAY) is None
 
 
 def test_slow_or_outdated_peer_clock_readings_are_ignored() -> None:

@@ -90,14 +90,26 @@ def test_leader_follows_no_step_while_a_group_is_unreachable() -> None:
     assert leaders.run(6) == 5
 
 
-@pytest.mark.parametrize("error_s", [5, -5, YEAR_S])
-def test_restarted_leader_takes_the_time_of_a_running_group(error_s: float) -> None:
+@pytest.mark.parametrize(
+    ("time_s", "wall_s", "is_confirmed", "is_taken"),
+    [(5, 5, False, True), (3600, 3600, True, True), (3600, 3600, False, False), (YEAR_S, 0, True, False)],
+)
+def test_starting_group_takes_a_far_time_only_if_clocks_vouch_for_it(
+    time_s: int, wall_s: int, is_confirmed: bool, is_taken: bool
+) -> None:
     leaders = Leaders(0, 0)
-    leaders.errors_s[1] = error_s
-    leaders.times[1] = leaders.start(1, is_joining=True)
-    leaders.exchange(term=2)
-    assert not leaders.times[1].is_joining
-    assert leaders.list_leads_s() == pytest.approx([0, 0], abs=0.002)
+    times = {"time_ns": START_NS + time_s * NS, "wall_ns": START_NS + wall_s * NS}
+    reading = leaders.times[0].build_reading(1)._replace(**times, is_confirmed=is_confirmed)
+    assert leaders.start(1, is_joining=True).may_take_time(reading, START_NS) == is_taken
+
+
+def test_groups_make_an_announced_jump_together_and_then_run_at_the_normal_rate() -> None:
+    leaders = Leaders(0, 0, 0)
+    leaders.errors_s = [3600] * 3
+    leaders.times[1].announce_jump(leaders.read_wall(1))
+    assert leaders.run(NOTICE_NS / NS - 0.5) == 0
+    assert leaders.run(15) == 3600
+    assert all(shared.read(shared._steady_ns())[1] for shared in leaders.times)
 
 
 def test_groups_that_start_too_far_apart_keep_their_own_times_and_know_it() -> None:
