@@ -54,7 +54,7 @@ VARYING_TEXT: Final = re.compile(
 
 def send(request: str, status: str, cluster: ExampleCluster) -> Json:
     """Run a curl command, check its status and return its response."""
-    environment = cluster.environment | {"URL": f"http://localhost:{cluster.http_port}"}
+    environment = cluster.environment | {"URL": f"http://127.0.0.1:{cluster.http_port}"}
     process = run_line(f"{request} -s -w '%{{http_code}}'", cluster.working_directory, environment, COMMAND_S_MAX)
     assert process.stdout.endswith(status), f"{request}\n{process.stdout}"
     return json.loads(process.stdout.removesuffix(status))
@@ -62,7 +62,7 @@ def send(request: str, status: str, cluster: ExampleCluster) -> Json:
 
 def read_first_event(request: str, status: str, cluster: ExampleCluster) -> str:
     """Return the first message with data from the endless stream that a curl command requests."""
-    url = shlex.split(request)[1].replace("$URL", f"http://localhost:{cluster.http_port}")
+    url = shlex.split(request)[1].replace("$URL", f"http://127.0.0.1:{cluster.http_port}")
     with httpx.stream("GET", url, timeout=COMMAND_S_MAX, trust_env=False) as response:
         assert response.status_code == int(status)
         lines = dropwhile(lambda line: not line.startswith("data:"), islice(response.iter_lines(), STREAM_LINES_MAX))
