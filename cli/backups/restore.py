@@ -10,7 +10,7 @@ from cli.security.certs import print_start_instructions
 from operations.common.cluster_file import ClusterShape
 from operations.common.output import print_line
 from operations.common.report_calendar import CalendarName
-from operations.common.values import PointInTime, describe_restored_data
+from operations.common.values import PointInTime, format_timestamp
 from operations.local_cluster.kernels import compile_with_progress
 from operations.options.common import (
     archive_argument,
@@ -51,6 +51,10 @@ def restore(
     ARCHIVE is a folder that `backup` wrote. The new cluster gets its own id, so it never mixes with the old cluster's
     processes and files.
 
+    A group stops before its first record that depends on a record which another group has lost. The command reports the
+    records that it leaves out, and lists their transfers in FOLDER/left-out.csv. It fails with CHECK_FAILED and creates
+    no cluster unless the books balance.
+
     Writes that were acknowledged after the restored time are missing. Callers must send them again with the same ids,
     but must omit each refused transfer that they replaced under a new id. Follow the steps at the end of
     docs/operating/recover.md.
@@ -69,8 +73,10 @@ def restore(
         point = dates.resolve_point(at)
         # A UTC date includes its midnight, because commands print that time as the date.
         at_ns = point.last_ns if dates.used == "business" else max(point)
-    until_ns, beyond, secure = restore_cluster(archive, folder, at_ns, shape, report, plain=plain)
-    print_line(f"Restored a new cluster in {folder}, with {describe_restored_data(until_ns, beyond=beyond)}.")
+    result = restore_cluster(archive, folder, at_ns, shape, report, plain=plain)
+    print_line(f"Restored a new cluster in {folder}, with all data up to {format_timestamp(result.until_ns)}.")
+    for line in result.selection.describe(folder) if result.selection else ():
+        print_line(line)
     dates.print_calendar()
     print_line(
         "Later writes may be missing, even if they were acknowledged: callers must resend them with the same ids."
@@ -79,4 +85,4 @@ def restore(
         "First read the last section of docs/operating/recover.md, because some refused transfers must not be resent."
     )
     print_line("Stop the old cluster before you start this one, because their books cannot be merged.")
-    print_start_instructions(folder, secure=secure)
+    print_start_instructions(folder, secure=result.secure)

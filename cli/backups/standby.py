@@ -15,7 +15,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
 from operations.common.cluster_file import FILE_NAME, ClusterShape, load_folder_config
 from operations.common.output import print_line
-from operations.common.values import describe_restored_data, format_timestamp
+from operations.common.values import format_timestamp
 from operations.local_cluster.kernels import compile_with_progress
 from operations.local_cluster.up_state import LOGS_FOLDER, find_supervisor_pid, hold_supervisor_lock
 from operations.options.common import (
@@ -100,7 +100,8 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
     """Promote a standby to an independent cluster.
 
     Use it only after the primary cluster is lost or stopped, because the two clusters keep separate books from then on.
-    The command stops the standby in --folder if `up` runs it, and applies the rest of the archive.
+    The command stops the standby in --folder if `up` runs it, and applies the rest of the archive. Like `restore`, it
+    reports the records that it leaves out, and fails with CHECK_FAILED unless the books balance.
 
     If the standby runs on several machines, first stop it on all of them. Run this command with `--new-plan FILE` on
     one machine, and then with `--plan FILE` on each other machine that has a replica.
@@ -136,10 +137,9 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
                 result = promote_here(folder, _print_progress, plain=plain)
         except KeyboardInterrupt:
             raise EngineStopped(ExitCode.INCOMPLETE, "the promotion was interrupted: run this again") from None
-    print_line(
-        f"{folder} is a cluster of its own, with "
-        f"{describe_restored_data(result.until_ns, beyond=result.has_later_writes)}."
-    )
+    print_line(f"{folder} is a cluster of its own, with all data up to {format_timestamp(result.until_ns)}.")
+    for line in result.selection.describe(folder) if result.selection else ():
+        print_line(line)
     print_line("Later writes are missing, even if they were acknowledged: callers must resend them with the same ids.")
     print_line(
         "First read the last section of docs/operating/recover.md, because some refused transfers must not be resent."

@@ -180,8 +180,7 @@ def _recheck_next_chunk(archive: ArchiveWriter, scrub_steps: Iterator[int]) -> t
 def _summarize_backup(archive: Path, result: BackupResult) -> str:
     manifest = result.manifest
     size = sum(archive_part.bytes for group in manifest.groups for archive_part in group.parts)
-    last_ns = manifest.last_consistent_time(manifest.last_ns)
-    summary = f"The archive {archive} is complete up to {format_timestamp(last_ns)} ({decimal_size(size)})."
+    summary = f"The archive {archive} is complete up to {format_timestamp(manifest.last_ns)} ({decimal_size(size)})."
     return summary + _explain_cold_reference(archive, result)
 
 
@@ -193,13 +192,9 @@ def _explain_cold_reference(archive: Path, result: BackupResult) -> str:
 
 def explain_shortfall(result: BackupResult) -> str:
     """Explain why the archive cannot restore the cluster's latest state, or return an empty string if it can."""
-    manifest = result.manifest
     if result.without_leader:
         group, reason = next(iter(result.without_leader.items()))
         return (
             f"group {group} has no leader, so the archive has only the records that its replicas could send: {reason}"
         )
-    if (consistent_ns := manifest.last_consistent_time(manifest.last_ns)) < manifest.last_ns:
-        problem = "the clocks of some groups are too far apart (`describe` shows which)"
-        return f"{problem}, so no point in time after {format_timestamp(consistent_ns)} can be restored yet"
     return ""

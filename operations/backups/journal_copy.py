@@ -149,7 +149,7 @@ class JournalCopier:
                     description, archive.group_writer(description.group)
                 )
         manifest = await asyncio.to_thread(archive.commit, tails)
-        await self._report_backup(manifest.last_consistent_time(manifest.last_ns))
+        await self._report_backup(manifest.last_ns)
         return BackupResult(manifest, {group: str(failure) for group, failure in failures.items()})
 
     async def _copy_groups(

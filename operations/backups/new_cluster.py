@@ -16,9 +16,11 @@ from engine.service.backups import restore
 from engine.settings.days import calendar_message, day_message
 from engine.storage.archive.manifest import ArchiveManifest, is_secure, newest_archive, read_manifest
 from engine.storage.archive.reader import read_spans
-from engine.storage.archive.tail import extend_with_tails, read_tails
+from engine.storage.archive.tail import cut_tail, extend_with_tails, read_tails
 from engine.storage.archive.writer import list_settings_changes
 from engine.storage.files import write_durably
+from engine.storage.recovery import DEFAULT_LIMITS
+from operations.backups.selection import Selection, select_records
 from operations.backups.staging import staged_cluster
 from operations.common.cluster_file import (
     FILE_NAME,
@@ -45,10 +47,10 @@ class RecoveredCluster(NamedTuple):
 
     until_ns: int
     """The time up to which the new cluster has every write."""
-    has_later_writes: bool
-    """Whether the new cluster also has some writes from after `until_ns`."""
     secure: bool
     """Whether the primary cluster was secure, meaning that it required TLS certificates."""
+    selection: Selection | None = None
+    """The records that were taken from the archive, unless the cluster is a standby or had no archive."""
 
 
 def restore_cluster(
@@ -67,18 +69,33 @@ def restore_cluster(
     archive, cluster_id = newest_archive(archive_root), secrets.token_hex(16)
     manifest = read_manifest(archive)
     tails = read_tails(archive, manifest)
-    until_ns = _choose_restore_time(archive, extend_with_tails(manifest, tails), at_ns)
-    manifest = manifest.with_groups_serving_at(until_ns)
-    beyond = at_ns is None and any(group.group in tails for group in manifest.groups)
+    message = f"{archive} is empty, because its first backup did not finish: run `backup` again"
+    require(bool(manifest.groups), ExitCode.DATA_MISSING, message)
+    if at_ns is not None:
+        at_ns = _check_restore_time(archive, extend_with_tails(manifest, tails), at_ns)
+        manifest = manifest.with_groups_serving_at(at_ns)
+        tails = {
+            group.group: tuple(cut_tail(group, tails[group.group], at_ns))
+            for group in manifest.groups
+            if group.group in tails
+        }
     with staged_cluster(folder, archive) as staging_folder:
+        layout, stores = _lay_out_folders(staging_folder, manifest, shape.replicas), {}
+        for group in (group for group in manifest.groups if tails.get(group.group)):  # Their tails are tried on copies.
+            restore.replay_group(archive, group, {}, group.log_index, cluster_id, layout, report_progress)
+            stores[group.group] = next(iter(layout[group.group].values()))
+        selection = select_records(archive, manifest, tails, at_ns, staging_folder, stores, DEFAULT_LIMITS)
+        for number in stores.keys() - selection.restored_groups:
+            shutil.rmtree(stores[number].parent)
+        manifest = manifest.with_groups(selection.restored_groups)
         layout = _lay_out_folders(staging_folder, manifest, shape.replicas)
         settings = restore.restore(
-            archive, manifest, until_ns, cluster_id, layout, report, tails, beyond=beyond, show_progress=report_progress
+            archive, manifest, selection.limits, cluster_id, layout, report, tails, show_progress=report_progress
         )
         secure = was_secure(archive, settings)
         text = _format_config(cluster_id, settings, layout, shape, secure=secure and not plain)
         write_durably(staging_folder / FILE_NAME, text.encode())
-    return RecoveredCluster(until_ns, beyond, secure)
+    return RecoveredCluster(selection.until_ns, secure, selection)
 
 
 def read_archived_days(archive_root: Path) -> BusinessDays:
@@ -95,31 +112,19 @@ def read_archived_days(archive_root: Path) -> BusinessDays:
     return BusinessDays(calendar=calendar_message(days.calendar), closed=map(day_message, days.closed))
 
 
-def _choose_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int | None) -> int:
-    """Return the time to restore to: the requested time, or the last earlier time that is consistent across all
-    groups.
-    """
+def _check_restore_time(archive: Path, manifest: ArchiveManifest, at_ns: int) -> int:
+    """Return the time to restore to. Raises `EngineStopped` unless every group is archived at the requested time."""
     first_ns, last_ns = manifest.first_ns, manifest.last_ns
-    require(
-        bool(manifest.groups),
-        ExitCode.DATA_MISSING,
-        f"{archive} is empty, because its first backup did not finish: run `backup` again",
-    )
-    if at_ns is not None and at_ns // NS_PER_US == last_ns // NS_PER_US:  # The archive's end, as commands print it.
+    if at_ns // NS_PER_US == last_ns // NS_PER_US:  # The archive's end, as commands print it.
         at_ns = min(at_ns, last_ns)
-    until_ns = manifest.last_consistent_time(last_ns if at_ns is None else at_ns)
-    if not first_ns <= until_ns <= last_ns:
-        earliest_time = format_timestamp(
-            -(-first_ns // NS_PER_US) * NS_PER_US
-        )  # Round up, because times print in microseconds.
-        latest_time = format_timestamp(manifest.last_consistent_time(last_ns))
-        requested_time = format_timestamp(last_ns if at_ns is None else at_ns)
+    if not first_ns <= at_ns <= last_ns:
+        earliest_ns = -(-first_ns // NS_PER_US) * NS_PER_US  # Round up, because times print in microseconds.
         message = (
-            f"{archive} cannot be restored to {requested_time}: "
-            f"choose a time from {earliest_time} to {latest_time} with --at"
+            f"{archive} cannot be restored to {format_timestamp(at_ns)}: choose a time from "
+            f"{format_timestamp(earliest_ns)} to {format_timestamp(last_ns)} with --at, or restore without --at"
         )
         raise EngineStopped(ExitCode.REFUSED, message)
-    return until_ns
+    return at_ns
 
 
 def create_standby(
@@ -134,7 +139,7 @@ def create_standby(
         text = _format_config(manifest.cluster_id, settings, layout, shape, secure=secure and not plain)
         text += STANDBY_CONFIG_TEMPLATE.format(archive=json.dumps(str(archive_root)))
         write_durably(staging_folder / FILE_NAME, text.encode())
-    return RecoveredCluster(until_ns, False, secure)
+    return RecoveredCluster(until_ns, secure)
 
 
 def add_standby_groups(

@@ -1,13 +1,13 @@
 """Promotes a standby whose data folders are on several machines, without copying any folder.
 
-All replicas of a group must end with the same journal, and all groups must end at the same point in time. A *plan*
+All replicas of a group must end with the same journal, and the ends of all groups must fit each other. A *plan*
 fixes every input of the promotion, so that each machine computes the same result from its own folders.
 
-1. One machine writes the plan: the new cluster id, the archive's contents, and the time at which each group ends.
-2. Each machine applies the archive to its own folders. The first replica of each group adds its state hash and its
-   settings to the plan. Every later replica must reach that hash.
-3. After the plan has all groups, each machine gives its folders the groups' newest settings, the new cluster id and
-   empty logs. It then rewrites its cluster.yml.
+1. One machine writes the plan: the new cluster id, the archive's contents, and the record at which each group ends.
+2. Each machine applies the archive to its own folders. The first replica of each group adds its state hash, its sums
+   and its settings to the plan. Every later replica must reach that hash.
+3. After the plan has all groups, each machine checks that their books balance. It gives its folders the groups' newest
+   settings, the new cluster id and empty logs, and then rewrites its cluster.yml.
 
 A folder has an interim owner from step 2 until the end of step 3, so that no node can open it. After a crash, the same
 command continues. A folder that has the new cluster id is never changed again, because its replica may have voted.
@@ -30,22 +30,24 @@ from engine.core.formats.log_record import Caller
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.service.backups import restore
+from engine.storage.archive.books import GroupBooks, read_books, require_balanced_books
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, read_manifest
 from engine.storage.archive.rebuild import (
     StoreProgress,
+    advance_store,
     append_settings_changes,
     plan_settings_changes,
     read_store_progress,
 )
-from engine.storage.archive.restore_limits import RestoreLimits, require_dependencies
-from engine.storage.archive.tail import TailRecord, cut_tail, extend_with_tails, read_tails
+from engine.storage.archive.tail import TailRecord, read_tails
 from engine.storage.archive.writer import translate_archive_errors
 from engine.storage.cold.cold_storage import ColdStorage, open_cold_storage
 from engine.storage.files import write_durably
 from engine.storage.folder import STANDBY_FILE, FolderIdentity, open_existing, read_identity, reassign_folder
 from engine.storage.recovery import StoreLimits
 from operations.backups.new_cluster import RecoveredCluster, was_secure
-from operations.backups.promotion import build_promoted_config, load_standby_archive
+from operations.backups.promotion import build_promoted_config, load_standby_archive, select_standby_records
+from operations.backups.selection import Selection
 from operations.common.cluster_file import FILE_NAME, load_folder_config
 
 INTERIM_OWNER: Final = "{cluster_id} (being promoted: finish `promote --plan`)"
@@ -58,6 +60,8 @@ class GroupEnd(msgspec.Struct, frozen=True):
     log_index: int
     state_hash: bytes
     settings: Settings
+    books: bytes
+    """The `GroupBooks` as JSON, because msgpack has no integers of 128 bits."""
 
 
 class PromotionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -69,8 +73,7 @@ class PromotionPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The archive's path, for a machine whose cluster.yml no longer has the `standby` key."""
     manifest: ArchiveManifest
     tails: dict[int, tuple[TailRecord, ...]]
-    until_ns: int
-    end_times_ns: dict[int, int]
+    selection: Selection
     replicas: dict[int, list[str]]
     plain: bool
     ends: dict[int, GroupEnd] = {}
@@ -90,23 +93,18 @@ def create_plan(path: Path, folder: Path, config: ClusterConfig, *, plain: bool)
     """Write the plan for promoting a standby with everything that its archive has now. Raises `EngineStopped`."""
     archive, manifest = load_standby_archive(folder, config)
     tails = read_tails(archive, manifest)
-    full_manifest = extend_with_tails(manifest, tails)
-    until_ns = full_manifest.last_consistent_time(full_manifest.last_ns)
-    end_times_ns = {group.group: until_ns for group in manifest.groups}
-    if tails:
-        end_times_ns = RestoreLimits(archive, manifest, tails, until_ns).plan_end_times()
+    stores = {replica.group: replica.path for replica in _find_local_replicas(config, (manifest.cluster_id,))}
+    selection = select_standby_records(folder, config, archive, manifest, tails, stores)
     plan = PromotionPlan(
         cluster_id=secrets.token_hex(16),
         created_ns=time.time_ns(),
         archive_root=config.standby or "",
         manifest=manifest,
         tails=dict(tails),
-        until_ns=until_ns,
-        end_times_ns=end_times_ns,
+        selection=selection,
         replicas=_list_replicas(config),
         plain=plain,
     )
-    _find_local_replicas(config, plan)
     _write_plan(path, plan)
 
 
@@ -149,13 +147,17 @@ def apply_plan(path: Path, folder: Path, report: Callable[[str], None]) -> Recov
     config = load_folder_config(folder)
     plan, cold_storage = read_plan(path, config), open_cold_storage(config)
     archive = _find_archive(config, plan)
-    replicas = [replica for replica in _find_local_replicas(config, plan) if replica.owner != plan.cluster_id]
+    owners = (plan.manifest.cluster_id, INTERIM_OWNER.format(cluster_id=plan.cluster_id), plan.cluster_id)
+    replicas = [replica for replica in _find_local_replicas(config, owners) if replica.owner != plan.cluster_id]
     current_settings = dict[LocalReplica, Settings]()
     for replica in replicas:
         state = _catch_up(replica, plan, archive, cold_storage)
         current_settings[replica] = state.settings
         if replica.group not in plan.ends:
-            plan.ends[replica.group] = GroupEnd(state.head.log_index, state.head.hash, state.settings)
+            with open_existing(replica.path) as data_folder:
+                decisions, limits = plan.selection.limits.open_decisions, StoreLimits(cold_storage=cold_storage)
+                books = msgspec.json.encode(read_books(data_folder, replica.group, decisions, limits))
+            plan.ends[replica.group] = GroupEnd(state.head.log_index, state.head.hash, state.settings, books)
             _write_plan(path, plan)
     if missing_groups := sorted(plan.replicas.keys() - plan.ends.keys()):
         raise EngineStopped(
@@ -164,6 +166,7 @@ def apply_plan(path: Path, folder: Path, report: Callable[[str], None]) -> Recov
             f"machine of group {missing_groups[0]}, and run `posting-engine promote --plan FILE` there. After every "
             "group has been added, copy the completed plan back, and run that command here",
         )
+    require_balanced_books([msgspec.json.decode(end.books, type=GroupBooks) for end in plan.ends.values()])
     for replica in replicas:
         _finish(replica, plan, current_settings[replica], cold_storage)
         report(f"replica {replica.name} of group {replica.group} is promoted")
@@ -173,7 +176,7 @@ def apply_plan(path: Path, folder: Path, report: Callable[[str], None]) -> Recov
     if config.standby is not None:
         text = build_promoted_config(folder / FILE_NAME, config, plan.cluster_id, secure=secure and not plan.plain)
         write_durably(folder / FILE_NAME, text.encode())
-    return RecoveredCluster(plan.until_ns, bool(plan.tails), secure)
+    return RecoveredCluster(plan.selection.until_ns, secure, plan.selection)
 
 
 def _catch_up(
@@ -181,22 +184,23 @@ def _catch_up(
 ) -> StoreProgress:
     """Apply the planned part of the archive to a replica's store, and return the store's state."""
     group, end = _get_archived_group(plan, replica.group), plan.ends.get(replica.group)
-    limits, end_ns = StoreLimits(cold_storage=cold_storage), plan.end_times_ns[replica.group]
+    limits, end_index = StoreLimits(cold_storage=cold_storage), plan.selection.limits.groups[replica.group].end_index
     with open_existing(replica.path) as data_folder:
         state = read_store_progress(data_folder, replica.group, limits)
     if replica.owner == plan.manifest.cluster_id:
-        if state.time_ns > plan.until_ns or state.head.log_index > group.log_index:
+        if state.head.log_index > group.log_index:
             raise _build_mismatch_error(replica, "has applied records after the end of the promotion plan")
+        if state.head.log_index > end_index:  # With the interim owner, a later index would look like a begun `_finish`.
+            with open_existing(replica.path) as data_folder:
+                advance_store(data_folder, archive, group, (), end_index, limits)
         _assign(replica, INTERIM_OWNER.format(cluster_id=plan.cluster_id))
     elif end is not None and state.head.log_index > end.log_index:  # An interrupted run has begun `_finish`.
         return state
     message = f"{replica.path} was promoted with a later copy of this plan: use the copy that has all groups"
     require(state.settings.cluster_id != plan.cluster_id, ExitCode.REFUSED, message)
     with open_existing(replica.path) as data_folder:
-        restore.catch_up(data_folder, state, archive, group, plan.tails, end_ns, limits)
+        advance_store(data_folder, archive, group, plan.tails.get(replica.group, ()), end_index, limits)
         state = read_store_progress(data_folder, replica.group, limits)
-    if (tail := plan.tails.get(replica.group)) and len(cut_tail(group, tail, end_ns)) == len(tail):
-        require_dependencies(state.last_row_ns >= end_ns, plan.until_ns)
     if end is not None and state.head.hash != end.state_hash:
         raise _build_mismatch_error(replica, "has a different journal than the promotion plan records for its group")
     return state
@@ -217,9 +221,11 @@ def _finish(replica: LocalReplica, plan: PromotionPlan, settings: Settings, cold
     _assign(replica, plan.cluster_id)
 
 
-def _find_local_replicas(config: ClusterConfig, plan: PromotionPlan) -> list[LocalReplica]:
-    """Return the replicas whose folders are here. Their identity files decide, because machines can share a path."""
-    owners = (plan.manifest.cluster_id, INTERIM_OWNER.format(cluster_id=plan.cluster_id), plan.cluster_id)
+def _find_local_replicas(config: ClusterConfig, owners: tuple[str, ...]) -> list[LocalReplica]:
+    """Return the replicas whose folders are here. Their identity files decide, because machines can share a path.
+
+    Raises `EngineStopped` if a folder belongs to a cluster that is not among `owners`.
+    """
     replicas = []
     for group in config.groups:
         for replica in group.replicas:

@@ -14,10 +14,13 @@ from engine.host.paths import exists, is_dir
 from engine.service.backups import restore
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, is_archive, newest_archive, read_manifest
 from engine.storage.archive.rebuild import StoreProgress
-from engine.storage.archive.tail import extend_with_tails, read_tails
+from engine.storage.archive.restore_limits import RestoreLimits
+from engine.storage.archive.tail import Tails, read_tails
 from engine.storage.cold.cold_storage import open_cold_storage
 from engine.storage.files import write_durably
+from engine.storage.recovery import StoreLimits
 from operations.backups.new_cluster import RecoveredCluster, was_secure
+from operations.backups.selection import Selection, select_records
 from operations.common.cluster_file import FILE_NAME, PROMOTING_FILE, append_security_section, load_folder_config
 
 
@@ -28,6 +31,8 @@ class PromotionMarker(msgspec.Struct, frozen=True):
 
     cluster_id: str
     until_ns: int
+    selection: Selection | None = None
+    """None if the archive is lost, or if an earlier release began the promotion."""
 
 
 def load_standby_config(folder: Path) -> ClusterConfig:
@@ -95,29 +100,49 @@ def promote_from_archive(folder: Path, report: Callable[[str], None], *, plain: 
     """Apply the rest of the archive to the standby and make it an independent cluster."""
     config = load_standby_config(folder)
     cold_storage = open_cold_storage(config)
-    (archive, manifest), layout = load_standby_archive(folder, config), _get_folder_layout(config)
+    archive, manifest = load_standby_archive(folder, config)
     tails = read_tails(archive, manifest)
-    full_manifest = extend_with_tails(manifest, tails)
-    until_ns = full_manifest.last_consistent_time(full_manifest.last_ns)
-    ordered_layout, group_states = restore.order_intact_first(manifest, layout, cold_storage)
-    promotion = _begin_promotion(folder, until_ns, group_states)
+    layout, group_states = restore.order_intact_first(manifest, _get_folder_layout(config), cold_storage)
+    promotion = _read_marker(folder)
+    if promotion is None:
+        _require_current_archive(
+            all(group_states[group.group].head.log_index <= group.log_index for group in manifest.groups)
+        )
+    # The standby may have applied more of the archive since an interruption, unless a group has the new cluster id.
+    if promotion is None or all(state.settings.cluster_id != promotion.cluster_id for state in group_states.values()):
+        stores = {group: next(iter(folders.values())) for group, folders in layout.items()}
+        selection = select_standby_records(folder, config, archive, manifest, tails, stores)
+        promotion = _write_marker(folder, promotion, selection.until_ns, selection)
+    if promotion.selection is None:
+        message = "this promotion was begun with --without-archive or by an earlier release: finish it in the same way"
+        raise EngineStopped(ExitCode.REFUSED, message)
     secure = _was_secure(archive, config, group_states)
     text = build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
-    beyond = bool(tails)
+    limits, cluster_id = promotion.selection.limits, promotion.cluster_id
     restore.promote(
-        archive,
-        manifest,
-        promotion.until_ns,
-        promotion.cluster_id,
-        ordered_layout,
-        group_states,
-        report,
-        tails,
-        cold_storage=cold_storage,
-        beyond=beyond,
+        archive, manifest, limits, cluster_id, layout, group_states, report, tails, cold_storage=cold_storage
     )
     _finish_promotion(folder, text)
-    return RecoveredCluster(promotion.until_ns, beyond, secure)
+    return RecoveredCluster(promotion.until_ns, secure, promotion.selection)
+
+
+def select_standby_records(
+    folder: Path,
+    config: ClusterConfig,
+    archive: Path,
+    manifest: ArchiveManifest,
+    tails: Tails,
+    stores: Mapping[int, Path],
+) -> Selection:
+    """Run `select_records` for a standby. Raises `EngineStopped` if the result would not have all of its groups."""
+    limits = StoreLimits(cold_storage=open_cold_storage(config))
+    selection = select_records(archive, manifest, tails, None, folder, stores, limits)
+    if dropped_groups := selection.limits.groups.keys() - selection.restored_groups:
+        message = (
+            f"the cutover to group {min(dropped_groups)} depends on lost records, so that group cannot be promoted"
+        )
+        raise EngineStopped(ExitCode.REFUSED, f"{message}: run `posting-engine restore {archive} --to FOLDER` instead")
+    return selection
 
 
 def promote_without_archive(folder: Path, report: Callable[[str], None], *, plain: bool) -> RecoveredCluster:
@@ -126,13 +151,15 @@ def promote_without_archive(folder: Path, report: Callable[[str], None], *, plai
     cold_storage = open_cold_storage(config)
     manifest = ArchiveManifest(config.cluster_id, tuple(ArchivedGroup(group.group) for group in config.groups))
     layout, group_states = restore.order_intact_first(manifest, _get_folder_layout(config), cold_storage, furthest=True)
-    promotion = _begin_promotion(folder, max(state.time_ns for state in group_states.values()), group_states)
+    promotion = _read_marker(folder)
+    if promotion is None or all(state.settings.cluster_id != promotion.cluster_id for state in group_states.values()):
+        promotion = _write_marker(folder, promotion, max(state.time_ns for state in group_states.values()), None)
     secure = _was_secure(None, config, group_states)
     text = build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
     restore.promote(
         None,
         manifest,
-        promotion.until_ns,
+        RestoreLimits({}),
         promotion.cluster_id,
         layout,
         group_states,
@@ -141,7 +168,7 @@ def promote_without_archive(folder: Path, report: Callable[[str], None], *, plai
         cold_storage=cold_storage,
     )
     _finish_promotion(folder, text)
-    return RecoveredCluster(promotion.until_ns, False, secure)
+    return RecoveredCluster(promotion.until_ns, secure)
 
 
 def _was_secure(archive: Path | None, config: ClusterConfig, group_states: Mapping[int, StoreProgress]) -> bool:
@@ -162,27 +189,23 @@ def _finish_promotion(folder: Path, text: str) -> None:
     (folder / PROMOTING_FILE).unlink()
 
 
-def _begin_promotion(folder: Path, until_ns: int, group_states: Mapping[int, StoreProgress]) -> PromotionMarker:
-    """Record the start of a standby's promotion, or resume an interrupted promotion.
+def _read_marker(folder: Path) -> PromotionMarker | None:
+    """Return the parameters of an interrupted promotion, or None if there was none."""
+    path = folder / PROMOTING_FILE
+    return msgspec.json.decode(path.read_bytes(), type=PromotionMarker) if exists(path) else None
 
-    A resumed promotion keeps its original point in time if any group already has the new cluster id. Otherwise it uses
-    `until_ns`, because the standby may have applied more of the archive in the meantime.
-    """
-    path, cluster_id = folder / PROMOTING_FILE, secrets.token_hex(16)
-    if exists(path):
-        previous_marker = msgspec.json.decode(path.read_bytes(), type=PromotionMarker)
-        if any(state.settings.cluster_id == previous_marker.cluster_id for state in group_states.values()):
-            return previous_marker
-        cluster_id = previous_marker.cluster_id
-    else:
-        _require_current_archive(all(state.time_ns <= until_ns for state in group_states.values()))
-    promotion = PromotionMarker(cluster_id, until_ns)
-    write_durably(path, msgspec.json.encode(promotion))
+
+def _write_marker(
+    folder: Path, previous: PromotionMarker | None, until_ns: int, selection: Selection | None
+) -> PromotionMarker:
+    """Record the parameters of a promotion, which keeps the cluster id of an interrupted promotion."""
+    promotion = PromotionMarker(secrets.token_hex(16) if previous is None else previous.cluster_id, until_ns, selection)
+    write_durably(folder / PROMOTING_FILE, msgspec.json.encode(promotion))
     return promotion
 
 
 def _require_current_archive(is_newest: bool) -> None:
-    """Refuse an archive that ends before the standby's data, because it could not bring all groups to the same time."""
+    """Refuse an archive that ends before the standby's data, because the promotion would lose the newer records."""
     message = (
         "the archive is older than this standby's data: restore the newest copy of the archive, then repeat this "
         "command"

@@ -201,13 +201,3 @@ def parse_point_in_time(text: str) -> date | PointInTime:
         return parsed
     is_exact = parsed <= EARLY_DATE_ORDINAL_MAX or _NANOSECOND_DIGITS.search(text)
     return PointInTime(parsed, parsed if is_exact else min(parsed + NS_PER_US - 1, TIME_NS_MAX))
-
-
-def describe_restored_data(until_ns: int, *, beyond: bool) -> str:
-    """Describe for the user which data a cluster contains after it was restored from its archive.
-
-    All data up to the time `until_ns` was restored. If `beyond` is set, so were the later records that do not depend on
-    a lost record (see `archive.beyond`).
-    """
-    later_records_note = ", plus each group's later records that depend on no lost record" if beyond else ""
-    return f"all data up to {format_timestamp(until_ns)}{later_records_note}"

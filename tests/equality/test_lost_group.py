@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.restore_limits import RestoreLimits
 from operations.common.trial_balance import find_closed_accounts_with_money
 from postingengine.v1.admin_service_pb2 import AuditRequest, AuditResponse
 from tests.equality.acts import read_lines
@@ -13,6 +12,7 @@ from tests.equality.cluster import Layout, cluster
 from tests.equality.play import Player, id_of
 from tests.support.router.split_cluster import run_scenario
 from tests.support.storage.archives import back_up
+from tests.support.storage.recoveries import select_ends
 
 LAYOUT = Layout(3, homes=(("a", 0), ("b", 1), ("c", 2), ("d", 0)))
 LOST_GROUP = 1
@@ -31,12 +31,11 @@ def play_across_restore(archive: Path, backed_up: str, partly_lost: str, resent:
         old.loop.run_until_complete(player.play_on(read_lines(f"{partly_lost}\nwait 1")))
         del machines[LOST_GROUP]
         manifest = back_up(archive, machines)
-    limits = RestoreLimits(archive, manifest, {}, manifest.groups[LOST_GROUP].last_ns).compute_end_times()
+    ends = select_ends(archive, manifest, {LOST_GROUP: ()})
     with cluster(1, LAYOUT) as new:
         new.loop.virtual_s = old.loop.virtual_s
         for group, old_log, new_log in zip(manifest.groups, old.logs, new.logs, strict=True):
-            last_index = max(header.log_index for header, _ in read_blocks(archive, group, limits[group.group]))
-            new_log.committed, new_log.term = old_log.committed[:last_index], old_log.term
+            new_log.committed, new_log.term = old_log.committed[: ends[group.group]], old_log.term
         responses = new.loop.run_until_complete(Player(new).play(read_lines(resent)))
         audit = new.loop.run_until_complete(new.call("Audit", AuditRequest(), AuditResponse, 10))
     return responses + [
@@ -78,7 +77,7 @@ def test_restore_drops_a_split_account_update_that_depended_on_a_lost_payment(
 def test_audit_detects_funds_locked_in_a_closed_account_by_a_faulty_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.storage.archive.restore_limits.read_encoded_marks", lambda _: b"")
+    monkeypatch.setattr("engine.storage.archive.facts.read_encoded_marks", lambda _: b"")
     backed_up = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1"
     partly_lost = "post a b 100 id=t2\nupdate a version=1 id=u closed"
     assert play_across_restore(tmp_path, backed_up, partly_lost, "wait 1") == ["", "locked in a"]

@@ -5,41 +5,34 @@ This module restores a backup, prepares a standby, and promotes a standby to a c
 
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
 
 from engine.core.formats.log_record import Caller
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.formatting import format_timestamp
 from engine.host.paths import exists
 from engine.progress import ProgressDisplay, hide_progress
 from engine.replication.inspection import create_restored_logs
 from engine.service.group_log import LOG_FOLDER
-from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder
-from engine.storage.archive.reader import (
-    ArchivedJournalReader,
-    add_restore_hint,
-    head_after_block,
-    read_spans,
-    verify_next_span,
-)
+from engine.storage.archive.books import read_books, require_balanced_books
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import (
     StoreProgress,
+    advance_store,
     append_settings_changes,
-    apply_tail,
     plan_settings_changes,
     read_store_progress,
     rebuild_store,
 )
 from engine.storage.archive.restore_limits import RestoreLimits
-from engine.storage.archive.tail import Tails, cut_tail, extend_with_tails
+from engine.storage.archive.tail import Tails
 from engine.storage.cold.cold_storage import ColdStorage
 from engine.storage.environment import DATA_FILE
 from engine.storage.files import sync_descriptor, sync_folder
 from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
-from engine.storage.journal.block_span import BlockSpan
 from engine.storage.journal.journal import JournalHead
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits
 
@@ -52,33 +45,45 @@ PROMOTED_BY: Final = "promotion of a standby of cluster {cluster_id}"
 def restore(
     archive: Path,
     manifest: ArchiveManifest,
-    until_ns: int,
+    restore_limits: RestoreLimits,
     cluster_id: str,
     layout: DataFolderLayout,
     report: Callable[[str], None],
     tails: Tails,
     *,
-    beyond: bool = False,
     show_progress: ProgressDisplay = hide_progress,
 ) -> Settings:
-    """Fill new data folders with the state of all groups at `until_ns`, and return the new cluster's settings.
+    """Fill data folders with the records that `restore_limits` selects, and return the new cluster's settings.
 
-    `until_ns` must be consistent across groups (`ArchiveManifest.last_consistent_time`). `tails` holds the log records
-    after each archived journal that were used to choose it. With `beyond`, later records are restored too unless they
-    depend on data that another group lost. `report` receives progress messages. Raises `EngineStopped`.
+    `tails` holds the log records after each archived journal from which the limits were computed. `report` receives
+    progress messages. Raises `EngineStopped`, with CHECK_FAILED if the books do not balance.
     """
     settings_by_group: dict[int, Settings] = {}
-    ends = _GroupEnds(archive, manifest, tails, until_ns, beyond=beyond)
-    for archived_entry in _order_tails_first(manifest, tails):
-        group, end_ns = archived_entry.group, ends.choose(archived_entry.group)
-        with _open_first_folder(layout, cluster_id, group) as folder:
-            settings_by_group[group] = _rebuild_group(folder, archive, archived_entry, end_ns, show_progress)
-            if tail := cut_tail(archived_entry, tails.get(group, ()), end_ns):
-                settings_by_group[group] = apply_tail(folder, archived_entry, tail)
-            ends.record_restored(folder, group, end_ns, DEFAULT_LIMITS)
-        report(f"group {group} is replayed{ends.format_omission(group, end_ns)}")
+    for group in manifest.groups:
+        end_index = restore_limits.groups[group.group].end_index
+        settings_by_group[group.group] = replay_group(
+            archive, group, tails, end_index, cluster_id, layout, show_progress
+        )
+        report(f"group {group.group} is replayed")
     changed_by = f"restore of cluster {manifest.cluster_id}"
-    return _finalize_cluster(layout, cluster_id, settings_by_group, DEFAULT_LIMITS, changed_by)
+    return _finalize_cluster(layout, cluster_id, settings_by_group, restore_limits, DEFAULT_LIMITS, changed_by)
+
+
+def replay_group(
+    archive: Path,
+    group: ArchivedGroup,
+    tails: Tails,
+    end_index: int,
+    cluster_id: str,
+    layout: DataFolderLayout,
+    show_progress: ProgressDisplay,
+) -> Settings:
+    """Bring the store of a restored group's first replica to the log index `end_index`. Raises `EngineStopped`."""
+    with (
+        _open_first_folder(layout, cluster_id, group.group) as folder,
+        show_progress(f"restoring group {group.group}", group.position, "rows") as advance,
+    ):
+        return advance_store(folder, archive, group, tails.get(group.group, ()), end_index, DEFAULT_LIMITS, advance)
 
 
 def prepare_standby(
@@ -152,7 +157,7 @@ def order_intact_first(
 def promote(
     archive: Path | None,
     manifest: ArchiveManifest,
-    until_ns: int,
+    restore_limits: RestoreLimits,
     cluster_id: str,
     layout: DataFolderLayout,
     folder_states: Mapping[int, StoreProgress],
@@ -160,112 +165,48 @@ def promote(
     tails: Tails,
     *,
     cold_storage: ColdStorage | None,
-    beyond: bool = False,
 ) -> None:
-    """Turn a standby's folders into an independent cluster that has everything in the archive up to `until_ns`.
+    """Turn a standby's folders into an independent cluster with the records that `restore_limits` selects.
 
-    `archive` is None if the archive is lost. `folder_states` comes from `order_intact_first`. See `restore` for `tails`
-    and `beyond`. `cold_storage` is the standby's own, which holds the history that its replicas have dropped.
+    `archive` is None if the archive is lost. `folder_states` comes from `order_intact_first`. See `restore` for
+    `tails`. `cold_storage` is the standby's own, which holds the history that its replicas have dropped.
 
     An interrupted promotion can be repeated with the same cluster id. After any group has taken that id, the same
-    `until_ns` must be used too. Raises `EngineStopped`.
+    limits must be used too. Raises `EngineStopped`, with CHECK_FAILED if the books do not balance.
     """
     settings_by_group = {group: state.settings for group, state in folder_states.items()}
     limits = StoreLimits(cold_storage=cold_storage)
-    ends = None if archive is None else _GroupEnds(archive, manifest, tails, until_ns, beyond=beyond)
-    archived_groups = _order_tails_first(manifest, tails)
-    for archived_entry in archived_groups:
-        group_number = archived_entry.group
-        name, path = next(iter(layout[group_number].items()))
-        reassign_folder(path, FolderIdentity(cluster_id, group_number, name))
+    for group in manifest.groups:
+        number = group.group
+        name, path = next(iter(layout[number].items()))
+        reassign_folder(path, FolderIdentity(cluster_id, number, name))
         (path / STANDBY_FILE).unlink(missing_ok=True)
-        if archive is not None and ends is not None and settings_by_group[group_number].cluster_id != cluster_id:
-            with _open_first_folder(layout, cluster_id, group_number) as folder:
-                state, end_ns = folder_states[group_number], ends.choose(group_number)
-                settings_by_group[group_number] = catch_up(
-                    folder, state, archive, archived_entry, tails, end_ns, limits
-                )
-                ends.record_restored(folder, group_number, end_ns, limits)
-            report(f"group {group_number} has all that the archive has{ends.format_omission(group_number, end_ns)}")
-    # Finalizing appends records, after which a repeated promotion could not measure a tail. Each group is therefore
-    # finalized before the groups whose tails determined its end.
-    layout = {group.group: layout[group.group] for group in reversed(archived_groups)}
-    _finalize_cluster(layout, cluster_id, settings_by_group, limits, PROMOTED_BY.format(cluster_id=manifest.cluster_id))
-
-
-def catch_up(
-    folder: DataFolder,
-    state: StoreProgress,
-    archive: Path,
-    group: ArchivedGroup,
-    tails: Tails,
-    until_ns: int,
-    limits: StoreLimits,
-) -> Settings:
-    """Apply the archive up to `until_ns` to a standby's store that has reached `state`, and return its settings."""
-    settings = rebuild_store(folder, group.group, _read_spans_after(archive, group, state, until_ns), limits)
-    tail = cut_tail(group, tails.get(group.group, ()), until_ns)
-    return apply_tail(folder, group, tail, limits) if tail else settings
-
-
-def _order_tails_first(manifest: ArchiveManifest, tails: Tails) -> list[ArchivedGroup]:
-    """Return the groups in the order of restoring, because the rows of a tail determine the other groups' ends."""
-    return sorted(manifest.groups, key=lambda group: not tails.get(group.group))
-
-
-class _GroupEnds:
-    """Chooses the time up to which each group is restored. Without `beyond`, it is `until_ns` for every group."""
-
-    def __init__(self, archive: Path, manifest: ArchiveManifest, tails: Tails, until_ns: int, *, beyond: bool) -> None:
-        self._tails, self._until_ns = tails, until_ns
-        self._limits = RestoreLimits(archive, manifest, tails, until_ns) if beyond else None
-        self._last_times_ns = {group.group: group.last_ns for group in extend_with_tails(manifest, tails).groups}
-
-    def choose(self, group: int) -> int:
-        """Return the end of the next group to restore. Raises `EngineStopped`."""
-        return self._until_ns if self._limits is None else self._limits.compute_end_times()[group]
-
-    def record_restored(self, folder: DataFolder, group: int, end_ns: int, limits: StoreLimits) -> None:
-        """Read where a restored group's tail has really ended. Raises `EngineStopped` if that is too early."""
-        if self._limits is not None and self._tails.get(group):
-            self._limits.record_restored(group, end_ns, read_store_progress(folder, group, limits).last_row_ns)
-
-    def format_omission(self, group: int, end_ns: int) -> str:
-        """Return a note that a group stopped early because another group lost data, or "" if it did not."""
-        if self._limits is None or end_ns >= self._last_times_ns[group]:
-            return ""
-        return f" until {format_timestamp(end_ns)}: its later records depend on records that another group has lost"
-
-
-def _read_spans_after(
-    archive: Path, group: ArchivedGroup, folder_state: StoreProgress, until_ns: int
-) -> Iterator[BlockSpan]:
-    """Yield a group's archived journal blocks that come after the last block in its store, up to `until_ns`.
-
-    Each block is verified, because a damaged block would corrupt the store.
-    """
-    journal = ArchivedJournalReader(archive, group.group, folder_state.head.log_index)
-    previous_head, before_ns = folder_state.head, folder_state.time_ns
-    try:
-        while unverified_span := journal.next_span(group, until_ns):
-            for span in verify_next_span(unverified_span, previous_head, group_folder(archive, group.group)):
-                previous_head, before_ns = head_after_block(span.last_header), span.last_header.timestamp_ns
-                yield span
-    except EngineStopped as error:
-        raise add_restore_hint(error, before_ns) from error
+        if archive is not None and settings_by_group[number].cluster_id != cluster_id:
+            tail, end_index = tails.get(number, ()), restore_limits.groups[number].end_index
+            with _open_first_folder(layout, cluster_id, number) as folder:
+                settings_by_group[number] = advance_store(folder, archive, group, tail, end_index, limits)
+            report(f"group {number} has caught up with the archive")
+    changed_by = PROMOTED_BY.format(cluster_id=manifest.cluster_id)
+    _finalize_cluster(layout, cluster_id, settings_by_group, restore_limits, limits, changed_by)
 
 
 def _finalize_cluster(
     layout: DataFolderLayout,
     cluster_id: str,
     settings_by_group: dict[int, Settings],
+    restore_limits: RestoreLimits,
     limits: StoreLimits,
     changed_by: str,
 ) -> Settings:
-    """Give each group's store the new cluster id, copy it to the group's other replicas, and create their logs.
+    """Check the books. Then give each store the new cluster id, copy it to its group's replicas, and create their logs.
 
     `settings_by_group` is updated in place. `changed_by` is recorded in the settings history. Returns the new settings.
     """
+    books = []
+    for group in layout:
+        with _open_first_folder(layout, cluster_id, group) as folder:
+            books.append(read_books(folder, group, restore_limits.open_decisions, limits))
+    require_balanced_books(books)
     now_ns = time.time_ns()
     caller = Caller(0, 0, changed_by, now_ns)
     for group in layout:

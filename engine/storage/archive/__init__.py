@@ -8,13 +8,13 @@ instead (`cold_prefix`).
 2. It syncs the block files and then replaces the manifest atomically (`manifest`). Only bytes that the manifest lists
    are part of the archive.
 3. If a group has lost its majority, the surviving replica's unapplied log records are stored too (`tail`).
-4. A restore reads each group's blocks up to one point in time (`reader`), and rebuilds the stores from them
-   (`rebuild`). If a group has lost its majority, each group gets its own end (`restore_limits`).
+4. A restore chooses each group's last record (`restore_limits`), reads the blocks up to it (`reader`), rebuilds the
+   stores from them (`rebuild`), and checks their sums (`books`).
 
 After a crash during a backup, the archive is as its last manifest describes it, and the next backup discards the bytes
 after that.
 
 A restore must never contain a step without the steps in other groups that it depends on. For example, group 1 prepares
-a debit of 40.00 at 10:00:01, and group 2 decides to post it at 10:00:02. If group 1 is archived only up to 10:00:00,
-restoring group 2's decision would create 40.00. Group 2 is therefore restored only to a time before that decision.
+a debit of 40.00, and group 2 decides to post it. If the archive of group 1 ends before that prepare, restoring group
+2's decision would create 40.00. Group 2 is therefore restored only up to the record before that decision.
 """

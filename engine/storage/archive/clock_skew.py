@@ -1,4 +1,4 @@
-"""Finds the periods to which an archive cannot be restored, because a block depends on a later record of another group.
+"""Finds the periods within which a standby cannot stop, because a block depends on a later record of another group.
 
 There are no such periods if the groups' clocks are within seconds of each other (`engine.service.writing.clock`).
 """

@@ -71,7 +71,7 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The timestamp of the first archived block."""
     last_ns: int = 0
     ahead: tuple[tuple[int, int], ...] = ()
-    """Time spans, as (start, end), to which the cluster cannot be restored consistently.
+    """Time spans, as (start, end), within which a standby cannot stop consistently.
 
     During each span, this group had already applied two-phase commit steps that depend on another group's log record.
     That group's faster clock dated the record at the span's end. The spans are ascending and disjoint.

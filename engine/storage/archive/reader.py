@@ -16,6 +16,7 @@ from engine.storage.journal.block_span import SPAN_BYTES, BlockSpan, scan_blocks
 from engine.storage.journal.journal import JournalHead
 
 BlockIterator: TypeAlias = Iterator[tuple[BlockHeader, bytes]]
+_END_OF_TIME_NS: Final = (1 << 63) - 1
 _USE_ANOTHER_COPY: Final = "use another copy of the archive"
 
 
@@ -206,6 +207,27 @@ class ArchivedJournalReader:
         except (OSError, BlockDamaged) as error:
             message = f"{path} cannot be read after log index {self._log_index} ({error})"
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: use another copy of the archive") from error
+
+
+def read_spans_after(archive: Path, group: ArchivedGroup, last_header: BlockHeader) -> Iterator[BlockSpan]:
+    """Yield a group's verified blocks that follow the block with this header. Raises `EngineStopped`."""
+    journal = ArchivedJournalReader(archive, group.group, last_header.log_index)
+    try:
+        while unverified := journal.next_span(group, _END_OF_TIME_NS):
+            for span in verify_next_span(unverified, head_after_block(last_header), group_folder(archive, group.group)):
+                last_header = span.last_header
+                yield span
+    except EngineStopped as error:
+        raise add_restore_hint(error, last_header.timestamp_ns) from error
+
+
+def stop_at_index(spans: Iterable[BlockSpan], log_index: int) -> Iterator[BlockSpan]:
+    """Yield the blocks up to a log index, without reading a span after it."""
+    for span in spans:
+        if wanted := span.slice(0, int(span.log_indexes.searchsorted(log_index, "right"))):
+            yield wanted
+        if span.log_indexes[-1] >= log_index:
+            return
 
 
 # Scrubbing rereads an archive, so that damage is found before the archive is needed.

@@ -1,6 +1,9 @@
 """Rebuilds a store from archived blocks. The blocks are copied unchanged, and all other data is derived from them."""
 
+import shutil
 from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.core.business_days import CloseDay, SetCalendar
@@ -20,10 +23,13 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.progress import Advance
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import ArchivedGroup
+from engine.storage.archive.reader import read_spans, read_spans_after, stop_at_index
 from engine.storage.archive.tail import TailRecord
 from engine.storage.cold.cold_storage import ColdStorageFailed
-from engine.storage.folder import DataFolder
-from engine.storage.journal.block_span import BlockSpan
+from engine.storage.environment import DATA_FILE
+from engine.storage.files import sync_folder
+from engine.storage.folder import STORE_FOLDER, DataFolder, open_existing
+from engine.storage.journal.block_span import BlockSpan, scan_blocks
 from engine.storage.journal.journal import JournalHead, StoreOrigin
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits, open_state_machine
 from engine.storage.store import Store
@@ -96,8 +102,6 @@ class StoreProgress(NamedTuple):
     time_ns: int
     """The timestamp of the store's last block, or 0 if it has none."""
     settings: Settings
-    last_row_ns: int
-    """The time of the last row in that block, or the block's own time if it has no rows."""
 
 
 def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> StoreProgress:
@@ -108,9 +112,75 @@ def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DE
     machine = _open_machine(folder, group, limits)
     head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.ledger_state.settings
     time_ns = 0 if last_header is None else last_header.timestamp_ns
-    last_row_ns = machine.ledger_state.last_timestamp_ns
     machine.close()
-    return StoreProgress(head, time_ns, _require_settings(settings, group), last_row_ns)
+    return StoreProgress(head, time_ns, _require_settings(settings, group))
+
+
+def advance_store(
+    folder: DataFolder,
+    archive: Path,
+    group: ArchivedGroup,
+    tail: Sequence[TailRecord],
+    end_index: int,
+    limits: StoreLimits,
+    advance: Advance = lambda _: None,
+) -> Settings:
+    """Bring a new or partly built store to the log index `end_index` of an archive, and return its settings.
+
+    A store that is past that index is built again from the first block. Raises `EngineStopped`.
+    """
+    with Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage) as store:
+        last_header = store.journal.last_header()
+    if last_header is None:
+        spans, lineage = read_spans(archive, group), group.path
+    elif last_header.log_index <= end_index:
+        spans, lineage = read_spans_after(archive, group, last_header), ()
+    else:
+        with _open_scratch_folder(folder.path / "rebuilding") as new_folder:
+            settings = advance_store(new_folder, archive, group, tail, end_index, limits, advance)
+        shutil.rmtree(folder.views, ignore_errors=True)
+        sync_folder(folder.path)
+        (new_folder.store / DATA_FILE).replace(folder.store / DATA_FILE)
+        sync_folder(folder.store)
+        shutil.rmtree(new_folder.path)
+        return settings
+    settings = rebuild_store(folder, group.group, stop_at_index(spans, end_index), limits, lineage, advance)
+    records = [record for record in tail if record.log_index <= end_index]
+    return apply_tail(folder, group, records, limits) if records else settings
+
+
+def _open_scratch_folder(path: Path) -> DataFolder:
+    shutil.rmtree(path, ignore_errors=True)  # left by an interrupted run
+    path.mkdir()
+    return open_existing(path)
+
+
+def preview_tail(
+    scratch: Path,
+    start: Path | None,
+    archive: Path,
+    group: ArchivedGroup,
+    tail: Sequence[TailRecord],
+    limits: StoreLimits,
+) -> list[BlockSpan]:
+    """Return the journal blocks that a tail produces, by applying it to a temporary store in the folder `scratch`.
+
+    `start` may name a stopped data folder of the group, whose store is copied to save replaying the whole archive.
+    Raises `EngineStopped` or `OSError`.
+    """
+    with _open_scratch_folder(scratch) as folder:
+        if start is not None:
+            folder.store.mkdir()
+            shutil.copyfile(start / STORE_FOLDER / DATA_FILE, folder.store / DATA_FILE)
+        advance_store(folder, archive, group, (), group.log_index, limits)
+        apply_tail(folder, group, tail, limits)
+        with (
+            Store(folder.store, map_bytes_max=limits.map_bytes_max, cold_storage=limits.cold_storage) as store,
+            closing(store.journal.spans_after(group.position, group.log_index)) as spans,
+        ):
+            blocks = [scan_blocks(bytes(span.data)) for span in spans]
+    shutil.rmtree(scratch)
+    return blocks
 
 
 def apply_tail(

@@ -1,7 +1,8 @@
 """Stores the tail of a group that lost its majority: the log records after its last saved block.
 
 Only the lost replicas knew which of these records were committed. However, the tail includes every acknowledged record
-that the surviving replica took part in, so a restore applies it as that replica would have.
+that the surviving replica took part in, so a restore applies it as that replica would have, up to the first record that
+another group contradicts (`engine.storage.archive.restore_limits`).
 
 The file ``group-N/tail`` is valid while the archived journal ends at its start or within it. It is kept until the group
 has a leader again or a replica with a longer log is found, because the replica that supplied it may be lost next.
@@ -17,11 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 import msgspec
 from blake3 import blake3
 
-from engine.core.cross_group.runs.request import decode_runs, describe_as_steps, is_run_payload
-from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
-from engine.core.formats.combined_record import count_local_rows
 from engine.core.formats.log_record import (
-    LogRecord,
     LogRecordDamaged,
     RecordKind,
     decode_log_record,
@@ -32,9 +29,8 @@ from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots, decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.host.paths import exists
-from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, append_span, group_folder, read_manifest
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder, read_manifest
 from engine.storage.files import write_durably
-from engine.storage.journal.step_rows import read_remote_times
 
 TAIL_FILE: Final = "tail"
 _DIGEST_BYTES: Final = 32
@@ -144,11 +140,7 @@ def extend_with_tails(manifest: ArchiveManifest, tails: Tails) -> ArchiveManifes
 
 
 def _extend_group(group: ArchivedGroup, records: Sequence[TailRecord]) -> ArchivedGroup:
-    last_ns, inconsistent_spans = group.last_ns, group.ahead
-    for tail_record, last_ns in zip(records, list_earliest_times(group, records), strict=True):
-        remote_ns = read_record_times(tail_record)[1]
-        inconsistent_spans = append_span(inconsistent_spans, (last_ns, remote_ns) if remote_ns > last_ns else None)
-    return msgspec.structs.replace(group, last_ns=last_ns, ahead=inconsistent_spans)
+    return msgspec.structs.replace(group, last_ns=max(list_earliest_times(group, records), default=group.last_ns))
 
 
 def list_earliest_times(group: ArchivedGroup, records: Sequence[TailRecord]) -> list[int]:
@@ -156,7 +148,7 @@ def list_earliest_times(group: ArchivedGroup, records: Sequence[TailRecord]) -> 
 
     The result ascends even if the leaders' timestamps do not, because a record is applied after the previous record.
     """
-    timestamps_ns = (read_record_times(record)[0] for record in records)
+    timestamps_ns = (read_record_time(record) for record in records)
     times_ns = accumulate(timestamps_ns, lambda last_ns, next_ns: max(last_ns + 1, next_ns), initial=group.last_ns)
     return list(times_ns)[1:]
 
@@ -166,26 +158,11 @@ def cut_tail(group: ArchivedGroup, records: Sequence[TailRecord], until_ns: int)
     return records[: bisect_right(list_earliest_times(group, records), until_ns)]
 
 
-def read_record_times(logged: TailRecord) -> tuple[int, int]:
-    """Return a log record's own timestamp and the latest timestamp that it carries from another group.
-
-    The second value is 0 if the record depends on no other group's record.
-    """
-    record, steps = decode_tail_record(logged)
-    return record.timestamp_ns, 0 if steps is None else int(read_remote_times(steps).max(initial=0))
-
-
-def decode_tail_record(logged: TailRecord) -> tuple[LogRecord, StepRecord | None]:
-    """Decode an archived Raft log record and its two-phase commit steps, if it has any.
-
-    Raises `EngineStopped(DATA_DAMAGED)`.
-    """
+def read_record_time(logged: TailRecord) -> int:
+    """Return the timestamp of an archived Raft log record. Raises `EngineStopped(DATA_DAMAGED)`."""
     try:
-        record = decode_log_record(logged.record)
-        if record.kind == RecordKind.STEPS and is_run_payload(record.extra):
-            return record, describe_as_steps(decode_runs(record.rows[count_local_rows(record) :], record.extra))
-        return record, decode_steps(record.rows, record.extra) if record.kind == RecordKind.STEPS else None
-    except (LogRecordDamaged, StepsDecodeError) as error:
+        return decode_log_record(logged.record).timestamp_ns
+    except LogRecordDamaged as error:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED,
             f"the archive's log record {logged.log_index} cannot be read ({error}): use another copy of the archive",
@@ -210,5 +187,5 @@ def decode_cutover(kind: RecordKind, extra: bytes) -> SlotCutover | None:
 
 def _replace_with_empty_record(logged: TailRecord) -> TailRecord:
     """Return an empty record with the same log index, term and time."""
-    record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=read_record_times(logged)[0], callers=[])
+    record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=read_record_time(logged), callers=[])
     return logged._replace(record=record)

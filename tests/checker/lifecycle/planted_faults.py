@@ -68,7 +68,7 @@ PLANTED_FAULTS: Mapping[str, Mapping[str, object]] = {
     },
     "new-group-overtakes-its-source": {"router.subscriptions._GroupEventStream._must_wait_for": lambda *_: False},
     "promotion-ignores-cold-history": {"engine.service.backups.restore.StoreLimits": lambda **_: DEFAULT_LIMITS},
-    "restore-keeps-dependent-closing": {"engine.storage.archive.restore_limits.read_encoded_marks": lambda _: b""},
+    "restore-keeps-dependent-closing": {"engine.storage.archive.facts.read_encoded_marks": lambda _: b""},
     "released-plan-has-no-outcome": {"engine.core.cross_group.driver._ABANDONED_STATES": ()},
     "annotation-stays-in-coordinator": {"engine.service.api.annotations.list_copy_groups": _copy_only_redactions},
     "reads-show-redacted-texts": {

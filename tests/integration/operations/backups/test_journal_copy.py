@@ -20,7 +20,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.tail import TailRecord, read_record_times, read_tail
+from engine.storage.archive.tail import TailRecord, read_record_time, read_tail
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import ArchiveWriter, open_archive
 from engine.storage.journal.pages import JournalCopyCursor
@@ -225,7 +225,7 @@ async def test_backup_builds_a_new_groups_archive_from_the_source_group_if_the_n
         if not is_new:
             with open_archive(archive, CLUSTER) as writer:
                 await JournalCopier(described("a:1"), lambda: described("a:1"), 0.1).copy(writer)
-        cut_ns = read_record_times(TailRecord(30, 1, RECORDS[29]))[0] + 10**9
+        cut_ns = read_record_time(TailRecord(30, 1, RECORDS[29])) + 10**9
         apply_all(machine, [change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), cut_ns), *RECORDS[30:]])
         machine.save()
         replicas["a:1"].leads = False  # its majority is lost
@@ -282,7 +282,7 @@ async def test_cutover_stalled_by_majority_loss_does_not_block_backup_of_other_g
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     """Group 0 gave them away, as group 1 has heard; but the replica that is left had not applied that yet."""
-    cut_ns = read_record_times(TailRecord(20, 1, RECORDS[19]))[0] + 10**9
+    cut_ns = read_record_time(TailRecord(20, 1, RECORDS[19])) + 10**9
     other = machine_at(20)
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True), "b:1": Replica(other, 0, leads=True)}
     archive = tmp_path / "archive"

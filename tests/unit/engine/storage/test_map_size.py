@@ -11,6 +11,7 @@ import pytest
 from engine.config import LimitsConfig
 from engine.service.backups.restore import restore
 from engine.service.health.store_size import choose_map_bytes
+from engine.storage.archive.restore_limits import GroupLimit, RestoreLimits
 from engine.storage.views.views import Views
 from tests.support.storage.archives import back_up
 from tests.support.storage.histories import ROOMY, apply_all, make_records, opened
@@ -45,5 +46,6 @@ def test_restore_sizes_its_maps_by_the_disk_and_not_by_the_archive(tmp_path: Pat
         apply_all(machine, make_records(3, 5))
         manifest = back_up(tmp_path / "archive", {0: machine})
     map_sizes.clear()
-    restore(tmp_path / "archive", manifest, 1 << 63, "ab" * 16, {0: {"a": tmp_path / "new"}}, print, {})
+    limits = RestoreLimits({0: GroupLimit(1 << 62, 1 << 62, 0)})
+    restore(tmp_path / "archive", manifest, limits, "ab" * 16, {0: {"a": tmp_path / "new"}}, print, {})
     assert set(map_sizes) == {2 << 40}

@@ -15,7 +15,6 @@ from engine.storage.archive.rebuild import read_store_progress
 from engine.storage.archive.tail import TailRecord
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
-from operations.backups import planned_promotion
 from tests.support.storage.archives import CLUSTER, PART_BYTES, back_up
 from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
 from tests.support.storage.step_histories import GROUPS, world
@@ -81,13 +80,13 @@ def test_standby_replicas_promoted_separately_end_identical_although_the_archive
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("step", ["catch_up", "create_logs"])
+@pytest.mark.parametrize("step", ["advance_store", "restore.create_logs"])
 def test_interrupted_standby_promotion_starts_no_node_and_resumes_to_the_same_state(
     primary, tmp_path, monkeypatch, step
 ):
     assert not promote(tmp_path / "a", "--new-plan")
     with monkeypatch.context() as patch:
-        patch.setattr(planned_promotion.restore, step, Mock(side_effect=KeyboardInterrupt))
+        patch.setattr(f"operations.backups.planned_promotion.{step}", Mock(side_effect=KeyboardInterrupt))
         assert promote(tmp_path / "b").code is ExitCode.INCOMPLETE
     for _ in ("the standby's cluster.yml", "the promoted cluster.yml"):
         with pytest.raises(EngineStopped, match="being promoted"):

@@ -4,6 +4,7 @@ In each history, group 0 pays group 1 and then loses its majority. Its records a
 a tail, unless the history says that they are lost.
 """
 
+import csv
 from contextlib import ExitStack
 from unittest.mock import Mock
 
@@ -13,15 +14,17 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import load_config
-from engine.core.cross_group.states import Step
+from engine.core.cross_group.states import Step, StepCommand
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import RECORD_DTYPE, Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.backups import restore
+from engine.storage.archive import books, restore_limits
 from engine.storage.archive.rebuild import read_store_progress
 from engine.storage.archive.tail import TailRecord
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
+from operations.common.values import id_text
 from tests.support.core.run_requests import Run, build_request, encode_run_record
 from tests.support.storage.archives import CLUSTER, PART_BYTES, add_all, back_up
 from tests.support.storage.histories import ROOMY, number_id, record_of
@@ -119,22 +122,26 @@ def recover(root, command):
     [
         *((end_with_several_rows, command) for command in ("restore", "promote", "plan")),
         *((end_with_an_earlier_timestamp, command) for command in ("restore", "promote", "plan")),
-        *((end_with_an_expiry_before_the_prepare, command) for command in ("restore", "promote")),
+        *((end_with_an_expiry_before_the_prepare, command) for command in ("restore", "promote", "plan")),
     ],
 )
 def test_recovery_keeps_a_decision_whose_prepare_was_rescued(tmp_path, history, command):
     _, decided_index = build_archive(tmp_path, history)
     output, last_index = recover(tmp_path, command)
-    assert last_index == decided_index and "has lost" not in output
+    assert last_index == decided_index and "leaves out" not in output
 
 
-@pytest.mark.parametrize("command", ["restore", "promote"])
+@pytest.mark.parametrize("command", ["restore", "promote", "plan"])
 @pytest.mark.parametrize("is_coordinator_lost", [False, True])
 def test_recovery_drops_and_reports_a_decision_whose_prepare_was_lost(tmp_path, command, is_coordinator_lost):
     history = lose_a_prepare_just_after_replayed_rows
     earlier_index, _ = build_archive(tmp_path, history, is_coordinator_lost=is_coordinator_lost)
     output, last_index = recover(tmp_path, command)
-    assert last_index == earlier_index and output.count("that another group has lost") == 1
+    assert last_index == earlier_index and output.count("leaves out") == 1
+    assert f"Group 1 leaves out 1 records with 1 rows, at log indexes {last_index + 1} to {last_index + 1}" in output
+    (report,) = tmp_path.glob("*/left-out.csv")
+    (row,) = csv.DictReader(report.read_text().splitlines())
+    assert (row["group"], row["id"], row["amount"], row["outcome"]) == ("1", id_text(number_id(5)), "2", "POSTED")
 
 
 def test_repeated_promotion_still_drops_a_decision_whose_prepare_was_lost(tmp_path, monkeypatch):
@@ -145,17 +152,73 @@ def test_repeated_promotion_still_drops_a_decision_whose_prepare_was_lost(tmp_pa
     assert recover(tmp_path, "promote")[1] == earlier_index
 
 
-def test_restore_stops_if_a_group_that_was_restored_earlier_needs_a_lost_prepare(tmp_path, monkeypatch):
-    build_archive(tmp_path, lose_a_prepare_just_after_replayed_rows, is_coordinator_lost=True)
-    monkeypatch.setattr(restore, "_order_tails_first", lambda manifest, _: manifest.groups[::-1])
-    with pytest.raises(EngineStopped, match="must not be started"):
-        recover(tmp_path, "restore")
-    assert not (tmp_path / "restored" / "cluster.yml").exists()
+def overrule_a_decision(payments):
+    """Release a prepare in group 0, although group 1's rescued log posts it."""
+    payment = payments.payment(2)
+    decide(payments, payment, prepare(payments, [payment], payments.tick()))
+    payments.log_step(StepCommand(Step.RELEASE, 0, payment))
 
 
-def test_promotion_plan_stops_if_a_tail_is_missing_a_row_that_the_plan_relies_on(tmp_path):
-    build_archive(tmp_path, lose_a_prepare_just_after_replayed_rows)
-    with pytest.raises(EngineStopped, match="must not be started") as error:
-        recover(tmp_path, "plan")
-    time = str(error.value).split("--at ")[1].split("`")[0]
-    assert "Restored" in run("restore", tmp_path / "archive", "--to", tmp_path / "new", "--replicas", 1, "--at", time)
+@pytest.mark.parametrize("command", ["restore", "promote", "plan"])
+def test_recovery_drops_a_rescued_decision_that_was_overruled(tmp_path, command):
+    earlier_index, _ = build_archive(tmp_path, overrule_a_decision, is_coordinator_lost=True)
+    assert recover(tmp_path, command)[1] == earlier_index
+
+
+def unbalance_a_ledger(ledger_state, summarize=books.summarize_group):
+    totals = summarize(ledger_state)
+    return totals._replace(ledgers=tuple(ledger._replace(debits_reserved=-1) for ledger in totals.ledgers))
+
+
+@pytest.mark.parametrize("command", ["restore", "promote", "plan"])
+@pytest.mark.parametrize(
+    ("module", "name", "fault", "problem"),
+    [
+        (restore_limits, "match_steps", lambda _: (), "the transit accounts of groups 0 and 1 differ by -2"),
+        (books, "summarize_group", unbalance_a_ledger, "in ledger 1 of group 0, debits minus credits"),
+    ],
+    ids=["transit", "ledger"],
+)
+def test_recovery_creates_no_cluster_if_the_books_do_not_balance(
+    tmp_path, monkeypatch, command, module, name, fault, problem
+):
+    build_archive(tmp_path, overrule_a_decision, is_coordinator_lost=True)
+    monkeypatch.setattr(module, name, fault)
+    with pytest.raises(EngineStopped, match=problem) as error:
+        recover(tmp_path, command)
+    assert error.value.code is ExitCode.CHECK_FAILED and not (tmp_path / "restored").exists()
+    assert load_config(tmp_path / "standby" / "cluster.yml").standby and not list(tmp_path.glob("standby/*/a/log"))
+
+
+def pay_a_year_ahead(payments):
+    """Let group 1 decide a payment by a clock that is a year ahead of the other groups' clocks."""
+    payment = payments.payment(2)
+    prepared, time_ns = prepare(payments, [payment], payments.tick()), payments.time_ns
+    payments.time_ns += 365 * 86_400 * SECOND_NS
+    decide(payments, payment, prepared)
+    payments.time_ns = time_ns
+
+
+@pytest.mark.parametrize("command", ["restore", "promote", "plan"])
+def test_recovery_of_a_complete_backup_keeps_the_records_of_a_group_that_is_ahead(tmp_path, command):
+    with ExitStack() as stack:
+        payments = Payments(tmp_path / "primary", stack)
+        back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
+        run("standby", tmp_path / "archive", "--to", tmp_path / "standby", "--replicas", 1)
+        pay_a_year_ahead(payments)
+        manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
+    assert recover(tmp_path, command)[1] == manifest.groups[1].log_index
+
+
+@pytest.mark.parametrize("command", ["promote", "plan"])
+def test_promotion_rolls_back_a_standby_that_has_applied_a_decision_whose_prepare_is_lost(tmp_path, command):
+    with ExitStack() as stack:
+        payments = Payments(tmp_path / "primary", stack)
+        machines = dict(enumerate(payments.machines))
+        earlier_index = machines[1].applied_index
+        payments.log_step(StepCommand(Step.DECIDE, 1, payments.payment(2), (2,)))
+        for group in (1, 0, 2):
+            payments.world.log(group, record_of(np.empty(0, RECORD_DTYPE), payments.tick()))
+        back_up(tmp_path / "archive", machines)
+    run("standby", tmp_path / "archive", "--to", tmp_path / "standby", "--replicas", 1)
+    assert recover(tmp_path, command)[1] == earlier_index

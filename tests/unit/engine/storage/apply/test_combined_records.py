@@ -13,7 +13,6 @@ from engine.core.formats.records import Kind
 from engine.core.formats.texts import encode_texts
 from engine.core.outcomes import Outcome
 from engine.storage.apply.state_machine import StateMachine
-from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.reading.row_callers import read_row_callers
 from engine.storage.verify.verify import verify
 from tests.support.core.histories import name
@@ -76,11 +75,6 @@ def test_copy_of_a_journal_with_combined_records_has_the_same_state_and_both_ver
             assert machine.store.texts.read_stored_values(TEXTS) == TEXTS
             machine.close()
     assert all(verify(path).outcomes_judged for path in paths)
-
-
-def test_archived_combined_record_depends_on_the_decisions_that_it_settles() -> None:
-    record = build_combined_record(Settlement(7, 100, 200))
-    assert read_record_times(TailRecord(1, 1, record)) == (GENESIS_NS, 200)
 
 
 def test_account_commands_and_marks_keep_their_own_records() -> None:

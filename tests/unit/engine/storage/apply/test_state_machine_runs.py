@@ -16,17 +16,17 @@ from engine.core.formats.log_record import LIMIT_EXEMPT_RULES, RecordKind, encod
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import rebuild_store
-from engine.storage.archive.restore_limits import RestoreLimits
-from engine.storage.archive.tail import TailRecord, read_record_times
+from engine.storage.archive.tail import TailRecord
 from engine.storage.folder import open_folder
 from engine.storage.ids.entries import EntryFamily
 from engine.storage.journal.block import decode_header
 from engine.storage.verify.verify import verify
 from tests.support.core.protocol_rows import laid_out
-from tests.support.core.run_requests import Run, Settlement, build_request, encode_payload, encode_run_record
+from tests.support.core.run_requests import Run, build_request, encode_payload, encode_run_record
 from tests.support.storage.archives import back_up
 from tests.support.storage.histories import ROOMY
 from tests.support.storage.payments import Payments
+from tests.support.storage.recoveries import select_ends
 from tests.support.storage.step_histories import identity_of, opened_group
 from tests.support.storage.tampering import rewrite
 
@@ -174,29 +174,15 @@ def test_store_restored_from_backup_can_commit_its_prepared_transfer_batches(
         assert rebuilt.ledger_state.open_transaction_count == 0
 
 
-@pytest.mark.parametrize(
-    ("part", "remote_ns"),
-    [
-        (Run(Step.RESERVE, 0, 1, [bytes(128)], 700), 0),
-        (Run(Step.DECIDE, 1, 0, [bytes(128)], 700), 700),
-        (Settlement(5, 600, 700, 3), 702),
-    ],
-)
-def test_backed_up_log_record_reports_the_latest_other_group_timestamp_it_depends_on(
-    part: Run | Settlement, remote_ns: int
-) -> None:
-    assert read_record_times(TailRecord(1, 1, encode_run_record(build_request(part), 650))) == (650, remote_ns)
-
-
 @pytest.mark.parametrize("is_decision_archived", [False, True])
 def test_batched_commit_is_restored_only_if_the_coordinators_decisions_are_in_the_backup(
     payments: Payments, tmp_path: Path, is_decision_archived: bool
 ) -> None:
     archive, machines = tmp_path / "archive", dict(enumerate(payments.machines))
     back_up(archive, machines)
-    moment_ns, settlement = payments.time_ns, payments.reserve_and_decide(payments.payment(5), payments.payment(6))
+    settlement = payments.reserve_and_decide(payments.payment(5), payments.payment(6))
     manifest = back_up(archive, machines if is_decision_archived else {0: machines[0]})
     settled_ns = payments.tick()
     tail = (TailRecord(machines[0].applied_index + 1, 1, encode_run_record(build_request(settlement), settled_ns)),)
-    limits = RestoreLimits(archive, manifest, {0: tail}, moment_ns).compute_end_times()
-    assert limits[0] == (settled_ns if is_decision_archived else settled_ns - 1)
+    ends = select_ends(archive, manifest, {0: tail})
+    assert ends[0] == machines[0].applied_index + is_decision_archived

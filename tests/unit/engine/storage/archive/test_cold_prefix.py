@@ -16,7 +16,6 @@ from engine.storage.archive import cold_prefix, reader
 from engine.storage.archive.cold_prefix import PREFIX_FILE, ColdObject, list_cold_objects
 from engine.storage.archive.manifest import COLD_LOCATION_FILE, ArchiveManifest, read_manifest
 from engine.storage.archive.reader import ArchivedJournalReader, read_blocks, scrub_archive
-from engine.storage.archive.restore_limits import RestoreLimits
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import open_archive
 from engine.storage.cold.cold_storage import ColdStorage
@@ -25,6 +24,7 @@ from engine.storage.recovery import StoreLimits
 from tests.support.storage.archives import CLUSTER, PAGE_BYTES, PART_BYTES, add_all, back_up, page_of
 from tests.support.storage.cold_history import move_history
 from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
+from tests.support.storage.recoveries import select_ends
 
 RECORDS = make_records(3, 50)
 END_OF_TIME_NS = 1 << 63
@@ -156,8 +156,7 @@ def test_restore_refuses_a_time_in_cold_history_that_clock_skew_made_inconsisten
     assert list_blocks(tmp_path / "hot", 0, time_ns - 1) and list_blocks(tmp_path / "hot", 0, span[1])
     with pytest.raises(EngineStopped, match="clocks were too far apart"):
         list_blocks(tmp_path / "hot", 0, time_ns)
-    with pytest.raises(EngineStopped, match="clocks were too far apart"):
-        RestoreLimits(tmp_path / "hot", manifest, {}, time_ns).compute_end_times()
+    assert select_ends(tmp_path / "hot", manifest, {}, time_ns) == {0: 6}, "a restore follows dependencies instead"
 
 
 def test_backup_of_a_new_group_shares_the_cold_storage_history_of_its_source_group(

@@ -162,8 +162,6 @@ def test_restore_time_inside_a_clock_skew_window_moves_back_to_the_last_consiste
     assert ArchiveManifest(CLUSTER, GROUPS_APART).last_consistent_time(asked) == whole
 
 
-@pytest.mark.parametrize(("last_ns", "reaches"), [(45, True), (39, False)])
-def test_backup_warns_if_clock_skew_makes_its_latest_time_inconsistent(last_ns: int, reaches: bool) -> None:
-    groups = tuple(msgspec.structs.replace(one, last_ns=last_ns) for one in GROUPS_APART)
-    told = explain_shortfall(BackupResult(ArchiveManifest(CLUSTER, groups), {}))
-    assert ("clocks" in told) != reaches
+def test_backup_is_complete_although_clock_skew_makes_its_latest_time_inconsistent() -> None:
+    groups = tuple(msgspec.structs.replace(one, last_ns=39) for one in GROUPS_APART)
+    assert not explain_shortfall(BackupResult(ArchiveManifest(CLUSTER, groups), {}))

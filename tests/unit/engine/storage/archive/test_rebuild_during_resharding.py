@@ -10,18 +10,18 @@ from engine.config import load_config
 from engine.core.settings import SlotCutover
 from engine.core.settings_change import MoveSlots
 from engine.storage.archive.manifest import ArchiveManifest
-from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.restore_limits import RestoreLimits
-from engine.storage.archive.tail import TailRecord, read_record_times
+from engine.storage.archive.tail import TailRecord, read_record_time
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
-from tests.support.storage.archives import CLUSTER, PART_BYTES, back_up
+from tests.support.storage.archives import CLUSTER, PART_BYTES, add_all, back_up
 from tests.support.storage.histories import ROOMY, apply_all, change_record, make_records, opened
+from tests.support.storage.recoveries import select
+from tests.support.storage.step_histories import world
 
 RECORDS = make_records(4, 40)
 BEFORE = 30
-CUT_NS = read_record_times(TailRecord(BEFORE, 1, RECORDS[BEFORE - 1]))[0] + 10**9
+CUT_NS = read_record_time(TailRecord(BEFORE, 1, RECORDS[BEFORE - 1])) + 10**9
 CUT = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), CUT_NS)
 
 
@@ -48,12 +48,19 @@ def test_restore_keeps_accounts_in_the_source_group_if_the_new_group_is_missing(
             made.close()
 
 
-def test_restore_excludes_a_cutover_after_the_common_point_in_time(tmp_path: Path) -> None:
-    with opened(tmp_path / "data", ROOMY) as machine:
-        apply_all(machine, [*RECORDS[:BEFORE], CUT, *RECORDS[BEFORE:]])
-        (group,) = back_up(tmp_path / "archive", {0: machine}).groups
-    for moment_ns, last in ((CUT_NS - 1, BEFORE), (CUT_NS + 10**6, len(RECORDS) + 1)):
-        ends = RestoreLimits(
-            tmp_path / "archive", ArchiveManifest(CLUSTER, (group,)), {}, moment_ns
-        ).compute_end_times()
-        assert [header.log_index for header, _ in read_blocks(tmp_path / "archive", group, ends[0])][-1] == last
+@pytest.mark.parametrize("lost_group", [None, 0, 1])
+def test_restore_keeps_a_cutover_only_if_every_group_has_it(tmp_path: Path, lost_group: int | None) -> None:
+    archive = tmp_path / "archive"
+    with world(tmp_path, seed=1, records=0) as made:
+        machines = dict(enumerate(made.machines))
+        before = back_up(archive, machines).groups
+        for group in machines:
+            made.log(group, change_record(MoveSlots(SlotCutover(0, 3, ((0, 99),))), made.time_ns + 10**9))
+        with open_archive(archive, CLUSTER, PART_BYTES) as writer:
+            add_all(writer, machines)
+            list(writer.seed_new_groups())
+            after = writer.commit().groups
+    groups = tuple(before[group.group] if group.group == lost_group else group for group in after)
+    limits = select(archive, ArchiveManifest(CLUSTER, groups), {} if lost_group is None else {lost_group: ()}).limits
+    expected = [group.log_index for group in after] if lost_group is None else [*(one.log_index for one in before), 0]
+    assert [limit.end_index for limit in limits.groups.values()] == expected

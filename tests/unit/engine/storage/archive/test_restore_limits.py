@@ -1,26 +1,23 @@
 """Tests that a restore drops exactly the records that depend on lost records, wherever a random history is cut.
 
 The expected ends come from the complete journals, in which each step is matched with the steps of its transaction.
-They therefore do not rely on the times that the steps carry.
-
-A few other seeds stop earlier than expected, which is safe, because the archive cannot prove a dependency there. For
-example, the decision of a single transfer with two participants states only the later prepare's time.
 """
 
 from collections.abc import Iterator, Mapping
 from itertools import combinations
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.formats.records import LAST_WORD, TIMESTAMP, extract_outcomes
+from engine.core.formats.records import LAST_WORD, extract_outcomes
 from engine.core.outcomes import Outcome
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
-from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.restore_limits import RestoreLimits
-from engine.storage.archive.tail import TailRecord, cut_tail, extend_with_tails
+from engine.storage.archive.reader import read_blocks, read_spans, stop_at_index
+from engine.storage.archive.restore_limits import compute_restore_limits
+from engine.storage.archive.tail import TailRecord
 from engine.storage.journal.block import decode_block
 from engine.storage.journal.step_rows import decode_block_steps
 from tests.support.storage.archives import CLUSTER, back_up
@@ -34,8 +31,6 @@ pytestmark = pytest.mark.long
 class Block(NamedTuple):
     """A journal block, with the group and log index of each block that it depends on."""
 
-    time_ns: int
-    last_row_ns: int
     needs: list[tuple[int, int]]
     has_expiry_step: bool
 
@@ -64,16 +59,15 @@ class History:
             for step in () if record is None else record.steps:
                 transaction, coordinator = step["chain_id"].tobytes(), int(step["decider"])
                 rows = slice(step["first_row"], step["first_row"] + step["rows"])
-                is_prepared = extract_outcomes(record.rows[rows, LAST_WORD])[0] == Outcome.SECURED
-                if step["step"] == Step.DECIDE or (step["step"] == Step.RESERVE and is_prepared):
+                outcome = extract_outcomes(record.rows[rows, LAST_WORD])[0]
+                if step["step"] == Step.DECIDE or (step["step"] == Step.RESERVE and outcome == Outcome.SECURED):
                     log_indexes[group, transaction, coordinator] = header.log_index
-                if step["step"] == Step.DECIDE:
+                if step["step"] == Step.DECIDE and outcome == Outcome.POSTED:
                     needs += [(side, transaction, group) for side in set(record.sides[rows].ravel().tolist()) - {group}]
                 elif step["step"] in (Step.COMMIT, Step.HOLD):
                     needs.append((coordinator, transaction, coordinator))
-            last_row_ns = int(block.rows[-1, TIMESTAMP]) if len(block.rows) else header.timestamp_ns
             has_expiry_step = record is not None and Step.EXPIRE in record.steps["step"]
-            blocks[group][header.log_index] = Block(header.timestamp_ns, last_row_ns, needs, has_expiry_step)
+            blocks[group][header.log_index] = Block(needs, has_expiry_step)
         return [
             {
                 index: block._replace(needs=[(need[0], log_indexes[need]) for need in block.needs])
@@ -104,19 +98,13 @@ class History:
     def restore(self, losses: list[tuple[ArchivedGroup, tuple[TailRecord, ...]]]) -> dict[int, int]:
         """Return the last log index that a restore keeps in each group, if the other groups have lost nothing."""
         entries = {entry.group: entry for entry in (*self.backups[-1], *(entry for entry, _ in losses))}
-        manifest, tails = ArchiveManifest(CLUSTER, tuple(entries.values())), {lost.group: tail for lost, tail in losses}
-        extended = extend_with_tails(manifest, tails)
-        limits = RestoreLimits(self.archive, manifest, tails, extended.last_consistent_time(extended.last_ns))
-        ends = {}
-        for group in sorted(entries, key=lambda group: not tails.get(group)):
-            end_ns, entry, blocks = limits.compute_end_times()[group], entries[group], self.blocks[group]
-            ends[group] = max(index for index in blocks if index <= entry.log_index and blocks[index].time_ns <= end_ns)
-            if tail := cut_tail(entry, tails.get(group, ()), end_ns):
-                assert tail[0].log_index == ends[group] + 1
-                ends[group] = tail[-1].log_index
-            if tails.get(group):
-                limits.record_restored(group, end_ns, blocks[ends[group]].last_row_ns)
-        return ends
+        manifest, tails = ArchiveManifest(CLUSTER, tuple(entries.values())), {}
+        for lost, tail in losses:
+            spans = stop_at_index(read_spans(self.archive, self.backups[-1][lost.group]), lost.log_index + len(tail))
+            tails[lost.group] = [span.after(lost.log_index) for span in spans]
+        with TemporaryDirectory(dir=self.archive.parent) as scratch:
+            limits = compute_restore_limits(self.archive, manifest, tails, None, Path(scratch))
+        return {group: limit.end_index for group, limit in limits.groups.items()}
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -128,7 +116,7 @@ def test_restore_after_the_loss_of_one_group_drops_exactly_the_dependent_records
             archived = complete | {lost_group: entry.log_index + len(tail)}
             ends, expected = history.restore([(entry, tail)]), history.find_largest_safe_ends(archived)
             assert ends == history.find_largest_safe_ends(ends), "a restored step is missing a step that it needs"
-            # An expiry step carries no time, so a restore may stop at one whose coordinator has all that it needs.
+            # An expiry that overtook a capture needs the coordinator too, which `test_dependencies.py` checks.
             early = [history.blocks[group][end + 1] for group, end in ends.items() if end < expected[group]]
             assert ends == expected or any(block.has_expiry_step for block in early), (lost_group, archived)
             has_rolled_back.add(ends != archived)

@@ -28,7 +28,7 @@ from engine.storage.apply.state_machine import StateMachine
 from engine.storage.archive.manifest import MANIFEST_FILE, ArchivedGroup, ArchiveManifest, BlockFile, read_manifest
 from engine.storage.archive.reader import read_blocks, scrub_archive
 from engine.storage.archive.rebuild import plan_settings_changes
-from engine.storage.archive.tail import TailRecord, extend_with_tails, read_record_times, read_tail, read_tails
+from engine.storage.archive.tail import TailRecord, extend_with_tails, read_record_time, read_tail, read_tails
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
@@ -439,11 +439,11 @@ def test_restore_includes_records_logged_without_a_majority(tmp_path: Path) -> N
             manifest = writer.commit({0: tail})
         assert (
             extend_with_tails(manifest, read_tails(folder, manifest)).last_ns
-            == read_record_times(tail[-1])[0]
+            == read_record_time(tail[-1])
             > manifest.last_ns
         )
         assert restored(folder, tmp_path / "all").exit_code == 0
-        earlier = ("--at", format_timestamp(read_record_times(tail[4])[0] + MICROSECOND_NS))
+        earlier = ("--at", format_timestamp(read_record_time(tail[4]) + MICROSECOND_NS))
         assert restored(folder, tmp_path / "part", *earlier).exit_code == 0
         apply_all(machine, records[40:])
         for name, last in (("all", len(records)), ("part", 45)):
