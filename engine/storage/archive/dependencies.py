@@ -124,23 +124,28 @@ def _mask_applied_decisions(commits: Facts, decisions: Facts) -> Mask:
 
 
 def match_expiries(facts: Facts) -> Dependencies:
-    """Return the dependencies of the expiries that participants applied while a capture was still open.
+    """Return the dependencies of the expiries that participants have applied.
 
-    Any other expiry needs nothing, because a coordinator that has lost it repeats it with the same amount. With an open
-    capture, the coordinator could instead post money that the participant has returned, or expire another amount.
+    A coordinator that has lost an expiry repeats it with the same amount, if it has decided the same captures. With an
+    open capture, it could instead post money that the participant has returned. An expiry therefore needs the
+    coordinator's expiry, or else the participant's own end of every capture.
     """
     facts = facts[(facts["role"] >= Role.CAPTURE_PREPARED) & (facts["role"] <= Role.EXPIRY_COPY)]
     roles, (labels, count) = facts["role"], _label_equal_facts(facts, "group")
-    copies = _select_last_facts(facts, labels, count, roles == Role.EXPIRY_COPY)
-    expired_indexes, open_counts = copies["log_index"][labels], np.zeros(count, np.int64)
-    # The order within one record is not known, so a capture that finishes in the expiry's record counts as open.
-    np.add.at(open_counts, labels[(roles == Role.CAPTURE_PREPARED) & (facts["log_index"] <= expired_indexes)], 1)
-    np.add.at(open_counts, labels[(roles == Role.CAPTURE_FINISHED) & (facts["log_index"] < expired_indexes)], -1)
-    is_dependent = (roles == Role.EXPIRY_COPY) & (open_counts[labels] > 0)
+    is_copy, is_finish = roles == Role.EXPIRY_COPY, roles == Role.CAPTURE_FINISHED
+    open_counts = np.bincount(labels, (roles == Role.CAPTURE_PREPARED).astype(np.int64) - is_finish, count)
+    finished_indexes = np.zeros(count, np.int64)
+    np.maximum.at(finished_indexes, labels[is_finish], facts["log_index"][is_finish])
+    copies, own_indexes = facts[is_copy], np.where(open_counts > 0, MISSING, finished_indexes)[labels[is_copy]]
     labels, count = _label_equal_facts(facts, "coordinator")
-    expiries = _select_last_facts(facts, labels, count, roles == Role.EXPIRY)[labels[is_dependent]]
-    is_same = (expiries["amount"] == facts["amount"][is_dependent]).all(1)
-    return _build_dependencies(facts[is_dependent], "coordinator", np.where(is_same, expiries["log_index"], MISSING))
+    expiries = _select_last_facts(facts, labels, count, roles == Role.EXPIRY)[labels[is_copy]]
+    needs_coordinator = (own_indexes > copies["log_index"]) & (expiries["log_index"] != MISSING)
+    needs_coordinator &= (expiries["amount"] == copies["amount"]).all(1)
+    dependencies = _build_dependencies(copies, "group", own_indexes)
+    dependencies[needs_coordinator] = _build_dependencies(copies, "coordinator", expiries["log_index"])[
+        needs_coordinator
+    ]
+    return dependencies
 
 
 class _AccountFact(NamedTuple):

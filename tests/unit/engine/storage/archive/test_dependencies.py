@@ -155,6 +155,15 @@ def test_expiry_needs_its_coordinator_only_while_a_capture_is_open(history: Hist
     assert history.count_kept(1, expiring) == (kept + (capture == "open"), 1)
 
 
+def test_expiry_that_overtook_a_capture_is_kept_if_the_capture_is_released_later(history: History) -> None:
+    hold = history.hold()
+    commit = history.build(801, Kind.COMMIT, 40, followed=hold.transaction_id)
+    history.log(StepCommand(Step.RESERVE, 0, commit), StepCommand(Step.EXPIRE, 0, hold, given_back=(40,)))
+    overruled = history.encode(StepCommand(Step.DECIDE, 1, commit, (40,)))
+    history.log(StepCommand(Step.RELEASE, 0, commit))
+    assert history.count_kept(1, overruled) == (3, 0)
+
+
 def test_bucket_needs_the_split_and_the_update_that_it_copies(history: History) -> None:
     account = history.world.accounts[1][0]
     split, copy = (build_bucket_row(account, ledger=1, code=7, flags=0, version=version) for version in (1, 2))
