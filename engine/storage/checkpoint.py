@@ -27,6 +27,7 @@ from engine.core.accounts.controls import CONTROL_WORDS, find_controlled_account
 from engine.core.accounts.limit_zones import LimitZones
 from engine.core.business_days import DayEnds
 from engine.core.checks.balance_sums import BalanceSums
+from engine.core.checks.invariants import require_invariant
 from engine.core.formats.records import OPEN, RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.ledger_state import CHUNK_ROWS, LedgerScalars, LedgerState, find_velocity_rows
@@ -196,7 +197,7 @@ CHUNKS_COPIED_PER_RECORD: Final = 2
 CHUNKS_COPIED_PER_SAVE: Final = 8
 """Number of ledger table chunks that the apply thread copies for a checkpoint before each write to disk."""
 CHUNKS_SUMMED_PER_SAVE: Final = 8
-"""Number of account chunks that the apply thread sums before each write to disk, in about a quarter millisecond."""
+"""Number of account chunks that the apply thread sums before each write to disk, in under half a millisecond."""
 _SUMMED: Final = 2
 """The dirty mark of a chunk that has not changed since it was summed. The kernel overwrites it with 1."""
 CHECKPOINT_INTERVAL_BYTES: Final = 64 << 20
@@ -398,6 +399,17 @@ class Checkpoints:
         for chunk in rows.accounts:
             chunk_generations[chunk] = generation
         transaction_chunks = _split_into_chunks(ledger_state.open_transactions())
+        require_invariant(head.next_position == ledger_state.next_position, "a checkpoint is of one position (I11)")
+        require_invariant(head.log_index >= self.manifest.log_index, "a checkpoint replaces no later checkpoint")
+        require_invariant(chunk_generations.count(generation) == len(rows.accounts), "a checkpoint has every account")
+        require_invariant(
+            sum(map(len, rows.reservations)) == ledger_state.open_reservation_count,
+            "a checkpoint has every open reservation (I7)",
+        )
+        require_invariant(
+            sum(map(len, transaction_chunks)) == ledger_state.open_transaction_count,
+            "a checkpoint has every open transaction (I9)",
+        )
         chunks = [
             _Chunk(ACCOUNTS_SECTION, chunk_index, chunk_rows, rows.limits[chunk_index])
             for chunk_index, chunk_rows in rows.accounts.items()

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import NamedTuple
 
+from engine.core.checks.invariants import require_invariant, require_tables_fit
 from engine.failpoints import Failpoint, reach
 from engine.host import threads
 from engine.storage.apply.journal_writer import JournalWriter
@@ -16,6 +17,7 @@ from engine.storage.apply.stored_state import StoredState
 from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
 from engine.storage.environment import write_transaction
 from engine.storage.ids.stored_runs import PendingRunWrites
+from engine.storage.journal.block import decode_header
 from engine.storage.journal.journal import JournalHead, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.store import Store
@@ -98,6 +100,7 @@ class Saver:
         store, checkpoints, stored_runs = self._store, self._checkpoints, self._ids.stored_runs
         head, unsaved_bytes = self._writer.head, self._writer.unsaved_bytes
         is_map_nearly_full = store.is_map_nearly_full  # The remaining space is reserved for journal blocks.
+        require_tables_fit(self._ledger_state)
         checkpoints.check_balances(self._ledger_state)
         self._ids.limit_backlog(head.log_index)
         if checkpoints.is_due(self._ledger_state, head.log_index) and not is_map_nearly_full:
@@ -108,7 +111,20 @@ class Saver:
             return None
         store.begin_save()
         runs = stored_runs.take_pending_writes(unsaved_bytes, merge=not is_map_nearly_full)
-        return SaveBatch(store, head, self._recent.unsaved_blocks(), unsaved_bytes, runs, checkpoints)
+        blocks = self._recent.unsaved_blocks()
+        self._require_continuation(blocks, head)
+        return SaveBatch(store, head, blocks, unsaved_bytes, runs, checkpoints)
+
+    def _require_continuation(self, blocks: list[PackedBlock], head: JournalHead) -> None:
+        """Check that the blocks of a save lead from the end of the saved journal to `head`."""
+        end = self.saved_head
+        if blocks:
+            first, last = decode_header(blocks[0].data), decode_header(blocks[-1].data)
+            require_invariant(first.previous_hash == end.hash, "a save continues the journal's hash chain (I14)")
+            require_invariant(first.first_position == end.next_position, "a save leaves no gap in the journal (I14)")
+            require_invariant(first.log_index > end.log_index, "a log record is saved once (I2)")
+            end = JournalHead(last.log_index, last.term, last.end_position, last.hash)
+        require_invariant(end == head, "a save holds every applied record (I2)")
 
     def _complete(self, batch: SaveBatch) -> None:
         if batch.runs.changes_manifest:

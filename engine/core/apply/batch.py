@@ -15,6 +15,7 @@ from engine.core.apply.array_loops import list_requested_amounts
 from engine.core.apply.batch_io import NO_ORIGINS, RESULT_DTYPE, BatchResult, PreloadedRows
 from engine.core.apply.cutover import apply_slot_cutover, can_apply_cutover
 from engine.core.business_days import DayEnds
+from engine.core.checks.invariants import require_invariant
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import Sides
 from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, NO_ORDERED_RANGES
@@ -159,6 +160,7 @@ def execute_staged_batch(
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
     stored_count = _apply_batch(ledger_state.tables, work)
     require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    require_invariant(stored_count <= len(work.batch), "a request has at most one stored outcome (I2)")
     rows = (
         work.batch[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, work.batch[:stored_count]))
     )

@@ -17,7 +17,6 @@ from engine.core.apply.array_loops import (
     spread_amounts,
 )
 from engine.core.apply.batch import (
-    MISSING_ROW_MESSAGE,
     advance_position,
     allocate_work_arrays,
     as_kernel_array,
@@ -30,7 +29,7 @@ from engine.core.apply.batch import (
 from engine.core.apply.batch_io import PreloadedRows, StepBatchResult
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.kernel.prepare import NET_WORDS
-from engine.core.cross_group.kernel.steps import apply_step_batch, scan_steps
+from engine.core.cross_group.kernel.steps import scan_steps
 from engine.core.cross_group.step_record import (
     STEP_AMOUNT,
     StepRecord,
@@ -39,6 +38,7 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.cross_group.step_summary import StepSummary
+from engine.core.cross_group.transition_check import execute_steps
 from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.records import (
     CREDIT,
@@ -50,14 +50,12 @@ from engine.core.formats.records import (
 )
 from engine.core.kernel.arrays import (
     HAS_AMOUNT_DIFFERENCES,
-    INCONSISTENT,
     RECORD_TIME,
     RULES_VERSION,
     StepArrays,
     WorkArrays,
 )
 from engine.core.ledger_state import LedgerState
-from engine.exit_codes import ExitCode, require
 
 _NO_RESOLVED_LEGS: Final = np.empty(0, np.uint64)
 _NOTHING_SPENT_LATER: Final = np.empty(0, np.uint8)
@@ -67,7 +65,6 @@ _NO_AMOUNTS: Final = np.empty(0, STEP_AMOUNT)
 _NO_AMOUNT_WORDS: Final[Words] = np.frombuffer(b"", _AMOUNT_WORDS)
 _NO_RESERVATIONS: Final = np.empty(0, STEP_RESERVATION)
 _scan_steps: Final = skip_type_checks(scan_steps)
-_apply_step_batch: Final = skip_type_checks(apply_step_batch)
 _list_step_amounts: Final = skip_type_checks(list_step_amounts)
 _list_repeated_steps: Final = skip_type_checks(list_repeated_steps)
 
@@ -127,9 +124,7 @@ def apply_staged_steps(
     start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
     transits_max, reservations_max, transactions_max = _scan_steps(ledger_state.tables, work, arrays)
     ledger_state.ensure_capacity(transits_max, reservations_max, transactions_max)
-    stored_count = _apply_step_batch(ledger_state.tables, work, arrays)
-    require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
-    return build_step_result(ledger_state, staged_steps, stored_count, expiry_rows)
+    return build_step_result(ledger_state, staged_steps, execute_steps(ledger_state, work, arrays), expiry_rows)
 
 
 def build_step_result(

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from engine.core.apply.batch_io import BatchResult, StepBatchResult
+from engine.core.checks.invariants import RecordChecker, require_invariant
 from engine.core.formats.log_record import COMBINED_VERSION, VERSION_OFFSET, read_parts
 from engine.core.formats.records import CALLER_TRANSFER_KINDS, KIND_BYTE, RECORD_BYTES, Words, as_words
 from engine.storage.apply.stored_state import StoredState
@@ -50,7 +51,7 @@ class JournalWriter:
 
     def __init__(self, state: StoredState, observe: Callable[[Words], None]) -> None:
         self._ids, self._recent, self._texts = state.ids, state.store.journal.recent, state.store.texts
-        self.head = state.head
+        self.head, self._ledger_state, self._checker = state.head, state.ledger_state, RecordChecker(state.ledger_state)
         self.unsaved_bytes = 0
         self._observe, self._unreported_rows = observe, bytearray()
         self._has_reported = False
@@ -60,6 +61,7 @@ class JournalWriter:
         """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
         log_index, term, preamble, _, result, _, later_steps, lookup, was_preloaded, settled_ranges = pending
         rows, position = result.rows, self.head.next_position
+        self._checker.check(result.timestamp_ns, position, len(rows))
         data, digest = self._encode(pending)
         if len(rows):
             if was_preloaded and lookup is not None:
@@ -89,6 +91,7 @@ class JournalWriter:
         Pass `applied` if the block must list requested amounts or the origins of reversals.
         """
         _, _, position, previous_hash = self.head
+        self._checker.check(time_ns, position, len(rows) // RECORD_BYTES)
         data: bytes | memoryview
         if applied is None:
             data, digest = encode_small_block(preamble, rows, log_index, term, time_ns, position, previous_hash, extra)
@@ -109,6 +112,7 @@ class JournalWriter:
         last = span.last_header
         self.head = JournalHead(last.log_index, last.term, last.end_position, last.hash)
         self._ids.add_span(span)
+        self._checker = RecordChecker(self._ledger_state)
 
     def report_rows(self) -> None:
         """Pass the collected rows to the observers."""
@@ -142,6 +146,7 @@ class JournalWriter:
         self._observe(rows)
 
     def _advance(self, block: PackedBlock, preamble: bytes, term: int, row_count: int, digest: bytes) -> None:
+        require_invariant(block.log_index > self.head.log_index, "a log record is applied once (I2)")
         if preamble[VERSION_OFFSET] == COMBINED_VERSION and (texts_bytes := read_parts(preamble)[2]):
             self._texts.add_payload(preamble[-texts_bytes:])
         self._recent.append(block, row_count)

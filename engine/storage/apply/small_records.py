@@ -44,7 +44,7 @@ from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.apply_steps import StagedSteps, build_step_result, collect_step_amounts
 from engine.core.cross_group.kernel.step_payload import decode_step_runs
-from engine.core.cross_group.kernel.steps import apply_step_batch, scan_steps
+from engine.core.cross_group.kernel.steps import scan_steps
 from engine.core.cross_group.runs.apply import build_run_result, execute_runs, list_settled_ranges
 from engine.core.cross_group.runs.request import (
     NO_ROWS,
@@ -65,6 +65,7 @@ from engine.core.cross_group.step_record import (
 )
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
 from engine.core.cross_group.step_summary import are_canonical_runs
+from engine.core.cross_group.transition_check import execute_steps
 from engine.core.formats.log_record import (
     CALL_ORDER_RULES,
     CALLER,
@@ -117,7 +118,6 @@ _PADDING_BYTES_MAX: Final = 7
 _NO_AMOUNTS, _NO_RESERVATIONS = np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION)
 
 _apply_batch: Final = skip_type_checks(apply_batch)
-_apply_step_batch: Final = skip_type_checks(apply_step_batch)
 _are_canonical_runs: Final = skip_type_checks(are_canonical_runs)
 _decode_step_runs: Final = skip_type_checks(decode_step_runs)
 _finish_rows: Final = skip_type_checks(finish_rows)
@@ -371,7 +371,7 @@ class SmallRecordApplier:
     def _execute_steps(self, responds: bool) -> Results:
         ledger_state, work, arrays = self._ledger_state, self._work, self._step_arrays
         ledger_state.ensure_capacity(*self._room_needed)
-        if self._finish_rows(stored_count := _apply_step_batch(ledger_state.tables, work, arrays)):
+        if self._finish_rows(stored_count := execute_steps(ledger_state, work, arrays)):
             has_amounts = len(self._amounts) or self._arrays.counts[HAS_AMOUNT_DIFFERENCES]
             amounts = self._finish_amounts() if has_amounts else _NO_AMOUNTS
             entries = np.frombuffer(bytearray(arrays.responses.tobytes()), STEP_RESPONSE)

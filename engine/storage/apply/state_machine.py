@@ -340,11 +340,14 @@ def verify_copied_blocks(blocks: Iterable[bytes | memoryview], head: JournalHead
     Each item of `blocks` holds one or more complete blocks. After the intact blocks, any other block raises
     `EngineStopped(DATA_DAMAGED)`.
     """
-    log_index, previous_hash = head.log_index, head.hash
+    log_index, position, previous_hash = head.log_index, head.next_position, head.hash
     try:
         for unverified_span in join_blocks(blocks):
             for span in verify_span(unverified_span, previous_hash):
-                log_index, previous_hash = span.last_header.log_index, span.last_header.hash
+                if span.first_position != position or span.log_indexes.item(0) <= log_index:
+                    raise BlockDamaged("a block's position or log index does not follow the previous block")
+                last = span.last_header
+                log_index, position, previous_hash = last.log_index, last.end_position, last.hash
                 yield from split_at_settings(span)
     except BlockDamaged as error:
         raise EngineStopped(

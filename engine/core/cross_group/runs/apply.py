@@ -19,6 +19,7 @@ from engine.core.apply.batch import (
     start_batch,
 )
 from engine.core.apply.batch_io import BatchResult, PreloadedRows
+from engine.core.checks.invariants import require_invariant
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS
 from engine.core.cross_group.runs.kernel import apply_runs, apply_settlements
@@ -27,7 +28,14 @@ from engine.core.cross_group.runs.results import NONE_SKIPPED, RunResults
 from engine.core.cross_group.step_record import STEP
 from engine.core.formats.log_record import RUN_RULES
 from engine.core.formats.records import Words
-from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, INCONSISTENT, RECORD_TIME, WorkArrays
+from engine.core.kernel.arrays import (
+    FIRST_POSITION,
+    FIRST_TIMESTAMP,
+    INCONSISTENT,
+    RECORD_TIME,
+    TRANSACTION_COUNT,
+    WorkArrays,
+)
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import ExitCode, require
 
@@ -118,16 +126,25 @@ def execute_runs(
     """Run the kernel, and return the numbers of accepted transfers, of all journal rows, and of stored runs."""
     (step_entry, is_skipped, stored_runs), row_count = arrays, len(request.rows)
     accepted_count = run_count = 0
+    counters = ledger_state.counter_words
+    open_count = counters[TRANSACTION_COUNT]
     if row_count:
         ledger_state.ensure_capacity(0, 0, row_count)
         accepted_count, run_count = _apply_runs(
             ledger_state.tables, work, request.runs, step_entry, is_skipped, stored_runs
         )
+        opened_count, open_count = counters[TRANSACTION_COUNT] - open_count, counters[TRANSACTION_COUNT]
+        require_invariant(0 <= opened_count <= accepted_count <= row_count, "a run stores a transfer once (I2)")
     stored_count = accepted_count
     if len(request.settlements):
         stored_count, run_count = _apply_settlements(
             ledger_state.tables, work, request.settlements, row_count, stored_count, run_count, is_skipped, stored_runs
         )
+        require_invariant(
+            stored_count - accepted_count == open_count - counters[TRANSACTION_COUNT],
+            "each settled transfer closes one transaction (I9)",
+        )
+    require_invariant(min(stored_count, 1) <= run_count <= stored_count, "the runs describe the stored rows (I11)")
     return accepted_count, stored_count, run_count
 
 
