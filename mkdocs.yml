@@ -121,6 +121,7 @@ nav:
       - internals/cross-group.md
       - internals/split-accounts.md
       - internals/resharding.md
+      - internals/restores.md
       - internals/matching.md
       - internals/optimizations.md
       - internals/releases.md
