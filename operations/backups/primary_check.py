@@ -44,16 +44,19 @@ def require_primary_lost(archive_root: Path, report: Callable[[str], None]) -> N
     File modification times are no evidence, because the files may be copies. The archive is watched only if its last
     record is recent by this machine's clock.
     """
-    first_ns, start_s, has_announced = 0, time.monotonic(), False
+    first_ends_ns, start_s, has_announced = list[int](), time.monotonic(), False
     while is_archive(archive := newest_archive(archive_root)):
         manifest = read_manifest(archive)
-        last_ns = max((group.last_ns for group in manifest.groups), default=0)
-        first_ns = first_ns or last_ns
+        # Each group is compared with itself, because a lost group whose clock was ahead would hide the others' growth.
+        ends_ns = [group.last_ns for group in manifest.groups]
+        first_ends_ns, last_ns = first_ends_ns or ends_ns, max(ends_ns, default=0)
         message = (
             f"the primary cluster is alive, because {archive} is growing: it has a record from "
             f"{format_timestamp(last_ns)}"
         )
-        require(last_ns == first_ns, ExitCode.REFUSED, f"{message}; stop that cluster first, or add --yes to run both")
+        require(
+            ends_ns == first_ends_ns, ExitCode.REFUSED, f"{message}; stop that cluster first, or add --yes to run both"
+        )
         idle_s = max((time.time_ns() - last_ns) / NS_PER_S, time.monotonic() - start_s)
         if idle_s > ARCHIVE_IDLE_S:
             is_followed = len(manifest.groups) > 1 and idle_s <= DEGRADED_ARCHIVE_IDLE_S and is_being_written(archive)

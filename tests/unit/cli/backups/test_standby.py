@@ -154,6 +154,15 @@ def test_backup_stalled_on_one_group_is_not_mistaken_for_a_lost_primary(
     assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
 
 
+def test_lost_group_whose_clock_was_ahead_does_not_hide_that_the_primary_is_alive(
+    machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manifests = (SimpleNamespace(groups=[SimpleNamespace(last_ns=ns) for ns in (now_ns, 1 << 62)]) for now_ns in (1, 2))
+    monkeypatch.setattr(primary_check, "read_manifest", lambda _: next(manifests))
+    with pytest.raises(EngineStopped, match="is alive"):
+        primary_check.require_primary_lost(tmp_path / "archive", print)
+
+
 def test_promote_fails_on_a_corrupt_archive_and_succeeds_with_a_good_copy(
     machine: StateMachine, tmp_path: Path
 ) -> None:
