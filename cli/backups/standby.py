@@ -140,6 +140,8 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, new_plan: Path | None, 
     print_line(f"{folder} is a cluster of its own, with all data up to {format_timestamp(result.until_ns)}.")
     for line in result.selection.describe(folder) if result.selection else ():
         print_line(line)
+    if plan and result.selection and result.selection.omissions:
+        print_line("Only the machine that made the plan has that list.")
     print_line("Later writes are missing, even if they were acknowledged: callers must resend them with the same ids.")
     print_line(
         "First read the last section of docs/operating/recover.md, because some refused transfers must not be resent."

@@ -132,6 +132,7 @@ def create_standby(
 ) -> RecoveredCluster:
     """Create a standby in `folder` that follows the archive. See `restore_cluster` for the arguments."""
     archive, manifest, until_ns = _find_standby_start(archive_root)
+    manifest = manifest.with_groups_serving_at(until_ns)
     with staged_cluster(folder, archive) as staging_folder:
         layout = _lay_out_folders(staging_folder, manifest, shape.replicas)
         settings = restore.prepare_standby(archive, manifest, until_ns, layout, report, show_progress=report_progress)
@@ -164,13 +165,14 @@ def add_standby_groups(
         for leftover in layout[group.group].values():
             # Left by an earlier attempt; cluster.yml does not list it yet.
             shutil.rmtree(leftover, ignore_errors=True)
-        restore.prepare_standby(archive, group_manifest, until_ns, layout, report, show_progress=report_progress)
+        start_ns = max(until_ns, group.own_ns)  # The clock of the source group may be ahead of the other clocks.
+        restore.prepare_standby(archive, group_manifest, start_ns, layout, report, show_progress=report_progress)
         write_group(path, group.group, replicas)
-        yield group.group, until_ns
+        yield group.group, start_ns
 
 
 def _find_standby_start(archive_root: Path) -> tuple[Path, ArchiveManifest, int]:
-    """Return the newest archive, the groups that served at its last consistent time, and that time."""
+    """Return the newest archive, its manifest and its last consistent time."""
     archive = newest_archive(archive_root)
     manifest = read_manifest(archive)
     until_ns = manifest.last_consistent_time(manifest.last_ns)
@@ -179,7 +181,7 @@ def _find_standby_start(archive_root: Path) -> tuple[Path, ArchiveManifest, int]
         ExitCode.DATA_MISSING,
         f"{archive} has no point in time that covers all groups yet: run `backup` again, then this command",
     )
-    return archive, manifest.with_groups_serving_at(until_ns), until_ns
+    return archive, manifest, until_ns
 
 
 def _lay_out_folders(folder: Path, manifest: ArchiveManifest, replicas: int) -> restore.DataFolderLayout:

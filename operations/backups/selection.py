@@ -56,10 +56,9 @@ class Selection(NamedTuple):
         for number, limit in self.limits.groups.items() if len(self.limits.groups) > 1 else ():
             if omission := omissions.get(number):
                 yield (
-                    f"Group {number} leaves out {omission.record_count} records with {omission.row_count} rows, at log "
-                    f"indexes {omission.first_index} to {omission.last_index}, from "
-                    f"{format_timestamp(omission.first_ns)} on: the first depends on a record that another group has "
-                    "lost or contradicts."
+                    f"Group {number} leaves out log indexes {omission.first_index} to {omission.last_index} (records: "
+                    f"{omission.record_count}, rows: {omission.row_count}), from {format_timestamp(omission.first_ns)} "
+                    "on, because another group contradicts the first of them or has lost a record that it needs."
                 )
             elif limit.end_index:
                 last_time = format_timestamp(limit.last_ns)
@@ -67,7 +66,7 @@ class Selection(NamedTuple):
             if not limit.end_index:
                 yield f"Group {number} is not part of the cluster, because its cutover is left out."
         if omissions:
-            yield f"The rows that are left out are listed in {folder / LEFT_OUT_FILE}, on the machine that chose them."
+            yield f"The rows that are left out are listed in {folder / LEFT_OUT_FILE}."
 
 
 def select_records(

@@ -116,6 +116,8 @@ class _ScannedGroup:
     """The block of each cutover, oldest first, by the number of its new group."""
     restore_indexes: dict[str, int] = field(default_factory=dict)
     """The log index at which an earlier restore or promotion has assigned each cluster id."""
+    agreed_values: dict[tuple[str, int], tuple[object, int]] = field(default_factory=dict)
+    """Each of `_list_agreed_values` that a change has introduced, with the log index of that change."""
 
 
 def compute_restore_limits(
@@ -143,6 +145,7 @@ def compute_restore_limits(
     all_settings = [group.settings for group in groups.values() if group.settings is not None]
     if settings := max(all_settings, key=lambda settings: len(settings.cuts), default=None):
         dependencies.add(_match_cutovers(groups, unanswered_indexes), 0)
+        dependencies.add(_match_settings(groups, manifest), 0)
         for number, part in enumerate(facts):
             pairs = pair_steps(part)
             for needs in (*match_steps(pairs), match_expiries(part), match_buckets(part, settings, unanswered_indexes)):
@@ -187,7 +190,11 @@ def _note_settings(scanned: _ScannedGroup, group: int, part: BlockSpan) -> None:
         scanned.settings = decode_settings(payload) if payload else scanned.settings
     for _, change in list_settings_changes(part):
         if scanned.settings is not None:
+            known_values = dict(_list_agreed_values(scanned.settings))
             scanned.settings = apply_settings_change(scanned.settings, change) or scanned.settings
+            for key, value in _list_agreed_values(scanned.settings):
+                if key not in known_values:
+                    scanned.agreed_values[key] = value, scanned.last_index
         if isinstance(change, BecomeCluster):
             scanned.restore_indexes[change.cluster_id] = scanned.last_index
         elif isinstance(change, MoveSlots):
@@ -196,6 +203,33 @@ def _note_settings(scanned: _ScannedGroup, group: int, part: BlockSpan) -> None:
             )
             if change.cut.group == group:
                 scanned.is_own, scanned.cutover_index = True, scanned.last_index
+
+
+def _list_agreed_values(settings: Settings) -> Iterator[tuple[tuple[str, int], object]]:
+    """Yield the settings that must have one value in all groups, each under a key that is never used again."""
+    yield from ((("ledger", ledger.ledger), ledger) for ledger in settings.ledgers)
+    yield from ((("day", number), day) for number, day in enumerate(settings.days.closed))
+    yield ("roles", settings.roles.version), settings.roles
+    yield ("calendar", settings.days.calendar.version), settings.days.calendar
+
+
+def _match_settings(groups: Mapping[int, _ScannedGroup], manifest: ArchiveManifest) -> Dependencies:
+    """Return dependencies that end a tail before a setting for which another group has committed a different value.
+
+    A setting that a group is merely missing needs no dependency, because `plan_settings_changes` adds it.
+    """
+    logged = [
+        (group.group, index, key, value, index > group.log_index)
+        for group in manifest.groups
+        for key, (value, index) in groups[group.group].agreed_values.items()
+    ]
+    committed_values = {key: value for _, _, key, value, is_tail in logged if not is_tail}
+    overruled = [
+        (number, index, number, MISSING)
+        for number, index, key, value, is_tail in logged
+        if is_tail and committed_values.get(key, value) != value
+    ]
+    return np.array(overruled, DEPENDENCY)
 
 
 def _match_cutovers(groups: Mapping[int, _ScannedGroup], unanswered_indexes: Mapping[int, int]) -> Dependencies:

@@ -17,6 +17,8 @@ from engine.config import load_config
 from engine.core.cross_group.states import Step, StepCommand
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import RECORD_DTYPE, Kind
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.backups import restore
 from engine.storage.archive import books, restore_limits
@@ -27,7 +29,7 @@ from engine.storage.folder import FolderIdentity, open_folder
 from operations.common.values import id_text
 from tests.support.core.run_requests import Run, build_request, encode_run_record
 from tests.support.storage.archives import CLUSTER, PART_BYTES, add_all, back_up
-from tests.support.storage.histories import ROOMY, number_id, record_of
+from tests.support.storage.histories import ROOMY, change_record, number_id, record_of
 from tests.support.storage.payments import SECOND_NS, Payments
 
 pytestmark = [pytest.mark.long, pytest.mark.money]
@@ -138,7 +140,7 @@ def test_recovery_drops_and_reports_a_decision_whose_prepare_was_lost(tmp_path, 
     earlier_index, _ = build_archive(tmp_path, history, is_coordinator_lost=is_coordinator_lost)
     output, last_index = recover(tmp_path, command)
     assert last_index == earlier_index and output.count("leaves out") == 1
-    assert f"Group 1 leaves out 1 records with 1 rows, at log indexes {last_index + 1} to {last_index + 1}" in output
+    assert f"Group 1 leaves out log indexes {last_index + 1} to {last_index + 1} (records: 1, rows: 1)" in output
     (report,) = tmp_path.glob("*/left-out.csv")
     (row,) = csv.DictReader(report.read_text().splitlines())
     assert (row["group"], row["id"], row["amount"], row["outcome"]) == ("1", id_text(number_id(5)), "2", "POSTED")
@@ -208,6 +210,24 @@ def test_recovery_of_a_complete_backup_keeps_the_records_of_a_group_that_is_ahea
         pay_a_year_ahead(payments)
         manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
     assert recover(tmp_path, command)[1] == manifest.groups[1].log_index
+
+
+def test_standby_gains_a_group_whose_source_is_ahead_and_is_promoted_with_it(tmp_path):
+    with ExitStack() as stack:
+        payments = Payments(tmp_path / "primary", stack)
+        machines = dict(enumerate(payments.machines))
+        back_up(tmp_path / "archive", machines)
+        run("standby", tmp_path / "archive", "--to", tmp_path / "standby", "--replicas", 1)
+        pay_a_year_ahead(payments)
+        for group in machines:
+            payments.world.log(group, change_record(MoveSlots(SlotCutover(1, 3, ((1366, 1999),))), payments.tick()))
+        with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
+            add_all(writer, machines)
+            list(writer.seed_new_groups())
+            manifest = writer.commit()
+    run("standby", tmp_path / "archive", "--to", tmp_path / "standby")
+    output, last_index = recover(tmp_path, "promote")
+    assert last_index == manifest.groups[1].log_index and "Group 3 has its records" in output
 
 
 @pytest.mark.parametrize("command", ["promote", "plan"])

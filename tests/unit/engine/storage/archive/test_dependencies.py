@@ -17,7 +17,7 @@ from engine.core.formats.log_record import RecordKind, encode_log_record
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import RECORD_DTYPE, Flag, Kind
 from engine.core.outcomes import Outcome
-from engine.core.settings_change import BecomeCluster
+from engine.core.settings_change import AnnounceLedger, BecomeCluster
 from engine.core.split.buckets import build_bucket_row
 from engine.storage.archive.manifest import ArchiveManifest
 from tests.support.storage.archives import CLUSTER, back_up
@@ -173,6 +173,27 @@ def test_bucket_needs_the_split_and_the_update_that_it_copies(history: History) 
     history.log_rows(0, copy)
     home_records = [entry.record for entry in history.world.logs[1][-2:]]
     assert [history.count_kept(1, *home_records[:count]) for count in range(3)] == [(0, 0), (1, 1), (2, 2)]
+
+
+@pytest.mark.parametrize(("scale", "kept"), [(2, 1), (0, 0)])
+def test_setting_in_a_tail_is_dropped_if_another_group_has_committed_another_value(
+    history: History, scale: int, kept: int
+) -> None:
+    history.world.log(1, change_record(AnnounceLedger(77, "GBP", 2), history.tick()))
+    assert history.count_kept(0, change_record(AnnounceLedger(77, "GBP", scale), history.tick())) == (kept, 1)
+
+
+def test_restore_to_a_time_also_drops_a_decision_whose_prepare_has_a_later_time(history: History) -> None:
+    payment, at_ns = history.payment(5), history.time_ns + 5 * SECOND_NS
+    decision = history.encode(StepCommand(Step.DECIDE, 1, payment, (5,)))
+    history.time_ns = at_ns
+    history.log(StepCommand(Step.RESERVE, 0, payment))
+    history.world.log(1, decision)
+    manifest = back_up(history.archive, dict(enumerate(history.machines)))
+    assert select_ends(history.archive, manifest, {}, at_ns) == {
+        group.group: group.log_index for group in history.first
+    }
+    assert select_ends(history.archive, manifest, {}) == {group.group: group.log_index for group in manifest.groups}
 
 
 def test_records_from_before_an_earlier_restore_are_never_dropped(history: History) -> None:
