@@ -376,7 +376,8 @@ class LimitsConfig(_Section, frozen=True, omit_defaults=True):
     store_resident_bytes_max: int = 256 << 20
     """Maximum bytes of the store's file that stay resident in the process after a save.
 
-    The rest is left to the operating system's page cache. Lower it to reduce the resident memory of a node.
+    The parts of the id index that lookups use do not count. The rest is left to the operating system's page cache.
+    Lower it to reduce the resident memory of a node.
     """
     disk_free_bytes_min: int = 256 << 20
     """A replica refuses writes while its disk has fewer free bytes than this.

@@ -49,7 +49,9 @@ class SaveBatch(NamedTuple):
                 store.padding.fill(transaction, self.blocks[-1])
         if store.journal.pack_writer.replacement_count > replacement_count:
             reach(Failpoint.PACK_AFTER_SAVED)
-        store.resident.enforce_limit()  # Merges read all their input through the memory map.
+        # Merges read all their input through the memory map. The searched parts of the id index are exempt, because
+        # the next random ids would map them again at once, with a page fault per lookup.
+        store.resident.enforce_limit(store.runs.searched_bytes)
 
 
 class Saver:

@@ -81,12 +81,12 @@ class ResidentMemoryLimiter:
         self._other_files_bytes = 0
         """The resident size of the process's other mapped files, measured when LMDB's pages were last released."""
 
-    def enforce_limit(self) -> None:
-        """Release the resident pages of LMDB's data file if they exceed the limit.
+    def enforce_limit(self, exempt_bytes: int = 0) -> None:
+        """Release the resident pages of LMDB's data file if they exceed the limit by more than `exempt_bytes`.
 
         It is cheap enough for every save.
         """
-        if _resident_bytes() - self._other_files_bytes > self._bytes_max:
+        if _resident_bytes() - self._other_files_bytes > self._bytes_max + exempt_bytes:
             self.release_pages()
 
     def release_pages(self) -> None:

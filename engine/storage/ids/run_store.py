@@ -62,6 +62,8 @@ class IdRunStore:
         self._environment, self._state, self._folder = environment, state, folder
         self._database = environment.open_db(DATABASE, create=not self.is_readonly)
         self._prefetcher = ValuePrefetcher(environment)
+        self.searched_bytes = 0
+        """The size of the live parts that searches have used. Only the apply thread writes it."""
 
     @property
     def is_readonly(self) -> bool:

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from engine.core.formats.records import Words
 from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.parts import (
+    BUCKET_WORDS,
     DAMAGED,
     DIRECTORY_WORDS,
     ENTRIES_PER_BUCKET,
@@ -35,8 +36,11 @@ PART_BYTES: Final = 128 << 10
 Parts also reuse the pages of dropped journal blocks, and leave a gap of up to one part in each free range. At twice
 this size, gaps appear faster than the id checks of cold history fill them, and LMDB's free list grows with the history.
 """
-CACHED_ADDRESSES_MAX: Final = 1 << 14
-"""Number of part addresses that are cached per run, a power of two. They take 256 KiB and cover 134 million ids."""
+CACHED_ADDRESSES_MAX: Final = 1 << 20
+"""Most part addresses that are cached per run, a power of two. They take 16 MiB and cover 8.6 billion ids.
+
+A smaller run has a smaller cache, which holds all of its addresses.
+"""
 
 
 class IdRun(msgspec.Struct, frozen=True):
@@ -66,6 +70,11 @@ class IdRun(msgspec.Struct, frozen=True):
     def live_parts(self) -> range:
         """The indexes of the parts that a search may read."""
         return range(part_of_key(self.first_key, self.parts), self.written_parts)
+
+    @property
+    def part_bytes(self) -> int:
+        """The average size of a part."""
+        return 8 * self.buckets * (BUCKET_WORDS + ENTRIES_PER_BUCKET * ENTRY_WORDS[self.family])
 
     def select_entries(self, entries: Words, part: int) -> Words:
         """Return the slice of the sorted `entries`, shape (n, width), that belongs in one part of this run."""

@@ -4,7 +4,7 @@ Use this module only on the apply thread. The merge thread and the save thread s
 """
 
 import itertools
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
@@ -89,6 +89,8 @@ class StoredRuns:
         self._merged_parts: list[tuple[IdRun, int]] = []
         """The parts that the latest save replaces. The next save deletes them, because searches use them until then."""
         self._address_caches: dict[int, Words] = {}
+        self._located_counts = Counter[int]()
+        """How many saved parts searches have located, by run number."""
         self._directories: dict[EntryFamily, RunDirectory] = {}
         self._executor = threads.create_thread_pool("merge-ids", gives_way=True)
         self._has_full_level = bool(self._list_full_levels())
@@ -191,6 +193,10 @@ class StoredRuns:
             run: parts for run, parts in self._runs_in_memory.items() if run.number not in self._planned_runs
         }
         self._manifest, self._has_full_level = self._build_planned_manifest(), bool(self._list_full_levels())
+        searched_runs = [run for run in self._manifest.runs if run.number in self._located_counts]
+        counts = [min(self._located_counts[run.number], len(run.live_parts)) for run in searched_runs]
+        self._located_counts = Counter({run.number: count for run, count in zip(searched_runs, counts, strict=True)})
+        self._store.searched_bytes = sum(self._located_counts[run.number] * run.part_bytes for run in searched_runs)
         self._directories.clear()
 
     def spill(self, waiting_max: int = WAITING_GENERATIONS_MAX) -> None:
@@ -215,8 +221,11 @@ class StoredRuns:
         return RunDirectory(runs, self._address_caches, self.first_recent_generation, self._locate_part)
 
     def _locate_part(self, run: IdRun, part: int) -> int:
-        parts = self._runs_in_memory.get(run)
-        return self._store.locate_part(run, part) if parts is None else parts[part].ctypes.data
+        if (parts := self._runs_in_memory.get(run)) is not None:
+            return parts[part].ctypes.data
+        self._located_counts[run.number] += 1
+        self._store.searched_bytes += run.part_bytes
+        return self._store.locate_part(run, part)
 
     def _write_new_parts(self, waiting_max: int) -> None:
         """Write the next parts of the unsaved generations, and list each completed generation in the manifest."""

@@ -26,6 +26,7 @@ def test_resident_pages_over_the_limit_are_released_and_stay_readable(tmp_path: 
         pages.enforce_limit()
         assert resident_bytes(tmp_path) == few > 1 << 20
         assert read_all(environment) == VALUES
+        pages.enforce_limit(exempt_bytes=VALUES * VALUE_BYTES)
         assert resident_bytes(tmp_path) > BOUND
         pages.enforce_limit()
         assert resident_bytes(tmp_path) < 1 << 20
@@ -33,8 +34,10 @@ def test_resident_pages_over_the_limit_are_released_and_stay_readable(tmp_path: 
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("bound", [1, 1 << 40])
-def test_store_flush_releases_memory_mapped_pages_beyond_the_resident_memory_limit(tmp_path: Path, bound: int) -> None:
+@pytest.mark.parametrize(("bound", "searched_bytes"), [(1, 0), (1 << 40, 0), (1, 1 << 40)])
+def test_store_flush_releases_memory_mapped_pages_beyond_the_resident_memory_limit(
+    tmp_path: Path, bound: int, searched_bytes: int
+) -> None:
     history = History(9)
     with opened(tmp_path, ROOMY._replace(resident_bytes_max=bound)) as machine:
         apply_all(machine, history.first_records())
@@ -44,9 +47,10 @@ def test_store_flush_releases_memory_mapped_pages_beyond_the_resident_memory_lim
         touch(machine.store.environment)
         read = resident_bytes(machine.store.folder)
         assert read > 1 << 19
+        machine.store.runs.searched_bytes = searched_bytes
         machine.apply(machine.applied_index + 1, 1, history.record(1))
         machine.save()
-        assert (resident_bytes(machine.store.folder) < read // 2) == (bound == 1)
+        assert (resident_bytes(machine.store.folder) < read // 2) == (bound + searched_bytes == 1)
 
 
 def touch(environment: lmdb.Environment) -> None:

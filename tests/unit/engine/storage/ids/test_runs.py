@@ -46,6 +46,22 @@ def test_id_index_search_with_a_too_small_result_buffer_returns_the_required_siz
     assert search(entries, np.array([5], np.uint64), 2)[0] == 9
 
 
+def test_each_part_of_a_run_with_four_billion_ids_is_located_only_once() -> None:
+    run = plan_run(EntryFamily.IDS, 1, 1 << 32, 0, PART_BYTES)
+    parts = range(0, run.parts, run.parts // 64)
+    values, located_parts = {part: run.encode(np.empty((0, 2), np.uint64), part) for part in parts}, []
+
+    def locate(_: object, part: int) -> int:
+        located_parts.append(part)
+        return values[part].ctypes.data
+
+    directory = RunDirectory([run], {1: allocate_address_cache(run)}, 0, locate)
+    keys = np.array([first_key_of_part(part, run.parts) for part in parts] * 3, np.uint64)
+    no_room = np.empty(0, np.int64), np.empty((0, 2), np.uint64)
+    assert directory.find(keys, np.full(len(keys), RECENT, np.uint8), *no_room) == 0
+    assert located_parts == list(parts)
+
+
 def test_index_segment_for_a_trillion_ids_needs_little_memory_and_under_19_bytes_per_id() -> None:
     run = plan_run(EntryFamily.IDS, 1, 10**12, 0, PART_BYTES)
     last_part, count = run.parts - 1, 10**12 // run.parts
@@ -54,7 +70,7 @@ def test_index_segment_for_a_trillion_ids_needs_little_memory_and_under_19_bytes
     keys = np.sort(np.random.default_rng(1).integers(first_key, 1 << 64, count, np.uint64))
     value, cache = run.encode(np.stack((keys, keys), axis=1), last_part), allocate_address_cache(run)
     assert value.nbytes < 19 * count
-    assert cache.nbytes <= 256 << 10
+    assert cache.nbytes <= 16 << 20
     directory = RunDirectory([run], {1: cache}, 0, lambda *_: value.ctypes.data)
     no_room = np.empty(0, np.int64), np.empty((0, 2), np.uint64)
     assert directory.find(keys, np.full(count, RECENT, np.uint8), *no_room) == count

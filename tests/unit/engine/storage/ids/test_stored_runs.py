@@ -51,6 +51,22 @@ def test_large_id_index_compaction_progresses_under_light_load_and_fastest_when_
     assert sum(run.written_parts for run in runs if run.level == 2) == parts
 
 
+def test_searched_bytes_cover_only_live_parts_that_lookups_have_used(ids):
+    for _ in range(RUNS_PER_MERGE - 1):
+        ids.add(ordered_rows(1 + ids.end, TINY.newest_entries))
+    ids.known.flush()
+    ids.settle()
+    ids.restart()
+    before = ids.store.searched_bytes
+    ids.positions(ordered_rows(1, ids.end)[:, :2].copy())
+    id_bytes = sum(run.parts * run.part_bytes for run in ids.known.stored_runs.runs[EntryFamily.IDS])
+    assert ids.store.searched_bytes >= before + id_bytes > before + 16 * ids.end
+    ids.add(ordered_rows(1 + ids.end, TINY.newest_entries))
+    ids.known.flush()
+    ids.settle()  # The merge replaces every searched run.
+    assert ids.store.searched_bytes == 0
+
+
 def test_state_machine_reports_each_flush_size_to_the_id_index_for_compaction_pacing(tmp_path):
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(seed=1, records=3))
