@@ -144,7 +144,7 @@ class Pauses:
         home_report = parse_bucket_report(view_bucket_states(response.buckets)[0])
         if home_report.bucket.flags & _STOP_FLAGS:  # This bucket may refuse only after the home's prepared legs.
             await self._peers.read_group(self._peers.find_home(account), ReadBucketsRequest(ids=account, whole=True))
-        await advance_past(replica, response.as_of)
+        await advance_past(replica, [response.as_of])
         # Without this comparison, the home could begin another update after its response, and have its pause
         # acknowledged before the record below ends that pause.
         may_resume = not response.is_busy and counts_before == (self._pause_counts[account], replica.leader_changes)

@@ -304,15 +304,12 @@ async def _repeat_until_answered(send: Callable[[float], Coroutine[Any, Any, T]]
                 copy.exception()
 
 
-async def advance_past(replica: ReplicaCore, remote_ns: int) -> bool:
-    """Make this group's later records follow another group's record in time. Raises `CallFailed`.
+async def advance_past(replica: ReplicaCore, remote_times_ns: Sequence[int]) -> None:
+    """Make this group's later records follow other groups' records in time. Raises `CallFailed`.
 
-    A restore keeps each group's records up to one time, so a record must not be earlier than the records that justify
-    it. Returns False if the other group's clock is too far ahead.
+    A restore to a point in time keeps each group's records up to that time, so a record should not be earlier than the
+    records that justify it. The time of a group that is far ahead is ignored, because no write waits for the clocks.
     """
-    if max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns) >= remote_ns:
-        return True
-    if replica.clock.stamp_ns(remote_ns) < remote_ns:
-        return False
-    await replica.batcher.advance_time(remote_ns)
-    return True
+    to_ns = max((time_ns for time_ns in remote_times_ns if replica.clock.stamp_ns(time_ns) >= time_ns), default=0)
+    if max(replica.now_ns(), replica.machine.ledger_state.last_timestamp_ns) < to_ns:
+        await replica.batcher.advance_time(to_ns)

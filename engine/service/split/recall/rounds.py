@@ -197,14 +197,10 @@ class Rounds:
                 if not second.is_complete or (attempt and not has_moved and _agree(first, second)):
                     break
                 first, second = second, await self._read(turn, needs, REQUEST_S_MAX, seals=seals)
-            early_accounts = await self._order_updates_after(second, needs)
+            await self._order_updates_after(second, needs)
             turn.has_marks = True
             marks = self._build_marks(turn, first, second) if leadership == self._leadership() else ()
-            marks = tuple(
-                self._guard_closing(mark, needs[mark.account], second, paused)
-                for mark in marks
-                if mark.account not in early_accounts
-            )
+            marks = tuple(self._guard_closing(mark, needs[mark.account], second, paused) for mark in marks)
             await self._let_calls_retry(seats, second, marks)
         finally:
             await pauses.aclose()
@@ -212,16 +208,15 @@ class Rounds:
             if seals and self._replica.is_leader:
                 self.peers.notify(self._build_request(turn, Recall(unseals=True)))
 
-    async def _order_updates_after(self, reading: Reading, needs: Needs) -> set[bytes]:
-        """Advance this group's time past a reading, or return the accounts whose updates must wait for the clocks.
+    async def _order_updates_after(self, reading: Reading, needs: Needs) -> None:
+        """Advance this group's time past a reading, if an update relies on that reading.
 
         Otherwise a bucket with a fast clock pays out at second 5, the home closes the account at second 3, and a
         restore to second 4 locks that money in
         (`test_no_restore_point_contains_an_account_closure_without_its_last_payment`).
         """
-        accounts = {account for account, need in needs.items() if need.has_update}
-        read_ns = max((response.as_of for response in reading.responses.values()), default=0)
-        return accounts if accounts and not await advance_past(self._replica, read_ns) else set()
+        if any(need.has_update for need in needs.values()):
+            await advance_past(self._replica, [response.as_of for response in reading.responses.values()])
 
     def _guard_closing(self, mark: AccountMark, need: Need, reading: Reading, paused: set[bytes]) -> AccountMark:
         """Make a mark inexact if it could close an account of which another bucket can still be paid."""
