@@ -9,6 +9,9 @@ group can compute from its journal:
 Both are past balances (GetBalanceAt). Only a split account, or a group of an earlier release, needs the statement
 itself.
 
+A group whose time is far from the coordinator's books the transfer at another time. Its entry is then found by id among
+the newest entries of the statement.
+
 A balance is read only after no more transfers can be booked up to its time, and a router adds up the buckets of a
 split account. The values therefore never change, and do not depend on the number of groups.
 
@@ -56,6 +59,8 @@ CONCURRENT_READS: Final = 64
 """The number of balances that one call reads at a time. They share batches."""
 ENTRIES_PER_TRANSFER: Final = 4
 """Statement entries read per wanted transfer, because other callers' transfers may be booked in between."""
+SEARCHED_PAGE_SIZES: Final = (64, 1000, 8000, 8000)
+"""The sizes of the statement pages, newest first, in which an entry with another booking time is searched."""
 _ENTRY_KINDS: Final = frozenset(
     {TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_COMMIT, TransferKind.TRANSFER_KIND_REVERSE}
 )
@@ -69,8 +74,8 @@ _BUG: Final = unavailable(
 )
 _ENTRY_MISSING: Final = unavailable(
     Reason.MOMENT_UNKNOWN,
-    "the transfer has its outcome, but its balances are not available yet; retry, and check that the replicas' clocks "
-    "are synchronized",
+    "the transfer has its outcome, but its entry was not found at its booking time or among the newest entries; retry, "
+    "or read the balance from the account's statement",
 )
 
 
@@ -220,8 +225,25 @@ class Receipts:
                 for entry in page.entries:
                     self.balances[account, entry.timestamp, entry.transfer_id] = _split_words(entry.running_balance)
                 if self.balances[point] is None and not page.next_page_token:
-                    raise CallFailed(_ENTRY_MISSING)
+                    await self._search_newest_entries(read, points[index:], deadline_s)
                 request.page_token = page.next_page_token
+
+    async def _search_newest_entries(self, read: ReadRpc, points: Sequence[Point], deadline_s: float) -> None:
+        """Find one account's entries by id until the first point has its balance, or else raise `CallFailed`."""
+        points_by_id = {point[2]: point for point in points if point[2] and self.balances[point] is None}
+        request = api.ListEntriesRequest(account=points[0][0], newest_first=True)
+        for size in SEARCHED_PAGE_SIZES:
+            request.page_size = size
+            page = await read_when_admitted(read, "ListEntries", request, api.ListEntriesResponse, deadline_s)
+            for entry in page.entries:
+                if point := points_by_id.pop(entry.transfer_id, None):
+                    self.balances[point] = _split_words(entry.running_balance)
+            if self.balances[points[0]] is not None:
+                return
+            if not page.next_page_token:
+                break
+            request.page_token = page.next_page_token
+        raise CallFailed(_ENTRY_MISSING)
 
 
 def build_point_request(point: Point) -> api.GetBalanceAtRequest:
