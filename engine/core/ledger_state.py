@@ -37,7 +37,8 @@ An open transaction is prepared in this group and awaits its coordinator's decis
     12-14  hashed ids of the reservations that the transaction commits or releases
     15     0 if the row is free; otherwise 1, or the log record's format version from version 3 on
 
-Word 11 lets the kernel verify a COMMIT step without reading the journal.
+Word 11 lets the kernel verify a COMMIT step without reading the journal. If the RESERVE step named a fence, its attempt
+time is in word 4 of a chain, or in word 13 of a single transfer (`engine.core.cross_group.withdrawal`).
 
 A checkpoint consists of `LedgerScalars`, the settings, and the rows of accounts, velocity limits, controls, open
 reservations and open transactions. `LedgerState.restore` rebuilds the hash tables, the deadline heaps and the in-doubt

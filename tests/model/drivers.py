@@ -30,6 +30,8 @@ def orders(rules: Rules, own: PlannedTransaction, states: States, facts: DriverC
     sent = [order for order in _list_steps(own, seen, facts) if _sends(rules, order)]
     if not rules.released_chains_aborted and any(logged.state is State.RELEASED for logged in states.values()):
         sent = [order for order in sent if order.step is not Step.ABORT]
+    if not rules.fences_named:
+        sent = [order._replace(attempt_ns=0) if order.step is Step.RESERVE else order for order in sent]
     if not rules.earliest_prepare_named:
         latest_ns = max((logged.timestamp_ns for logged in omit_fences(states).values()), default=0)
         sent = [order._replace(attempt_ns=latest_ns) if order.step is Step.DECIDE else order for order in sent]

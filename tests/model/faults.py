@@ -75,6 +75,8 @@ def planted() -> tuple[Fault, ...]:
         fault("fences_checked", withdrawal_scenarios.competing_chains(), "I9"),
         fault("fences_checked", withdrawal_scenarios.withdrawn_sweep(), "I"),
         fault("earliest_prepare_named", withdrawal_scenarios.two_participants(), "I9"),
+        fault("fences_named", withdrawal_scenarios.lagging_participant(), "I3"),
+        fault("attempt_time_checked", withdrawal_scenarios.lagging_participant(), "I9"),
         fault("withdrawn_time_checked", withdrawal_scenarios.competing_chains(), "I9"),
         fault("withdrawn_ids_bound", withdrawal_scenarios.refused_chain(), "I6/I10"),
         fault("withdrawn_ids_bound", withdrawal_scenarios.reused_id(), "I"),

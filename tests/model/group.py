@@ -19,6 +19,9 @@ from tests.model.judge import LOCKED, SHORT, Draft, judge, run_leg
 from tests.model.ledger import FROZEN, hold, reserve
 from tests.model.setup import Group, Setup, bounded_legs, find_resolved, latest_time, original_coordinator, transit
 
+LAGGING_TIME = 1
+"""The time of every row in a lagging group, which no fence precedes."""
+
 
 def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
     """Apply one command in group `at`. Return the same group object if nothing is logged."""
@@ -38,7 +41,7 @@ def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand)
         return group
     if order.step in VALIDATED_STEPS and not _knows_its_plan(setup, group, order.transaction):
         return group
-    if order.attempt_ns and order.step is not Step.DECIDE and at not in setup.scenario.old_groups:
+    if order.attempt_ns and order.step not in VALIDATED_STEPS and at not in setup.scenario.old_groups:
         return _withdraw(setup, at, group, request, order)
     return _log(setup, at, group, request, order, before)
 
@@ -58,7 +61,9 @@ def _withdraw(setup: Setup, at: int, group: Group, request: int, order: StepComm
     if prepared is None:
         other_fences = (fence for fence in group.fences if setup.request_of[fence[0]] != request)
         return group._replace(fences=frozenset({*other_fences, (order.transaction, order.attempt_ns)}))
-    if prepared.timestamp_ns > order.attempt_ns and setup.rules.withdrawn_time_checked:
+    uses_row_time = at in setup.scenario.lagging_groups and not setup.rules.attempt_time_checked
+    prepared_time = LAGGING_TIME if uses_row_time else prepared.timestamp_ns
+    if prepared_time > order.attempt_ns and setup.rules.withdrawn_time_checked:
         return group
     draft = Draft(list(group.accounts), list(group.states), group.epoch)
     secure(setup, at, draft, prepared.transaction, prepared.amounts, -1)
@@ -86,7 +91,8 @@ def _log(
             draft = Draft(list(group.accounts), list(group.states), group.epoch)
     after = next_state(before, order, judged)
     if after.state is State.RESERVED and setup.scenario.withdrawals_max:
-        after = after._replace(timestamp_ns=latest_time(group.withdrawn, request) + 1)
+        row_time = LAGGING_TIME if at in setup.scenario.lagging_groups else latest_time(group.withdrawn, request) + 1
+        after = after._replace(timestamp_ns=max(row_time, 0 if at in setup.scenario.old_groups else order.attempt_ns))
     draft.states[request] = after
     _book(setup, at, draft, before, after, order)
     bindings = frozenset(bound for bound in group.bindings if setup.request_of[bound] != request)

@@ -24,11 +24,13 @@ class Rules(NamedTuple):
     expiry_by_decider: bool = True  # off: a participant expires a reservation by its own deadline
     reservations_end_by_decider: bool = True  # off: a participant releases prepared funds by its own deadline
     earliest_prepare_named: bool = True  # off: DECIDE names its latest prepare, so a withdrawn one passes the fence
+    fences_named: bool = True  # off: a RESERVE names no fence, so a lagging group's prepare never passes one
     released_chains_aborted: bool = True  # off: a chain waits for a group of an earlier release to prepare again
 
     # Rules for a group's log.
     fences_checked: bool = True  # off: the coordinator accepts a DECIDE that relies on a withdrawn prepare
     withdrawn_time_checked: bool = True  # off: a late withdrawal also frees the next prepare
+    attempt_time_checked: bool = True  # off: a late withdrawal is compared with the row's time, not the attempt's
     withdrawn_ids_bound: bool = True  # off: any transaction can take the ids of a withdrawn prepare
     decision_logged: bool = True  # off: the coordinator responds POSTED without logging the decision
     tombstone_logged: bool = True  # off: an abort is acknowledged but not logged

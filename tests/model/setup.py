@@ -40,6 +40,8 @@ class Scenario(NamedTuple):
     """The latest fence that the search tries. Recovery is not bounded by it, and 0 turns withdrawals off."""
     old_groups: tuple[int, ...] = ()
     """The groups of an earlier release, which take a withdrawal for an ordinary ABORT or RELEASE."""
+    lagging_groups: tuple[int, ...] = ()
+    """The groups whose time is so far behind that it never passes a fence."""
 
 
 class RunRow(NamedTuple):

@@ -46,6 +46,11 @@ def two_participants() -> Scenario:
     return Scenario("a chain is withdrawn from two participants", accounts, (chain,), groups=3, withdrawals_max=2)
 
 
+def lagging_participant() -> Scenario:
+    """Build a chain whose fence is far ahead of the time of one of its two participants."""
+    return two_participants()._replace(title="a participant's time lags far behind the fence", lagging_groups=(C,))
+
+
 def old_participant() -> Scenario:
     """Build a chain whose participant takes the withdrawal for a permanent RELEASE."""
     return competing_chains()._replace(title="a participant cannot withdraw", must_not=(), old_groups=(A,))
@@ -115,4 +120,5 @@ def holding() -> tuple[Scenario, ...]:
         withdrawn_sweep()._replace(title="a sweep's participant cannot withdraw", must_not=(), old_groups=(A,)),
         withdrawn_sweep()._replace(title="a sweep's coordinator cannot withdraw", must_not=(), old_groups=(B,)),
     )
-    return competing_chains(), two_participants(), changed_remainder(), *bound_ids, *old_releases, *single_transfers
+    chains = competing_chains(), two_participants(), lagging_participant(), changed_remainder()
+    return *chains, *bound_ids, *old_releases, *single_transfers

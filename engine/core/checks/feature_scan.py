@@ -7,7 +7,7 @@ import numpy as np
 from engine.core.accounts.controls import COPIED_BLOCK_FLAGS
 from engine.core.accounts.velocity_limits import SETS_CONTROLS_BIT, SETS_LIMITS_FLAG
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
-from engine.core.cross_group.kernel.open_transactions import STEP_ATTEMPT
+from engine.core.cross_group.kernel.open_transactions import STEP_ATTEMPT, TENTATIVE_BIT
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_fields import (
     ROWS_WORD,
@@ -88,8 +88,12 @@ def _scan_steps(steps: Words, rows: Words, sides: Sides) -> tuple[int, int, np.u
             features |= versions.BALANCING_STEP if flags & _BALANCING else 0
             if step == Step.RESERVE and (flags & _BALANCING or (kind > Kind.RESERVE and kind != Kind.REVERSE)):
                 features |= versions.ISOLATED_STEP
+            if step == Step.HOLD or (step == Step.COMMIT and kind == Kind.ADJUST):
+                features |= versions.TIMEOUT_START
         if leg_count == 1 and steps[index, STEP_ATTEMPT] and Step.RELEASE <= step <= Step.ABORT:
             features |= versions.ISOLATED_STEP
+        if step == Step.RESERVE and steps[index, STEP_ATTEMPT] > TENTATIVE_BIT:
+            features |= versions.NAMED_FENCE
         time_ns = steps[index, TIME_WORD]
         if step == Step.DECIDE:
             remote_ns = max(remote_ns, time_ns)

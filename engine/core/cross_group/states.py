@@ -191,7 +191,10 @@ class TransactionState(NamedTuple):
     position: int = 0
     """Journal position of the record that made this state final for the caller; 0 if it is not needed."""
     timestamp_ns: int = 0
-    """The time of the state's first journal row. In the state WITHDRAWN, it is the coordinator's fence."""
+    """The time of the state's first journal row. In the state WITHDRAWN, it is the coordinator's fence.
+
+    In a response with the state RESERVED, it is the attempt time (`engine.core.cross_group.withdrawal`).
+    """
 
 
 class StepCommand(NamedTuple):
@@ -223,7 +226,8 @@ class StepCommand(NamedTuple):
     attempt_ns: int = 0
     """For DECIDE, the time of the earliest prepare that it relies on. A single transfer usually names none.
 
-    An ABORT or RELEASE with a nonzero value only withdraws the prepares up to that time.
+    An ABORT or RELEASE with a nonzero value only withdraws the prepares up to that time. A RESERVE with a nonzero
+    value, which must be even, makes the prepare count as at least that late.
     """
     is_tentative: bool = False
     """For RESERVE, whether the participant must report a refusal that depends on amounts instead of storing it."""

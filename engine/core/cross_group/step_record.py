@@ -107,8 +107,9 @@ expired leg of an EXPIRE.
 - COMMIT and HOLD: the time of the decision, or 0 from older routers. Every group books the first leg at that time and
   each later leg one nanosecond after the previous leg. Reservation timeouts start at that time.
 
-`attempt` holds `StepCommand.attempt_ns`, or 1 for a tentative RESERVE (`engine.core.cross_group.withdrawal`) and for a
-probe (`engine.core.cross_group.excerpts`). Earlier releases ignore it.
+`attempt` holds `StepCommand.attempt_ns` (`engine.core.cross_group.withdrawal`), or 1 for a probe
+(`engine.core.cross_group.excerpts`). A RESERVE's time is even, and its lowest bit makes the step tentative. Before log
+record 22, any nonzero value makes a RESERVE tentative.
 
 `reason` is the refusal of an ABORT. A nonzero `reason` on RESERVE or DECIDE marks a *measured* step: a balancing
 transfer whose amount a router of an earlier release determined from all buckets of a split account. The bucket must
@@ -477,7 +478,7 @@ def _pack_commands(commands: Sequence[StepCommand], times_ns: Sequence[int]) -> 
                 start = leg * RECORD_BYTES
                 rows.append(transaction.rows[start : start + _LEG_OFFSET] + leg.to_bytes(2, "little"))
                 sides.append(transaction.packed_sides[4 * leg : 4 * leg + 4])
-        fields = first_row, len(legs), coordinator, reason, failed_leg, len(leg_sides), step, attempt_ns or is_tentative
+        fields = first_row, len(legs), coordinator, reason, failed_leg, len(leg_sides), step, attempt_ns | is_tentative
         steps.append(_STEP_LAYOUT.pack(transaction.rows[:16], transaction.digest, time_ns, *fields))
         if resolved or given_back or (leg_amounts and leg_amounts != transaction.requested_amounts):
             amounts += [AMOUNT_LAYOUT.pack(*entry) for entry in _list_amount_entries(command, legs, first_row)]

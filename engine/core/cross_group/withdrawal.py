@@ -13,12 +13,17 @@ permanent.
    nothing and reports the fence.
 3. A driver that knows the fence sends a RELEASE with it to the participants. A participant whose prepare is not later
    than the fence frees the money and the locks.
-4. A router prepares the chain again, under any plan that has the same coordinator.
+4. A router prepares the chain again, under any plan that has the same coordinator. If it knows the fence, its RESERVE
+   names a time just after the fence.
+
+**Attempt times.** A fence can come from a participant whose time is a year ahead of another participant's. The time of
+a prepare in these steps is therefore its *attempt time*: the later of its row's timestamp and the time that its RESERVE
+named. Only fences are compared with it. Ages, reads and velocity limits use the row's timestamp.
 
 **The invariant.** A participant withdraws only a prepare that no accepted DECIDE can rely on, because both groups
-compare the same two numbers. Clocks that differ can make a new prepare fall before the fence, which only repeats steps
-3 and 4. `tests/model` checks this with the switches `fences_checked`, `earliest_prepare_named`,
-`withdrawn_time_checked`, `withdrawn_ids_bound` and `released_chains_aborted`.
+compare the same two numbers. A prepare whose driver did not know the fence can fall before it, which only repeats steps
+3 and 4. `tests/model` checks this with the switches `fences_checked`, `earliest_prepare_named`, `fences_named`,
+`withdrawn_time_checked`, `attempt_time_checked`, `withdrawn_ids_bound` and `released_chains_aborted`.
 
 **The ids stay bound.** After step 3, the ids are unused only for a chain with the same first id and coordinator. Every
 other transaction finds the chain in the state RELEASED, and its driver has the chain aborted. This is needed because
@@ -34,7 +39,9 @@ that names none, and runs skip an id that is fenced or bound.
 chain that is withdrawn everywhere has no outcome until its caller retries.
 
 **Earlier releases.** A group that cannot write log record version 17, or 19 for a single transfer, ignores the time. It
-takes step 1 or step 3 for an ordinary ABORT or RELEASE, and the transaction ends with CHAIN_ABORTED.
+takes step 1 or step 3 for an ordinary ABORT or RELEASE, and the transaction ends with CHAIN_ABORTED. A group that
+cannot write version 22 ignores the time of step 4. If the fence is far ahead of that group, the drivers withdraw all
+prepares, and the caller gets a retryable fault.
 
 **Example.** Group 0 prepares a chain at time 100, and a router's DECIDE to group 1 is delayed. A recovery worker has
 group 1 log the fence 100, and group 0 withdraws. The delayed DECIDE names 100, so it posts nothing. The router prepares
@@ -46,10 +53,14 @@ from typing import Final
 
 from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_replies import StepReply
+from engine.core.cross_group.step_responses import ON_RECORD
 from engine.core.outcomes import Outcome
 
 NO_PREPARE_NS: Final = (1 << 64) - 1
 """The `attempt_ns` of a DECIDE that relies on no participant, and therefore passes every fence."""
+FENCE_LEAD_NS_MAX: Final = 1_000_000_000
+"""How far a fence may be ahead of a group that ignores it, for drivers to keep preparing until its time has passed."""
 
 
 def record_response(states: MutableMapping[int, TransactionState], group: int, logged: TransactionState | None) -> None:
@@ -72,11 +83,22 @@ def find_earliest_prepare(transaction: PlannedTransaction, prepared_states: Sequ
 
 
 def pass_fence(command: StepCommand, states: Mapping[int, TransactionState]) -> StepCommand:
-    """Return a step unchanged, unless it is a single transfer's DECIDE that must name its prepare to pass a fence."""
-    if command.step is not Step.DECIDE or command.attempt_ns or command.group not in states:
+    """Return a step with the time that it needs to pass the coordinator's fence, if the driver knows of a fence."""
+    fence = states.get(command.transaction.coordinator)
+    if fence is None or fence.state is not State.WITHDRAWN or command.attempt_ns:
+        return command
+    if command.step is Step.RESERVE:
+        return command._replace(attempt_ns=min(fence.timestamp_ns + 2, NO_PREPARE_NS) & ~1)
+    if command.step is not Step.DECIDE:
         return command
     times_ns = (states[group].timestamp_ns for group in command.transaction.participants)
     return command._replace(attempt_ns=min(times_ns, default=NO_PREPARE_NS))
+
+
+def ignores_fence(command: StepCommand, reply: StepReply) -> bool:
+    """Return whether a group has logged a RESERVE far below the fence that it names, as groups before version 22 do."""
+    is_new_prepare = reply.logged is not None and reply.logged.state is State.RESERVED and not reply.flags & ON_RECORD
+    return is_new_prepare and reply.timestamp_ns + FENCE_LEAD_NS_MAX < command.attempt_ns
 
 
 def build_fence_step(transaction: PlannedTransaction, prepared_states: Sequence[TransactionState]) -> StepCommand:

@@ -80,6 +80,9 @@ The format version also selects the rules, so that a record has the same outcome
     A cutover that pins split accounts has this version too (`engine.core.pinned_accounts`). So do all
     records of ordinary steps, because controls wait for prepared legs
     (`engine.core.cross_group.kernel.prepared_legs`). ANNOTATIONS records have this version in every group.
+22. Used only for steps that carry a time far ahead of the record's. A RESERVE can name a fence, and its prepare then
+    counts as later than that fence (`engine.core.cross_group.withdrawal`). If the time of a decision is later than its
+    row, the timeouts of its reservations count from the prepare.
 """
 
 import struct
@@ -114,10 +117,11 @@ WITHDRAWAL_RULES: Final = 17
 CONTROL_RULES: Final = 18
 ISOLATION_RULES: Final = 19
 ROUTE_RULES: Final = 21
+FAR_TIME_RULES: Final = 22
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
 COMBINED_VERSION: Final = 20
-READABLE_VERSIONS: Final = range(1, ROUTE_RULES + 1)
+READABLE_VERSIONS: Final = range(1, FAR_TIME_RULES + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")

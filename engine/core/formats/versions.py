@@ -42,6 +42,12 @@ ISOLATED_STEP: Final = 1 << 20
 """A step takes locks (`engine.core.cross_group.balance_locks`), or withdraws a single transfer."""
 STEPS: Final = 1 << 23
 """The record has ordinary steps of any kind."""
+NAMED_FENCE: Final = 1 << 25
+"""A RESERVE step names a fence. The leader removes the fences unless the record gets `FAR_TIME`."""
+TIMEOUT_START: Final = 1 << 26
+"""A decision opens or adjusts a reservation, whose timeout counts from the time of that decision."""
+FAR_TIME: Final = 1 << 27
+"""A fence or the start of a timeout is far ahead of the record's time, and every replica has the rules for that."""
 
 # Features of the group.
 CONTROLS_WAIT: Final = 1 << 24
@@ -50,6 +56,7 @@ BUCKETS: Final = 1 << 15
 """The group has a bucket of a split account."""
 
 VERSION_TABLE: Final = (
+    (log_record.FAR_TIME_RULES, FAR_TIME),
     (log_record.ROUTE_RULES, ROUTE_CHECK),
     (log_record.ROUTE_RULES, SETS_OWNER),
     (log_record.ROUTE_RULES, STEPS | CONTROLS_WAIT),

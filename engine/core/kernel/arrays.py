@@ -117,6 +117,7 @@ WITHDRAWAL_RULES: Final = np.uint64(log_record.WITHDRAWAL_RULES)
 CONTROL_RULES: Final = np.uint64(log_record.CONTROL_RULES)
 ISOLATION_RULES: Final = np.uint64(log_record.ISOLATION_RULES)
 ROUTE_RULES: Final = np.uint64(log_record.ROUTE_RULES)
+FAR_TIME_RULES: Final = np.uint64(log_record.FAR_TIME_RULES)
 TENTATIVE: Final = np.uint64(log_record.TENTATIVE)
 UNROUTED: Final = np.uint64(log_record.UNROUTED)
 

@@ -6,7 +6,6 @@ rolled back.
 """
 
 import logging
-import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
@@ -54,8 +53,8 @@ class UpgradeGate:
         self._read_cursors = read_cursors
         self._scanned_cursors: Sequence[NamedCursor] = ()
         self._pinned_level: int | None = None
-        self._backup_reported_s = -math.inf
-        """The time of the latest report by a backup of the previous release."""
+        self._backup_reports_s: dict[int, float] = {}
+        """The time of the latest report by a backup of an earlier release, by that release's level."""
         self._refused_backups = deque[str](maxlen=REFUSED_BACKUPS_MAX)
         """The addresses of the connections on which a backup has reported a level that is too old."""
 
@@ -65,7 +64,7 @@ class UpgradeGate:
 
     def find_usable_level(self) -> int:
         """Return the highest level whose formats the next log record may use."""
-        return FORMAT_LEVEL if self.allows(FORMAT_LEVEL) else PREVIOUS_LEVEL
+        return next(filter(self.allows, range(FORMAT_LEVEL, PREVIOUS_LEVEL, -1)), PREVIOUS_LEVEL)
 
     def is_pinned_below(self, level: int) -> bool:
         """Return whether a reversible upgrade keeps this group from using `level`."""
@@ -90,7 +89,7 @@ class UpgradeGate:
                     "start it, or finish `posting-engine upgrade`, and retry"
                 )
                 return refused(Reason.CALL_UNKNOWN, message)
-        if self._has_outdated_backup():
+        if self._backup_reports_s and self._has_backup_below(level):
             message = (
                 f"group {self._group} is copied by a backup of an earlier release, which does not support {feature}: "
                 f"restart every backup process with this release, and retry after {OUTDATED_BACKUP_S:.0f} s"
@@ -110,9 +109,9 @@ class UpgradeGate:
             self._refused_backups.append(address)
         self.require_supported_backup(address)
         if level < FORMAT_LEVEL:
-            if not self._has_outdated_backup():
+            if not self._has_backup_below(FORMAT_LEVEL):
                 LOG.warning(OUTDATED_BACKUP_MESSAGE)
-            self._backup_reported_s = self._now_s()
+            self._backup_reports_s[max(level, PREVIOUS_LEVEL)] = self._now_s()
 
     def require_supported_backup(self, address: str) -> None:
         """Raise `CallFailed` if the backup process at `address` has reported a level that is too old.
@@ -122,5 +121,6 @@ class UpgradeGate:
         if address in self._refused_backups:
             raise CallFailed(refused(Reason.CALL_UNKNOWN, REFUSED_BACKUP_MESSAGE))
 
-    def _has_outdated_backup(self) -> bool:
-        return self._now_s() < self._backup_reported_s + OUTDATED_BACKUP_S
+    def _has_backup_below(self, level: int) -> bool:
+        since_s = self._now_s() - OUTDATED_BACKUP_S
+        return any(reported < level and time_s > since_s for reported, time_s in self._backup_reports_s.items())

@@ -128,12 +128,15 @@ class StoredStateResponder:
         matches = MatchedRows(steps.take(located_indexes), positions, stored, details, states)
         short_indexes, short_responses, is_valid = self._short_transactions.respond(matches)
         responses = merge_responses(blank_responses, located_indexes[short_indexes], short_responses)
-        if np.count_nonzero(is_valid) == len(located_indexes):
-            return responses
-        others = np.delete(np.arange(len(located_indexes)), short_indexes[is_valid])
-        return merge_responses(
-            responses, located_indexes[others], self._respond_to_others(matches.select(others), rows)
-        )
+        if np.count_nonzero(is_valid) < len(located_indexes):
+            others = np.delete(np.arange(len(located_indexes)), short_indexes[is_valid])
+            other_responses = self._respond_to_others(matches.select(others), rows)
+            responses = merge_responses(responses, located_indexes[others], other_responses)
+        if len(prepared := np.flatnonzero(states == int(State.RESERVED))):
+            times_ns, indexes = responses.entries["timestamp"], located_indexes[prepared]
+            named_ns = self._state_reader.read_named_attempts(details.transaction_id[prepared])
+            times_ns[indexes] = np.maximum(times_ns[indexes], named_ns)
+        return responses
 
     def _respond_to_others(self, matches: MatchedRows, rows: Words) -> StepResponses:
         """Respond to steps that met a long chain, a withdrawn attempt, or a different chain with a resolved plan."""

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch_io import ReservationEnd
-from engine.core.cross_group.kernel.open_transactions import POSITION
+from engine.core.cross_group.kernel.open_transactions import CHAIN_ATTEMPT_WORD, PLAN, POSITION, SINGLE_ATTEMPT_WORD
 from engine.core.cross_group.plan import (
     LegGroups,
     PlannedTransaction,
@@ -44,6 +44,7 @@ from engine.core.formats.records import (
     extract_kinds,
     extract_outcomes,
 )
+from engine.core.formats.words import LOW_16_MASK
 from engine.core.kernel.constants import STEP_RESERVE
 from engine.core.kernel.reservations import REMAINING
 from engine.core.ledger_state import LedgerState
@@ -372,6 +373,13 @@ class TransactionStateReader:
         if fence is None or fence["step"] != Step.ABORT or fence["chain_id"].tobytes() != step["chain_id"].tobytes():
             return 0
         return int(fence["attempt"]) if (fence["legs"] > 1) == (step["legs"] > 1) else 0
+
+    def read_named_attempts(self, transaction_ids: Words) -> npt.NDArray[np.uint64]:
+        """Return the attempt time that the RESERVE of each open transaction has named, or 0. The ids are (n, 2)."""
+        table_rows = self._ledger_state.find_transactions(transaction_ids)
+        rows = self._ledger_state.tables.transactions[table_rows]
+        times_ns = np.where(rows[:, PLAN] & LOW_16_MASK == 1, rows[:, SINGLE_ATTEMPT_WORD], rows[:, CHAIN_ATTEMPT_WORD])
+        return np.where(table_rows >= 0, times_ns, np.uint64(0))
 
     # Reads of one transaction at a time.
 

@@ -391,6 +391,8 @@ def chain_rows(model: StepModel) -> list[list[int]]:
                 words[2:4], body = (0, 0), 0
             holds = holds_noted(model, chain) if rules >= PEAK_NEED_RULES else [0, 0, 0]
             words += [model.abort_deadlines_ns[chain.transaction_id], logged.timestamp_ns, both, body, *holds]
+            if named_ns := model.named_attempts_ns.get(chain.transaction_id):
+                words[13 if chain.leg_count == 1 else 4] = named_ns
             rows.append([*words, rules if rules >= PEAK_NEED_RULES else 1])
     return rows
 

@@ -10,6 +10,8 @@ from engine.core.outcomes import Outcome
 from tests.support.core.histories import HERE
 from tests.support.core.step_histories import FAR_ACCOUNTS, OURS, ResolvedHistory
 
+FENCE_LEAD_NS = 10**8
+
 
 class WithdrawalHistory(ResolvedHistory):
     """Often withdraws a chain, and names attempts just before, at and after the times that matter."""
@@ -58,4 +60,27 @@ class WithdrawalHistory(ResolvedHistory):
         if order.step in (Step.COMMIT, Step.HOLD, Step.RELEASE) and not self.chance(3):
             may_be_late = chain.leg_count > 1 or model.rules >= ISOLATION_RULES  # That needs a second prepare.
             return StepCommand(Step.RELEASE, OURS, chain, attempt_ns=attempt_ns if may_be_late else NO_PREPARE_NS)
+        return order
+
+
+class FarTimeHistory(WithdrawalHistory):
+    """Also opens reservations with timeouts, names fences in RESERVEs, and withdraws prepares around those times."""
+
+    def chain(self) -> PlannedTransaction:
+        if not self.chance(3):
+            return super().chain()
+        far, debit = self.far[0], self.random.choice(HERE)
+        event = Event(id=self.random.randbytes(16), kind=Kind.RESERVE, debit=debit, credit=FAR_ACCOUNTS[0], amount=1)
+        event = event._replace(ledger=1, timeout_or_version=self.random.randint(1, 9))
+        self.chains.append(build_transaction(pack(event), TransactionPlan((LegGroups(OURS, far),), far)))
+        self.units.append([event])
+        return self.chains[-1]
+
+    def order(self, chain: PlannedTransaction) -> StepCommand:
+        order = super().order(chain) if self.chance(2) else ResolvedHistory.order(self, chain)
+        if order.step is Step.RESERVE and not self.chance(3):
+            return order._replace(attempt_ns=(self.time + self.random.choice((-1, 1, 10**8)) * FENCE_LEAD_NS) & ~1)
+        named_ns = self.steps_model.named_attempts_ns.get(chain.transaction_id)
+        if order.step is Step.RELEASE and order.attempt_ns and named_ns:
+            return order._replace(attempt_ns=named_ns + self.random.choice((-2, -1, 0)))
         return order

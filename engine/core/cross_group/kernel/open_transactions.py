@@ -25,6 +25,7 @@ from engine.core.formats.records import (
 )
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_16, SHIFT_32, SHIFT_48
 from engine.core.kernel.arrays import (
+    FAR_TIME_RULES,
     FREE_TRANSACTION_COUNT,
     HASH_SEED,
     PEAK_NEED_RULES,
@@ -65,6 +66,9 @@ _ANY_RESERVATION: Final = ALL_ONES
 
 An open transaction stores it if it commits or releases more reservations than the three that its row can list.
 """
+CHAIN_ATTEMPT_WORD: Final = PREPARED_AMOUNT
+SINGLE_ATTEMPT_WORD: Final = _RESERVATION_HASHES + 1
+"""The words that hold the attempt time from a RESERVE that named a fence. Each is otherwise unused for its shape."""
 
 # Word offsets in an encoded step (`cross_group.step_record`).
 STEP_DIGEST: Final = 2
@@ -72,6 +76,8 @@ STEP_TIME: Final = 4
 STEP_ROWS: Final = 5
 STEP_META: Final = 6
 STEP_ATTEMPT: Final = 7
+TENTATIVE_BIT: Final = np.uint64(1)
+"""The bit of a RESERVE step's attempt that makes the step tentative. The other bits are the attempt time, or zero."""
 _LEG_MASK: Final = np.uint64(0x1FFF << 48)
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _PREFETCH_DISTANCE: Final = 16
@@ -133,6 +139,30 @@ def read_step_attempt(steps: Words, step_index: I64) -> U64:
     """Return the `attempt` field of an encoded step."""
     attempt: U64 = steps[step_index, STEP_ATTEMPT]
     return attempt
+
+
+@helper
+def _locate_attempt_word(tables: LedgerTables, transaction_row: I64) -> I64:
+    is_single = tables.transactions[transaction_row, PLAN] & LOW_16_MASK == ONE
+    return np.int64(SINGLE_ATTEMPT_WORD if is_single else CHAIN_ATTEMPT_WORD)
+
+
+@helper
+def read_attempt_time(tables: LedgerTables, transaction_row: I64) -> U64:
+    """Return the time of an open transaction that fences are compared with (`engine.core.cross_group.withdrawal`)."""
+    transaction = tables.transactions[transaction_row]
+    attempt_ns: U64 = max(transaction[PREPARED_AT], transaction[_locate_attempt_word(tables, transaction_row)])
+    return attempt_ns
+
+
+@helper
+def choose_timeout_start(tables: LedgerTables, transaction_row: I64, decided_ns: U64, row_ns: U64, rules: U64) -> U64:
+    """Return the time from which a participant counts the timeouts of a decision whose first row has the time `row_ns`.
+
+    A later decision time comes from a coordinator that is far ahead, and would delay the expiry by that lead.
+    """
+    prepared_ns: U64 = tables.transactions[transaction_row, PREPARED_AT]
+    return prepared_ns if decided_ns > row_ns and rules >= FAR_TIME_RULES else decided_ns
 
 
 @helper
@@ -259,6 +289,9 @@ def open_transaction(
     transaction[FIELD_HASH] = ZERO if was_prepared_by_run(tables, transaction_row) else field_hash
     for word in range(FIELD_HASH + 1, OPEN):
         transaction[word] = ZERO
+    if rules >= FAR_TIME_RULES:
+        attempt_ns = read_step_attempt(steps, step_index) & ~TENTATIVE_BIT
+        transaction[_locate_attempt_word(tables, transaction_row)] = attempt_ns
     transaction[OPEN] = rules if rules >= PEAK_NEED_RULES else ONE
     insert_entry(
         tables.transaction_slots, hash_id(transaction[0], transaction[1], counters[HASH_SEED]), transaction_row

@@ -12,6 +12,8 @@ from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.kernel.open_transactions import (
     ACCOUNTS,
     PREPARED_AMOUNT,
+    STEP_TIME,
+    choose_timeout_start,
     close_transaction,
     find_transaction,
     has_same_digest,
@@ -166,10 +168,10 @@ def _replay_decision(
         transaction_row,
         read_leg_count(steps.steps, step_index) == 1,
     )
+    decided_ns, row_ns = steps.steps[step_index, STEP_TIME], work.batch[first_record, TIMESTAMP]
+    since_ns = choose_timeout_start(tables, transaction_row, decided_ns, row_ns, work.counts[RULES_VERSION])
     close_transaction(tables, transaction_row)
-    return step == STEP_RELEASE or _replay_legs(
-        tables, work, steps, step_index, first_record, leg_count, steps.steps[step_index, 4]
-    )
+    return step == STEP_RELEASE or _replay_legs(tables, work, steps, step_index, first_record, leg_count, since_ns)
 
 
 @outlined

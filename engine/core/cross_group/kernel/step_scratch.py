@@ -6,6 +6,7 @@ from engine.core.compiler.jit import helper, outlined
 from engine.core.cross_group.kernel.in_doubt import IN_DOUBT_BIT
 from engine.core.cross_group.kernel.locks import check_locks
 from engine.core.cross_group.kernel.open_transactions import (
+    TENTATIVE_BIT,
     is_reservation_in_use,
     read_coordinator,
     read_first_record,
@@ -34,6 +35,7 @@ from engine.core.formats.records import AMOUNT, CREDITS_RESERVED, DEBITS_RESERVE
 from engine.core.kernel.accounts import ACCEPTED, increase_counter, post_amount, refund_velocity_usage
 from engine.core.kernel.accounts import add_velocity_usage as count_payment
 from engine.core.kernel.arrays import (
+    FAR_TIME_RULES,
     GROUP,
     IN_DOUBT_RULES,
     INCONSISTENT,
@@ -163,9 +165,10 @@ def check_legs(
         listed_end -= 1
         remove_from_id_table(work, work.hashes[listed_end], listed_end)
     roll_back(tables, work)
-    if work.counts[RULES_VERSION] >= WITHDRAWAL_RULES and _doubts_plan(
-        step, read_step_attempt(steps.steps, step_index), refusal
-    ):
+    attempt = read_step_attempt(steps.steps, step_index)
+    if step == STEP_RESERVE and work.counts[RULES_VERSION] >= FAR_TIME_RULES:
+        attempt &= TENTATIVE_BIT
+    if work.counts[RULES_VERSION] >= WITHDRAWAL_RULES and _doubts_plan(step, attempt, refusal):
         refusal = OUTCOME_CHAIN_ABORTED | IN_DOUBT_BIT
     return refusal, failed_leg if refusal != ACCEPTED else np.int64(0)
 

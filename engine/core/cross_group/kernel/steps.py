@@ -23,13 +23,16 @@ from engine.core.cross_group.kernel.open_transactions import (
     FIELD_HASH,
     POSITION,
     PREPARED_AMOUNT,
-    PREPARED_AT,
+    STEP_TIME,
+    TENTATIVE_BIT,
+    choose_timeout_start,
     close_transaction,
     find_transaction,
     has_prepared_peak_need,
     has_same_digest,
     has_transaction_id,
     hash_leg_fields,
+    read_attempt_time,
     read_coordinator,
     read_first_record,
     read_leg_count,
@@ -98,6 +101,7 @@ from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     BUCKET_RULES,
     CONTROL_RULES,
+    FAR_TIME_RULES,
     GROUP,
     IN_DOUBT_RULES,
     ISOLATION_RULES,
@@ -687,6 +691,9 @@ def _accept_transaction(
             )
     else:
         prepare_transaction(tables, work, steps, step_index, first_record, row_index, leg_count)
+        if work.counts[RULES_VERSION] >= FAR_TIME_RULES:
+            attempt_ns = read_step_attempt(steps.steps, step_index) & ~TENTATIVE_BIT
+            steps.responses[step_index, 2] = max(steps.responses[step_index, 2], attempt_ns)
     return row_index + leg_count
 
 
@@ -837,7 +844,7 @@ def _apply_decision(
         # an earlier one until it has heard from all replicas.
         or (
             step == STEP_RELEASE
-            and ZERO < read_step_attempt(steps.steps, step_index) < tables.transactions[transaction_row, PREPARED_AT]
+            and ZERO < read_step_attempt(steps.steps, step_index) < read_attempt_time(tables, transaction_row)
         )
     ):
         write_ignored_response(work, steps, step_index, find_stored_by_id(work, first_record))
@@ -911,7 +918,8 @@ def _apply_decision(
         set_original_locks(tables, work, steps, first_record, row_index, leg_count, False)
     settle_prepared_usage(tables, work, steps, first_record, row_index, leg_count, transaction_row, is_single_leg)
     if step != STEP_RELEASE:
-        since_ns = steps.steps[step_index, 4]
+        decided_ns, row_ns = steps.steps[step_index, STEP_TIME], work.batch[row_index, TIMESTAMP]
+        since_ns = choose_timeout_start(tables, transaction_row, decided_ns, row_ns, work.counts[RULES_VERSION])
         for record_index in range(first_record, first_record + leg_count):
             _execute_decided_leg(
                 tables, work, steps, record_index, row_index + record_index - first_record, step_index, since_ns

@@ -50,6 +50,7 @@ from engine.core.cross_group.step_record import (
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, ReportedState
 from engine.core.formats.log_record import (
     CONTROL_RULES,
+    FAR_TIME_RULES,
     IN_DOUBT_RULES,
     ISOLATION_RULES,
     MEASURED_STEP_RULES,
@@ -84,7 +85,9 @@ class DecodedStep(NamedTuple):
     is_chain: bool = False
     """Whether the transaction has several legs, even if the step carries only one of them."""
     attempt: int = 0
-    """The step's `attempt` field."""
+    """The step's `attempt` field, without `named_attempt_ns`."""
+    named_attempt_ns: int = 0
+    """For a RESERVE that follows a fence, the earliest attempt time of its prepare."""
 
 
 def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
@@ -113,6 +116,8 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
             legs.append(StepLeg(event._replace(leg=0), side, leg_number, amount, returned, original_coordinator))
         for index, group in sorted(find_usable_returns([(leg.event, leg.side) for leg in legs])):
             legs[index] = legs[index]._replace(groups_using_return=(*legs[index].groups_using_return, group))
+        attempt = int(entry["attempt"])
+        named_attempt_ns = attempt & ~1 if step is Step.RESERVE and rules >= FAR_TIME_RULES else 0
         steps.append(
             DecodedStep(
                 step,
@@ -124,7 +129,8 @@ def decode_model_steps(record: StepRecord, rules: int) -> list[DecodedStep]:
                 int(entry["leg"]),
                 legs,
                 bool(entry["legs"] > 1),
-                int(entry["attempt"]),
+                attempt - named_attempt_ns,
+                named_attempt_ns,
             )
         )
     return steps
@@ -173,6 +179,8 @@ class StepModel(VariableLegRules, Model):
         """The time (ns) after which the recovery worker may abort each transaction, by id. 0 means never."""
         self.prepare_versions: dict[bytes, int] = {}
         """The format version of the log record that prepared each transaction, by id."""
+        self.named_attempts_ns: dict[bytes, int] = {}
+        """The attempt time that the RESERVE step of each open transaction has named, or 0, by id."""
         self.fences: dict[tuple[bytes, bool], TransactionState] = {}
         """The latest fence that an earlier log record has set, by id and by whether it is for a chain."""
         self._row_amounts: list[tuple[int, int]] = []
@@ -375,6 +383,7 @@ class StepModel(VariableLegRules, Model):
         transaction_state = self.states[decoded_step.transaction_id] = transaction_state._replace(reservations=())
         if transaction_state.state is State.RESERVED:
             self.abort_deadlines_ns[decoded_step.transaction_id] = decoded_step.time_ns
+            self.named_attempts_ns[decoded_step.transaction_id] = decoded_step.named_attempt_ns
             self.prepare_versions[decoded_step.transaction_id] = self.rules
             returned_amounts = validation.given_back or (0,) * len(legs)
             prepared_legs = [
@@ -394,7 +403,11 @@ class StepModel(VariableLegRules, Model):
                         self.find_leg_accounts(leg.event, leg.side), leg.amount, undecided=leg.amount
                     )
         self._write_first_step_rows(decoded_step.step, transaction_state, legs)
-        return transaction_state
+        return transaction_state._replace(timestamp_ns=self.find_attempt_time(transaction_state))
+
+    def find_attempt_time(self, prepared: TransactionState) -> int:
+        """Return the time of an open prepare that fences are compared with."""
+        return max(prepared.timestamp_ns, self.named_attempts_ns.get(prepared.transaction.transaction_id, 0))
 
     def _count_locks(self, prepared: TransactionState, change: int) -> None:
         """Take (+1) or free (-1) the locks of a prepared transaction."""
@@ -709,7 +722,7 @@ class StepModel(VariableLegRules, Model):
             return self._find_position(decoded_step)
         if transaction_state.transaction.digest != decoded_step.digest:
             return transaction_state.position
-        if decoded_step.step is Step.RELEASE and 0 < decoded_step.attempt < transaction_state.timestamp_ns:
+        if decoded_step.step is Step.RELEASE and 0 < decoded_step.attempt < self.find_attempt_time(transaction_state):
             return transaction_state.position  # This prepare is later than the fence.
         is_chain = transaction_state.transaction.leg_count > 1
         legs = self.mark_bounded_legs(legs) if is_chain else legs
@@ -737,6 +750,9 @@ class StepModel(VariableLegRules, Model):
             new_state = new_state._replace(state=State.WITHDRAWN)
             self._withdrawn_ids.append(decoded_step.transaction_id)
         self.states[decoded_step.transaction_id] = new_state
+        self.named_attempts_ns.pop(decoded_step.transaction_id, None)
+        is_coordinator_ahead = decoded_step.time_ns > timestamp_ns and self.rules >= FAR_TIME_RULES
+        since_ns = transaction_state.timestamp_ns if is_coordinator_ahead else decoded_step.time_ns
         for leg in legs:
             if leg.event.kind == Kind.ADJUST:
                 self.history[leg.event.followed].is_being_adjusted = False
@@ -746,7 +762,7 @@ class StepModel(VariableLegRules, Model):
                 outcome = Outcome.WITHDRAWN if is_withdrawn else Outcome.CHAIN_FAILED
                 self._write_row(decoded_step.step, leg, outcome, leg.amount, returned_amount)
             else:
-                self._execute_committed_leg(leg, decoded_step.time_ns)
+                self._execute_committed_leg(leg, since_ns)
                 self._write_row(decoded_step.step, leg, Outcome.POSTED, leg.amount, leg.returned)
         return new_state
 

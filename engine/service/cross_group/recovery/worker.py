@@ -22,7 +22,7 @@ from engine.core.cross_group.states import State, Step, StepCommand, Transaction
 from engine.core.cross_group.step_record import step_time_ns
 from engine.core.cross_group.step_replies import StepReply
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT
-from engine.core.cross_group.withdrawal import omit_fences, record_response
+from engine.core.cross_group.withdrawal import ignores_fence, omit_fences, record_response
 from engine.core.formats.records import Words
 from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
@@ -67,6 +67,10 @@ because a recall may be waiting for slow groups.
 The same limit applies to an in-doubt transaction that keeps this group from logging a cutover. This group accepts no
 step that involves the new group until then, and the transaction may be waiting for exactly such a step.
 """
+PLAUSIBLE_ABORT_DELAYS_NS: Final = range(-10_000_000_000, 300_000_000_000)
+"""The times from a prepare to its abort deadline that a group believes. The deadline comes from the driver's clock."""
+OWN_ABORT_DELAY_NS: Final = 30_000_000_000
+"""The time from a prepare to its abort deadline if the driver's clock is far from this group's time."""
 FIRST_PAGE_CURSOR: Final = -1
 _NS_PER_S: Final = 1_000_000_000
 
@@ -81,13 +85,21 @@ class RecoverableTransaction(NamedTuple):
     deadline_ns: int
     """The deadline that applies in the transaction's current state.
 
-    In state RESERVED (prepared), it is the time after which this group may withdraw it, and 0 means never. In
+    In state RESERVED (prepared), it is the abort deadline by the clock of its driver, and 0 means never. In
     state HELD (an open reservation), it is the reservation's deadline.
     """
     logged: TransactionState
     """The transaction's state as this group has logged it."""
     overdue_legs: tuple[int, ...] = ()
     """The legs of a long chain whose reservations are overdue (`engine.core.cross_group.chain_expiries`)."""
+
+    @property
+    def own_deadline_ns(self) -> int:
+        """The deadline in this group's time, or 0 if there is none."""
+        is_foreign = self.logged.state is State.RESERVED and self.deadline_ns != 0
+        if is_foreign and self.deadline_ns - self.logged.timestamp_ns not in PLAUSIBLE_ABORT_DELAYS_NS:
+            return self.logged.timestamp_ns + OWN_ABORT_DELAY_NS
+        return self.deadline_ns
 
     @classmethod
     def from_stored(cls, stored: OpenTransaction) -> "RecoverableTransaction":
@@ -315,7 +327,7 @@ class RecoveryWorker:
 
     def _start_attempt(self, transaction: RecoverableTransaction) -> None:
         now_ns = self._clock_ns()
-        context = DriverContext(self._group, is_overdue=0 < transaction.deadline_ns <= now_ns)
+        context = DriverContext(self._group, is_overdue=0 < transaction.own_deadline_ns <= now_ns)
         attempt = _RecoveryAttempt(transaction, context, self._group, now_ns)
         self._active[transaction.logged.transaction.transaction_id] = attempt
         queries = attempt.status_queries()
@@ -340,7 +352,9 @@ class RecoveryWorker:
         doubts_plan = reply.flags & IN_DOUBT and reply.reason == Outcome.CHAIN_ABORTED  # Only a router can check it.
         if has_plan_mismatch and attempt.facts.is_overdue:
             attempt.facts = attempt.facts._replace(must_abort=True)
-        if is_stuck or doubts_plan:
+        if is_below_fence := ignores_fence(command, reply):
+            attempt.sent.clear()  # The new prepare needs the same RELEASE as the previous one.
+        if is_stuck or doubts_plan or is_below_fence:
             attempt.facts = attempt.facts._replace(must_withdraw=True)
         elif is_blocked and (report := read_blocker_report(reply)) is not None:
             self._prevent_deadlock(attempt, report)
@@ -389,7 +403,7 @@ class RecoveryWorker:
         since_ns = shortfall.since_ns if shortfall else now_ns
         if shortfall is not None or len(self._shortfalls) < ACTIVE_TRANSACTIONS_MAX:
             self._shortfalls[chain_id] = _Shortfall(since_ns, now_ns)
-        return now_ns >= max(since_ns + int(SHORTFALL_WAIT_S_MAX * _NS_PER_S), attempt.opened.deadline_ns)
+        return now_ns >= max(since_ns + int(SHORTFALL_WAIT_S_MAX * _NS_PER_S), attempt.opened.own_deadline_ns)
 
     def _end_if_idle(self, attempt: _RecoveryAttempt) -> None:
         """End a recovery attempt that has no commands in flight.
