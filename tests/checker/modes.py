@@ -14,6 +14,7 @@ from tests.checker.capacity import planted_faults as capacity_faults
 from tests.checker.capacity import schedules as capacity
 from tests.checker.clocks import planted_faults as clock_faults
 from tests.checker.clocks import schedules as clocks
+from tests.checker.clocks.apart import run_apart
 from tests.checker.contention import planted_faults as contention_faults
 from tests.checker.contention import schedules as contention
 from tests.checker.controls import planted_faults as control_faults
@@ -116,6 +117,14 @@ MODES.update(
     {
         f"clocks-{name}": Mode(partial(clocks.generate_scenario, MODES[name].generate), runner.sweep)
         for name in ("contention", "direct-contention", "routes", "shared")
+    }
+)
+MODES.update(
+    {
+        f"apart-{name}": Mode(
+            partial(clocks.generate_apart_scenario, MODES[name].generate), partial(run_apart, MODES[name].run)
+        )
+        for name in ("contention", "array-contention", "direct-contention", "interleavings", "routes", "shared")
     }
 )
 PLANTED_FAULTS: Final = {

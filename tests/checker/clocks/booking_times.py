@@ -2,6 +2,7 @@
 
 from itertools import takewhile
 
+from tests.checker.clocks.schedules import DAY_S
 from tests.checker.history import History
 from tests.checker.responses import POSTED
 from tests.checker.scenario import Clock, Scenario
@@ -9,21 +10,22 @@ from tests.checker.violations import Violation
 from tests.equality.cluster import Cluster
 
 
-def _sets_clocks(scenario: Scenario) -> bool:
-    return any(isinstance(command, Clock) for command in scenario.commands())
+def _shares_time(scenario: Scenario) -> bool:
+    errors_s = [abs(command.ahead_s) for command in scenario.commands() if isinstance(command, Clock)]
+    return bool(errors_s) and max(errors_s) < DAY_S
 
 
 def set_up_clocks(cluster: Cluster, scenario: Scenario) -> None:
-    """Let the groups share their time if the scenario sets clocks, and apply its first such commands."""
+    """Let the groups share their time if the scenario sets clocks less than a day wrong, and set the first clocks."""
     for node in cluster.nodes:
-        node.shares_time = _sets_clocks(scenario)
+        node.shares_time = _shares_time(scenario)
     for clock in takewhile(lambda command: isinstance(command, Clock), scenario.commands()):
         cluster.nodes[clock.group % len(cluster.nodes)].skew_s = clock.ahead_s
 
 
 def check_booking_times(history: History) -> None:
     """Raise `Violation` if a transfer is booked before one that was acknowledged before it was sent."""
-    if not _sets_clocks(history.scenario):
+    if not _shares_time(history.scenario):
         return
     posted = [step for step in history.steps if step.chain and step.booked_s and step.response.startswith(POSTED)]
     ids = [step.chain[0].id for step in posted]

@@ -11,6 +11,9 @@ from tests.checker.scenario import Clock, Operation, Scenario, Start
 
 ERRORS_S: Final = (0.005, 0.05, 0.5, 4.0, 25.0)
 """The sizes of the errors at the start. The groups can still share their time if two clocks err in opposite ways."""
+DAY_S: Final = 86_400
+LEADS_S: Final = (-365 * DAY_S, -DAY_S, 0, DAY_S, 365 * DAY_S)
+"""How far the time of a group that is apart can be ahead of the routers' clocks."""
 JUMPS_MAX: Final = 4
 NOTICE_S: Final = NOTICE_NS / 1e9
 
@@ -31,3 +34,13 @@ def generate_scenario(generate: Callable[[int], Scenario], seed: int) -> Scenari
             operations += draw_clock(rng.randrange(scenario.groups)), Operation(Wait(wait_s))
         operations.append(operation)
     return replace(scenario, operations=tuple(operations))
+
+
+def generate_apart_scenario(generate: Callable[[int], Scenario], seed: int) -> Scenario:
+    """Return another mode's scenario in groups whose times are a day or a year apart, and stay so."""
+    scenario, rng = generate(seed), random.Random(f"apart {seed}")
+    leads_s = [*rng.sample(LEADS_S, 2), *rng.choices(LEADS_S, k=scenario.groups)][: scenario.groups]
+    for source in scenario.layout().grows:  # A new group continues the journal of its source, and so has its time.
+        leads_s.append(leads_s[source])
+    clocks = (Operation(Clock(group, float(lead_s))) for group, lead_s in enumerate(leads_s))
+    return replace(scenario, operations=(*clocks, *scenario.operations))

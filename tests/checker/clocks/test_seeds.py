@@ -21,6 +21,13 @@ def test_groups_with_wrong_clocks_respond_and_book_in_one_serial_order(mode: str
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("mode", [name for name in MODES if name.startswith("apart-")])
+@pytest.mark.parametrize("seed", seeds(1, 20, first=1))
+def test_groups_that_are_a_day_or_a_year_apart_respond_in_one_serial_order(mode: str, seed: int) -> None:
+    assert main([mode, "--seed", str(seed)]) == 0
+
+
+@pytest.mark.long
 @pytest.mark.full_run
 def test_search_finds_the_order_of_a_late_lookup_while_the_groups_clocks_are_ahead() -> None:
     assert main(["clocks-direct-contention", "--seed", "16"]) == 0
