@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.batched_transactions import compute_stored_digests
+from engine.core.cross_group.kernel.open_transactions import TENTATIVE_BIT
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import read_encoded_marks
@@ -78,9 +79,9 @@ FACT: Final = np.dtype(
 )
 """The dtype of one fact, which the record `log_index` of `group` states.
 
-`returned` combines both words of the amount that the leg returns from a reservation. `attempt` is the time of a
-prepare, the earliest prepare that a decision names (`engine.core.cross_group.withdrawal`), or an account's version.
-`epoch` is the number of cutovers that the group had logged.
+`returned` combines both words of the amount that the leg returns from a reservation. `attempt` is the attempt time
+of a prepare, the earliest prepare that a decision names (`engine.core.cross_group.withdrawal`), or an account's
+version. `epoch` is the number of cutovers that the group had logged.
 """
 Facts: TypeAlias = npt.NDArray[np.void]
 CAPTURE_KINDS: Final = (Kind.COMMIT, Kind.RELEASE, Kind.ADJUST)
@@ -140,8 +141,9 @@ def _extract_step_facts(record: StepRecord, group: int, *, is_tail: bool) -> Ite
     returned = np.zeros(len(rows), np.uint64)
     returned[amounts["row"]] = amounts["given_back_low"] ^ amounts["given_back_high"]
     facts["returned"] = returned[indexes]
-    is_decision = facts["role"] == Role.DECISION
-    facts["attempt"] = np.where(is_decision, steps["attempt"][step_indexes], rows[indexes, TIMESTAMP])
+    named_ns, row_ns = steps["attempt"][step_indexes], rows[indexes, TIMESTAMP]
+    attempts_ns = np.where(facts["role"] == Role.PREPARE, np.maximum(row_ns, named_ns & ~TENTATIVE_BIT), row_ns)
+    facts["attempt"] = np.where(facts["role"] == Role.DECISION, named_ns, attempts_ns)
     digests = ids_to_words(steps["digest"])[step_indexes]
     is_run = ~digests.any(1) & (facts["role"] <= Role.DECISION)  # Runs store no digest.
     digests[is_run] = compute_stored_digests(rows[indexes[is_run]], record.sides[indexes[is_run]])
