@@ -4,7 +4,9 @@ The checker's `apart-` modes cover concurrent callers and crashes.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +20,8 @@ from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTr
 from tests.equality.cluster import OTHER_ROUTER, Layout, cluster
 from tests.equality.play import id_of
 from tests.support.router.split_cluster import NO_ANSWER, SplitCluster
+from tests.support.storage.archives import back_up
+from tests.support.storage.recoveries import select_ends
 
 YEAR_S = 365 * 86_400
 LAYOUT = Layout(3, (("ann", 0), ("eve", 0), ("bob", 1), ("cy", 2)))
@@ -54,7 +58,7 @@ def is_own_time(running: SplitCluster, group: int, time_ns: int) -> bool:
 
 async def books_in_own_time(running: SplitCluster, account: str, group: int) -> bool:
     request = api.ListEntriesRequest(account=id_of(account))
-    page = await running.simulated.call("ListEntries", request, api.ListEntriesResponse, 5)
+    page = await running.simulated.call("ListEntries", request, api.ListEntriesResponse, 5, OTHER_ROUTER)
     return bool(page.entries) and all(is_own_time(running, group, entry.timestamp) for entry in page.entries)
 
 
@@ -96,21 +100,28 @@ def test_each_group_books_its_side_in_its_own_time(leads_s: tuple[float, ...]) -
     play(leads_s, story)
 
 
-@in_both_directions
-def test_router_that_knows_only_the_decision_does_not_backdate_the_participants_side(
-    leads_s: tuple[float, ...],
-) -> None:
+def test_router_that_learns_the_decision_during_an_outage_does_not_backdate_the_participants_side() -> None:
     async def story(running: SplitCluster) -> None:
+        node = running.simulated.nodes[0]
+
+        async def stop_participant() -> None:
+            node.replica.machine.save()
+            node.crash()
+
+        running.before(lambda call: call.has_step(Step.DECIDE, "t"), stop_participant)
         running.crash_router_before(lambda call: call.has_step(Step.COMMIT, "t"))
         await running.send("post ann bob 5 id=t")
-        await asyncio.sleep(0.5)
-        assert await running.send_with_retries("post ann bob 5 id=t", OTHER_ROUTER) == "POSTED"
-        await asyncio.sleep(5)
-        request = api.ListEntriesRequest(account=id_of("ann"))
-        page = await running.simulated.call("ListEntries", request, api.ListEntriesResponse, 5, OTHER_ROUTER)
-        assert [is_own_time(running, 0, entry.timestamp) for entry in page.entries] == [True, True]
+        assert NO_ANSWER in await running.send("post ann eve 1 id=probe", OTHER_ROUTER)
+        assert await running.send("post ann bob 5 id=t", OTHER_ROUTER) == "POSTED replayed"
+        running.simulated.be_late(1, math.inf)  # The participant's recovery worker must not be first.
+        await node.start()
+        await asyncio.sleep(1)
+        running.simulated.reconnect()
+        await asyncio.sleep(15)
+        assert await running.send("read ann", OTHER_ROUTER) == "posted 5/100, available 95"
+        assert await books_in_own_time(running, "ann", 0)
 
-    play(leads_s, story)
+    play((YEAR_S, 0, 0), story)
 
 
 @pytest.mark.parametrize("leads_s", [(YEAR_S, -YEAR_S, 0), (-YEAR_S, YEAR_S, 0), (0, 0, 0)])
@@ -125,6 +136,19 @@ def test_withdrawn_chain_posts_on_retry_and_needs_the_new_format_only_below_its_
         assert count_far_time_records(running) == (leads_s[0] > leads_s[1])
 
     play(leads_s, story)
+
+
+def test_restore_keeps_a_decision_whose_prepare_passed_a_fence_from_ahead(tmp_path: Path) -> None:
+    async def story(running: SplitCluster) -> None:
+        await withdraw_chain(running)
+        assert await running.send_with_retries(CHAIN) == "POSTED, POSTED"
+        await asyncio.sleep(1)
+        machines = {node.group: node.replica.machine for node in running.simulated.nodes}
+        ends = select_ends(tmp_path, back_up(tmp_path, machines), {})
+        for group, machine in machines.items():
+            assert ends[group] >= max(block.header.log_index for block in machine.store.journal.blocks_from(0))
+
+    play((YEAR_S, -YEAR_S, 0), story)
 
 
 def test_chain_below_its_fence_waits_for_the_upgrade_without_keeping_money(monkeypatch: pytest.MonkeyPatch) -> None:

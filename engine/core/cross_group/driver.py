@@ -361,7 +361,9 @@ def _after_decision(
     """Return the steps that tell one participant the coordinator's decision or, after that, which reservations
     expired.
     """
-    if logged is None or _is_prepared(logged, transaction):
+    if logged is None:  # The decision's step needs the time of the prepare (`step_record.step_time_ns`).
+        return [StepCommand(Step.ASK, group, transaction)]
+    if _is_prepared(logged, transaction):
         step = Step.HOLD if transaction.reservation_legs else Step.COMMIT
         return [StepCommand(step, group, transaction, decided.amounts, decided.given_back)]
     if logged.state is not State.HELD or logged.transaction.digest != transaction.digest:

@@ -136,6 +136,8 @@ OTHER_BODY = laid_out(row(amount=31), sides=((A, B),))
 
 def test_retry_commits_on_the_groups_the_coordinator_logged_instead_of_its_own_routing() -> None:
     orders = next_steps(OTHER_PLAN, {B: logged(State.POSTED)})
+    assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.ASK, A, PLAIN)]
+    orders = next_steps(OTHER_PLAN, {B: logged(State.POSTED)} | {A: logged(State.RESERVED, PLAIN)})
     assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.COMMIT, A, PLAIN)]
 
 
