@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from cli.security.certs import print_start_instructions
+from engine.exit_codes import ExitCode, require
 from operations.common.cluster_file import ClusterShape
 from operations.common.output import print_line
 from operations.common.report_calendar import CalendarName
@@ -36,6 +37,12 @@ from operations.options.dates import POINT_IN_TIME, DateOptions, calendar_option
 @routers_option
 @port_option
 @plain_option
+@click.option(
+    "--unbalanced",
+    is_flag=True,
+    help="Write the cluster even if its books do not balance, and still exit with CHECK_FAILED. Such a cluster has "
+    "created or lost money, so start it only if the archived cluster already had that difference.",
+)
 def restore(
     archive: Path,
     folder: Path,
@@ -45,6 +52,7 @@ def restore(
     routers: int,
     port: int | None,
     plain: bool,
+    unbalanced: bool,
 ) -> None:
     """Create a new cluster from a backup archive.
 
@@ -73,7 +81,9 @@ def restore(
         point = dates.resolve_point(at)
         # A UTC date includes its midnight, because commands print that time as the date.
         at_ns = point.last_ns if dates.used == "business" else max(point)
-    result = restore_cluster(archive, folder, at_ns, shape, report, plain=plain)
+    differences = list[str]()
+    note_differences = differences.append if unbalanced else None
+    result = restore_cluster(archive, folder, at_ns, shape, report, plain=plain, note_differences=note_differences)
     print_line(f"Restored a new cluster in {folder}, with all data up to {format_timestamp(result.until_ns)}.")
     for line in result.selection.describe(folder) if result.selection else ():
         print_line(line)
@@ -86,3 +96,5 @@ def restore(
     )
     print_line("Stop the old cluster before you start this one, because their books cannot be merged.")
     print_start_instructions(folder, secure=result.secure)
+    message = f"the cluster was written, but its books do not balance: {'; '.join(differences)}; run `reconcile` on it"
+    require(not differences, ExitCode.CHECK_FAILED, message)

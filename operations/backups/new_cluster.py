@@ -61,10 +61,12 @@ def restore_cluster(
     report: Callable[[str], None],
     *,
     plain: bool,
+    note_differences: Callable[[str], None] | None = None,
 ) -> RecoveredCluster:
     """Create an independent cluster in `folder`, as of `at_ns` or the end of the archive. Raises `EngineStopped`.
 
-    The archive determines the groups, so `shape.groups` is ignored. `plain` leaves out the `security` section.
+    The archive determines the groups, so `shape.groups` is ignored. `plain` leaves out the `security` section. With
+    `note_differences`, books that do not balance are restored too, and that function receives the differences.
     """
     archive, cluster_id = newest_archive(archive_root), secrets.token_hex(16)
     manifest = read_manifest(archive)
@@ -90,7 +92,15 @@ def restore_cluster(
         manifest = manifest.with_groups(selection.restored_groups)
         layout = _lay_out_folders(staging_folder, manifest, shape.replicas)
         settings = restore.restore(
-            archive, manifest, selection.limits, cluster_id, layout, report, tails, show_progress=report_progress
+            archive,
+            manifest,
+            selection.limits,
+            cluster_id,
+            layout,
+            report,
+            tails,
+            show_progress=report_progress,
+            note_differences=note_differences,
         )
         secure = was_secure(archive, settings)
         text = _format_config(cluster_id, settings, layout, shape, secure=secure and not plain)

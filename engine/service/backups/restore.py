@@ -16,7 +16,7 @@ from engine.host.paths import exists
 from engine.progress import ProgressDisplay, hide_progress
 from engine.replication.inspection import create_restored_logs
 from engine.service.group_log import LOG_FOLDER
-from engine.storage.archive.books import read_books, require_balanced_books
+from engine.storage.archive.books import BooksUnbalanced, read_books, require_balanced_books
 from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 from engine.storage.archive.reader import read_spans
 from engine.storage.archive.rebuild import (
@@ -52,11 +52,13 @@ def restore(
     tails: Tails,
     *,
     show_progress: ProgressDisplay = hide_progress,
+    note_differences: Callable[[str], None] | None = None,
 ) -> Settings:
     """Fill data folders with the records that `restore_limits` selects, and return the new cluster's settings.
 
     `tails` holds the log records after each archived journal from which the limits were computed. `report` receives
-    progress messages. Raises `EngineStopped`, with CHECK_FAILED if the books do not balance.
+    progress messages. Raises `EngineStopped`. If the books do not balance, the error is `BooksUnbalanced`, unless
+    `note_differences` receives the differences instead.
     """
     settings_by_group: dict[int, Settings] = {}
     for group in manifest.groups:
@@ -65,8 +67,14 @@ def restore(
             archive, group, tails, end_index, cluster_id, layout, show_progress
         )
         report(f"group {group.group} is replayed")
+    try:
+        _check_books(layout, cluster_id, restore_limits, DEFAULT_LIMITS)
+    except BooksUnbalanced as error:
+        if note_differences is None:
+            raise
+        note_differences(error.differences)
     changed_by = f"restore of cluster {manifest.cluster_id}"
-    return _finalize_cluster(layout, cluster_id, settings_by_group, restore_limits, DEFAULT_LIMITS, changed_by)
+    return _finalize_cluster(layout, cluster_id, settings_by_group, DEFAULT_LIMITS, changed_by)
 
 
 def replay_group(
@@ -187,26 +195,30 @@ def promote(
                 settings_by_group[number] = advance_store(folder, archive, group, tail, end_index, limits)
             report(f"group {number} has caught up with the archive")
     changed_by = PROMOTED_BY.format(cluster_id=manifest.cluster_id)
-    _finalize_cluster(layout, cluster_id, settings_by_group, restore_limits, limits, changed_by)
+    _check_books(layout, cluster_id, restore_limits, limits)
+    _finalize_cluster(layout, cluster_id, settings_by_group, limits, changed_by)
+
+
+def _check_books(layout: DataFolderLayout, cluster_id: str, restore_limits: RestoreLimits, limits: StoreLimits) -> None:
+    """Raise `BooksUnbalanced` unless the stores in the groups' first folders balance."""
+    books = []
+    for group in layout:
+        with _open_first_folder(layout, cluster_id, group) as folder:
+            books.append(read_books(folder, group, restore_limits.open_decisions, limits))
+    require_balanced_books(books)
 
 
 def _finalize_cluster(
     layout: DataFolderLayout,
     cluster_id: str,
     settings_by_group: dict[int, Settings],
-    restore_limits: RestoreLimits,
     limits: StoreLimits,
     changed_by: str,
 ) -> Settings:
-    """Check the books. Then give each store the new cluster id, copy it to its group's replicas, and create their logs.
+    """Give each store the new cluster id, copy it to its group's replicas, and create their logs.
 
     `settings_by_group` is updated in place. `changed_by` is recorded in the settings history. Returns the new settings.
     """
-    books = []
-    for group in layout:
-        with _open_first_folder(layout, cluster_id, group) as folder:
-            books.append(read_books(folder, group, restore_limits.open_decisions, limits))
-    require_balanced_books(books)
     now_ns = time.time_ns()
     caller = Caller(0, 0, changed_by, now_ns)
     for group in layout:

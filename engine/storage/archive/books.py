@@ -16,6 +16,18 @@ _DIRECTIONS: Final[dict[int, int]] = {Kind.POST: 1, Kind.COMMIT: 1, Kind.REVERSE
 """The sign with which each kind of transfer moves money from its debit side to its credit side."""
 
 
+class BooksUnbalanced(EngineStopped):
+    """The restored books do not balance. `differences` describes them."""
+
+    def __init__(self, differences: str) -> None:
+        super().__init__(
+            ExitCode.CHECK_FAILED,
+            f"the books do not balance, so no cluster was created: {differences}. Keep the archive, and use "
+            "`restore --at` with a time before the difference arose, or `restore --unbalanced` to investigate it",
+        )
+        self.differences = differences
+
+
 class GroupBooks(NamedTuple):
     """The sums of one restored group."""
 
@@ -42,13 +54,9 @@ def read_books(folder: DataFolder, group: int, decisions: Iterable[OpenDecision]
 
 
 def require_balanced_books(books: Sequence[GroupBooks]) -> None:
-    """Raise `EngineStopped(CHECK_FAILED)` unless all groups balance, each by itself and with each other."""
+    """Raise `BooksUnbalanced` unless all groups balance, each by itself and with each other."""
     in_flight = defaultdict[GroupPairKey, int](int)
     for pair, amount in (entry for group in books for entry in group.in_flight):
         in_flight[pair] += amount
     if problems := find_balance_problems((group.totals for group in books), in_flight):
-        raise EngineStopped(
-            ExitCode.CHECK_FAILED,
-            f"the books do not balance, so no cluster was created: {'; '.join(problems)}. Keep the archive for "
-            "investigation, and use `restore --at` with a time before the difference arose",
-        )
+        raise BooksUnbalanced("; ".join(problems))

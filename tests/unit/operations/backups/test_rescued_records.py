@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from click.testing import CliRunner
 
+from cli.backups.restore import restore as restore_command
 from cli.main import posting_engine
 from engine.config import load_config
 from engine.core.cross_group.states import Step, StepCommand
@@ -190,6 +191,16 @@ def test_recovery_creates_no_cluster_if_the_books_do_not_balance(
         recover(tmp_path, command)
     assert error.value.code is ExitCode.CHECK_FAILED and not (tmp_path / "restored").exists()
     assert load_config(tmp_path / "standby" / "cluster.yml").standby and not list(tmp_path.glob("standby/*/a/log"))
+
+
+def test_restore_writes_unbalanced_books_on_request_and_still_fails(tmp_path, monkeypatch) -> None:
+    build_archive(tmp_path, overrule_a_decision, is_coordinator_lost=True)
+    monkeypatch.setattr(restore_limits, "match_steps", lambda _: ())
+    arguments = [str(tmp_path / "archive"), "--to", str(tmp_path / "restored"), "--replicas", "1", "--unbalanced"]
+    with pytest.raises(EngineStopped, match=r"was written, but .* groups 0 and 1 differ by -2") as error:
+        restore_command.main(arguments, standalone_mode=False)
+    assert error.value.code is ExitCode.CHECK_FAILED
+    assert len(load_config(tmp_path / "restored" / "cluster.yml").groups) == 3
 
 
 def pay_a_year_ahead(payments):
