@@ -15,6 +15,7 @@ from engine.core.formats.log_record import FAR_TIME_RULES, read_format_version
 from engine.core.ledger_state import LedgerState
 from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.rpc.upgrade_gate.log_gate import UpgradeGate
+from engine.service.writing.clock import GroupClock
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse, AnnotationChange
 from tests.equality.cluster import OTHER_ROUTER, Layout, cluster
@@ -195,6 +196,18 @@ def test_receipt_has_the_balances_right_after_the_transfer_in_both_groups(leads_
         assert [(pair.debit_balance.low, pair.credit_balance.low) for pair in response.balances] == [(95, 5), (88, 12)]
 
     play(leads_s, story)
+
+
+def test_receipt_of_a_reservation_is_a_fault_and_not_the_balance_of_a_year_ago(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(running: SplitCluster) -> None:
+        assert await running.send("reserve ann bob 5 id=across ; reserve ann eve 5 id=within") == "POSTED, POSTED"
+        for name, expected in (("across", (True, 0)), ("within", (False, 100))):
+            request = api.GetTransferBalancesRequest(ids=[id_of(name)])
+            response = await running.simulated.call("GetTransferBalances", request, api.GetTransferBalancesResponse, 5)
+            assert [(pair.HasField("fault"), pair.debit_balance.low) for pair in response.balances] == [expected]
+
+    monkeypatch.setattr(GroupClock, "apart_groups", frozenset({0, 1}))
+    play((YEAR_S, 0, 0), story)
 
 
 @in_both_directions

@@ -10,7 +10,7 @@ Both are past balances (GetBalanceAt). Only a split account, or a group of an ea
 itself.
 
 A group whose time is far from the coordinator's books the transfer at another time. Its entry is then found by id among
-the newest entries of the statement.
+the newest entries of the statement. A transfer without an entry gets a fault, because its time there is unknown.
 
 A balance is read only after no more transfers can be booked up to its time, and a router adds up the buckets of a
 split account. The values therefore never change, and do not depend on the number of groups.
@@ -61,6 +61,8 @@ ENTRIES_PER_TRANSFER: Final = 4
 """Statement entries read per wanted transfer, because other callers' transfers may be booked in between."""
 SEARCHED_PAGE_SIZES: Final = (64, 1000, 8000, 8000)
 """The sizes of the statement pages, newest first, in which an entry with another booking time is searched."""
+OWN_TIME_GAP_NS_MAX: Final = 60_000_000_000
+"""How far a booking time may be from the time of a group that is apart, to count as a time of that group."""
 _ENTRY_KINDS: Final = frozenset(
     {TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_COMMIT, TransferKind.TRANSFER_KIND_REVERSE}
 )
@@ -76,6 +78,11 @@ _ENTRY_MISSING: Final = unavailable(
     Reason.MOMENT_UNKNOWN,
     "the transfer has its outcome, but its entry was not found at its booking time or among the newest entries; retry, "
     "or read the balance from the account's statement",
+)
+_TIME_UNKNOWN: Final = unavailable(
+    Reason.MOMENT_UNKNOWN,
+    "the transfer has its outcome, but it made no entry and the groups' times are apart, so its balances are unknown; "
+    "read the accounts instead",
 )
 
 
@@ -143,7 +150,11 @@ class Receipts:
 
     def accept_response(self, point: Point, response: api.GetBalanceAtResponse) -> None:
         """Do the work of `accept` for the response to `build_point_request`."""
-        self.accept(point, _split_words(response.balance.balance), has_entry=response.has_entry)
+        read_at = response.read_at
+        if read_at.is_unordered and not point[2] and abs(read_at.as_of - point[1]) > OWN_TIME_GAP_NS_MAX:
+            self.faults[point[0]] = _TIME_UNKNOWN
+        else:
+            self.accept(point, _split_words(response.balance.balance), has_entry=response.has_entry)
 
     def finish(self, read: Read, read_rpc: ReadRpc) -> None:
         """Respond to a GetTransferBalances request. It leaves its batch if balances are missing."""
