@@ -69,9 +69,10 @@ def test_preloaded_data_is_valid_only_for_the_next_log_record() -> None:
     with scratch_folder() as scratch, opened(scratch / "a", TINY) as machine:
         apply_all(machine, records[:-2])
         machine.prepare(records[-1])
-        ahead = machine._records.preloaded
-        assert ahead is not None
-        assert ahead.is_valid_for(records[-1], machine.head)
-        assert not ahead.is_valid_for(bytes(bytearray(records[-1])), machine.head)
+        stage = machine._records.stage
+        assert (ahead := stage(records[-1])).is_loaded
+        assert stage(records[-1]) is ahead
+        assert stage(bytes(bytearray(records[-1]))) is not ahead
+        ahead = stage(records[-1])
         apply_all(machine, records[-2:-1])
-        assert not ahead.is_valid_for(records[-1], machine.head)
+        assert stage(records[-1]) is not ahead

@@ -150,33 +150,38 @@ def execute_staged_batch(
     ledger_state: LedgerState, staged_batch: StagedBatch, timestamp_ns: int, rules: int
 ) -> BatchResult:
     """Do the work of `apply_staged_batch` without advancing the journal position, so that the record can continue."""
-    work = staged_batch.work
-    require(staged_batch.unknown_count == 0, ExitCode.APPLY_FAILED, UNKNOWN_KIND_MESSAGE)
+    work, unknown_count, accounts_max, reservations_max, velocity_rows_max = staged_batch
+    if unknown_count:
+        raise EngineStopped(ExitCode.APPLY_FAILED, UNKNOWN_KIND_MESSAGE)
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
-    ledger_state.ensure_capacity(staged_batch.accounts_max, staged_batch.reservations_max)
-    if staged_batch.velocity_rows_max:
-        ledger_state.ensure_velocity_capacity(staged_batch.velocity_rows_max)
-    start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
+    ledger_state.ensure_capacity(accounts_max, reservations_max)
+    if velocity_rows_max:
+        ledger_state.ensure_velocity_capacity(velocity_rows_max)
+    counts = start_batch(ledger_state, work, time_ns, expired_count := len(expiry_rows), rules)
     stored_count = _apply_batch(ledger_state.tables, work)
-    require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    rows, requested = join_rows(expiry_rows, work.batch, stored_count, counts), NO_REQUESTED_AMOUNTS
     require_invariant(stored_count <= len(work.batch), "a request has at most one stored outcome (I2)")
-    rows = (
-        work.batch[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, work.batch[:stored_count]))
-    )
-    return build_batch_result(work, rows, stored_count, time_ns)
-
-
-def build_batch_result(work: WorkArrays, rows: Words, stored_count: int, time_ns: int) -> BatchResult:
-    """Describe an applied batch. `rows` holds the EXPIRE rows, followed by the `stored_count` rows of the batch."""
-    expired_count = len(rows) - stored_count
+    if counts[HAS_AMOUNT_DIFFERENCES]:
+        requested = collect_requested_amounts(work, stored_count, expired_count)
     return BatchResult(
         rows,
-        *collect_requested_amounts(work, stored_count, expired_count),
-        np.frombuffer(work.results, RESULT_DTYPE),
+        *requested,
+        np.frombuffer(bytearray(work.results), RESULT_DTYPE),  # The next record may reuse the work arrays.
         time_ns,
-        collect_reversal_origins(work, stored_count, expired_count),
+        collect_reversal_origins(work, stored_count, expired_count) if counts[HAS_ORIGINS] else NO_ORIGINS,
     )
+
+
+def join_rows(earlier_rows: Words, batch: Words, stored_count: int, counts: memoryview) -> Words:
+    """Return a record's `earlier_rows`, followed by the rows that the kernel has stored in `batch`.
+
+    Raises `EngineStopped(APPLY_FAILED)` if the kernel has reported a missing row in `counts`.
+    """
+    if counts[INCONSISTENT]:
+        raise EngineStopped(ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
+    rows = batch if stored_count == len(batch) else batch[:stored_count]
+    return np.concatenate((earlier_rows, rows)) if len(earlier_rows) else rows
 
 
 def apply_settings(ledger_state: LedgerState, settings: Settings, timestamp_ns: int) -> BatchResult:
@@ -267,6 +272,8 @@ def clamp_record_time(ledger_state: LedgerState, timestamp_ns: int) -> int:
 
 def expire_reservations(ledger_state: LedgerState, time_ns: int) -> Words:
     """Expire the reservations that are due at `time_ns`, and return one EXPIRE journal row for each, shape (n, 16)."""
+    if not ledger_state.counter_words[DEADLINE_COUNT]:
+        return _NO_ROWS
     expiry_chunks, expired_count, tables = [], 0, ledger_state.tables
     while ledger_state.counter_words[DEADLINE_COUNT] and tables.deadlines.item(0) <= time_ns:
         row_count_max = min(_EXPIRY_CHUNK_ROWS, ledger_state.expiries_per_record_max - expired_count)
@@ -328,10 +335,15 @@ def allocate_work_arrays(
         *step_columns,
         _allocate_origins(preloaded_rows, record_count),
         in_order,
-        np.empty((1 << (_WAIT_ROWS_PER_RECORD * max(in_order[:, 1].tolist())).bit_length(), 3), np.uint64)
-        if len(in_order)
-        else NO_ORDERED_RANGES,
+        allocate_wait_table(in_order),
     )
+
+
+def allocate_wait_table(in_order: Words) -> Words:
+    """Allocate `WorkArrays.wait_table` for a batch with these ordered ranges."""
+    if not len(in_order):
+        return NO_ORDERED_RANGES
+    return np.empty((1 << (_WAIT_ROWS_PER_RECORD * int(in_order[:, 1].max())).bit_length(), 3), np.uint64)
 
 
 def replace_preloaded_rows(work: WorkArrays, preloaded_rows: PreloadedRows) -> WorkArrays:
@@ -362,17 +374,20 @@ def _allocate_origins(preloaded_rows: PreloadedRows, record_count: int) -> npt.N
     return origins
 
 
-def start_batch(ledger_state: LedgerState, work: WorkArrays, time_ns: int, expired_count: int, rules: int) -> None:
-    """Write a batch's time, rules version and first journal position into its work arrays.
+def start_batch(
+    ledger_state: LedgerState, work: WorkArrays, time_ns: int, expired_count: int, rules: int
+) -> memoryview:
+    """Write a batch's time, rules version and first journal position into `work.counts`, and return a view of those.
 
     The batch's rows come after the `expired_count` EXPIRE rows of the same log record.
     """
-    counts = work.counts
+    counts = work.counts.data
     counts[RECORD_TIME] = time_ns
     counts[FIRST_POSITION] = ledger_state.counter_words[NEXT_POSITION] + expired_count
     counts[FIRST_TIMESTAMP] = time_ns + expired_count
     counts[RULES_VERSION] = rules
     ledger_state.set_time(time_ns)
+    return counts
 
 
 def _as_kernel_arrays(preloaded_rows: PreloadedRows) -> PreloadedRows:
@@ -419,8 +434,6 @@ def collect_requested_amounts(
     work: WorkArrays, stored_count: int, expired_count: int
 ) -> tuple[npt.NDArray[np.uint32], Words]:
     """Return the indices and requested amounts of the journal rows that moved a different amount than was requested."""
-    if not work.counts.item(HAS_AMOUNT_DIFFERENCES):
-        return NO_REQUESTED_AMOUNTS
     indexes, amounts = np.empty(stored_count, np.uint32), np.empty((stored_count, 2), np.uint64)
     count = list_requested_amounts(work.batch, work.requested, expired_count, indexes, amounts)
     return indexes[:count], amounts[:count]
@@ -432,8 +445,6 @@ def collect_reversal_origins(work: WorkArrays, stored_count: int, expired_count:
 
     The result becomes `BatchResult.origins`.
     """
-    if not work.counts.item(HAS_ORIGINS):
-        return NO_ORIGINS
     last_words, times = work.batch[:stored_count, LAST_WORD], work.origins[len(work.preloaded_rows) :][:stored_count]
     rows = np.flatnonzero(
         (extract_kinds(last_words) == Kind.REVERSE) & (extract_outcomes(last_words) == Outcome.POSTED) & (times != 0)

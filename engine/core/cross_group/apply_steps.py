@@ -17,6 +17,7 @@ from engine.core.apply.array_loops import (
     spread_amounts,
 )
 from engine.core.apply.batch import (
+    NO_REQUESTED_AMOUNTS,
     advance_position,
     allocate_work_arrays,
     as_kernel_array,
@@ -24,20 +25,21 @@ from engine.core.apply.batch import (
     collect_requested_amounts,
     collect_reversal_origins,
     expire_reservations,
+    join_rows,
     start_batch,
 )
-from engine.core.apply.batch_io import PreloadedRows, StepBatchResult
+from engine.core.apply.batch_io import NO_ORIGINS, PreloadedRows, StepBatchResult
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.kernel.prepare import NET_WORDS
 from engine.core.cross_group.kernel.steps import scan_steps
 from engine.core.cross_group.step_record import (
+    PAYLOAD_HEADER,
     STEP_AMOUNT,
     StepRecord,
     encode_steps,
     step_words,
 )
 from engine.core.cross_group.step_responses import STEP_RESERVATION, STEP_RESPONSE, StepResponses
-from engine.core.cross_group.step_summary import StepSummary
 from engine.core.cross_group.transition_check import execute_steps
 from engine.core.formats.log_record import FORMAT_VERSION
 from engine.core.formats.records import (
@@ -50,8 +52,7 @@ from engine.core.formats.records import (
 )
 from engine.core.kernel.arrays import (
     HAS_AMOUNT_DIFFERENCES,
-    RECORD_TIME,
-    RULES_VERSION,
+    HAS_ORIGINS,
     StepArrays,
     WorkArrays,
 )
@@ -76,19 +77,21 @@ class StagedSteps(NamedTuple):
     work: WorkArrays
     arrays: StepArrays
     payload: bytes
-    """The encoded two-phase commit steps from the log record, or empty bytes if they are unavailable.
+    """The result of `encode_steps` for the steps, or empty bytes if it is unavailable.
 
-    The journal can reuse these bytes if every step takes effect as requested.
+    The journal can reuse these bytes if every step takes effect.
     """
 
 
-def stage_steps(steps: StepRecord, preloaded_rows: PreloadedRows, summary: StepSummary | None = None) -> StagedSteps:
+def stage_steps(steps: StepRecord, preloaded_rows: PreloadedRows, payload: bytes = b"") -> StagedSteps:
     """Allocate the work arrays that `apply_staged_steps` needs to apply a log record of two-phase commit steps.
 
     `preloaded_rows` must still be current when the steps are applied.
     """
-    payload = b"" if summary is None else summary.payload
-    return StagedSteps(steps, *_allocate_step_arrays(steps, preloaded_rows, are_batched=bool(payload)), payload)
+    legs_max = int(steps.steps["rows"].max(initial=0))
+    work = allocate_work_arrays(steps.rows, preloaded_rows, legs_max, sides=steps.sides)
+    arrays = allocate_step_arrays(as_kernel_array(step_words(steps.steps), np.uint64), len(steps.rows), legs_max)
+    return StagedSteps(steps, work, stage_amounts(steps, work, arrays), payload)
 
 
 def apply_steps(
@@ -96,19 +99,19 @@ def apply_steps(
     steps: StepRecord,
     preloaded_rows: PreloadedRows,
     timestamp_ns: int,
-    summary: StepSummary | None = None,
+    payload: bytes = b"",
     rules: int = FORMAT_VERSION,
 ) -> StepBatchResult:
     """Apply one STEPS record: expire the reservations that are due, then apply its steps in order.
 
     `steps.rows` has shape (n, 16), must be C-contiguous and writable, and is overwritten with the journal rows. The
     leader has already validated the steps. `preloaded_rows` holds the stored rows of all n ids and of their original
-    transfers; its `ended`, `reversed` and `transaction_state` arrays are modified. `summary` describes the payload that
-    `steps` was decoded from, and avoids encoding that payload again. `rules` is the record's format version.
+    transfers; its `ended`, `reversed` and `transaction_state` arrays are modified. `payload` is
+    `StagedSteps.payload`, and `rules` is the record's format version.
 
     Raises `EngineStopped(APPLY_FAILED)` if `preloaded_rows` is missing a row that the ledger state refers to.
     """
-    return apply_staged_steps(ledger_state, stage_steps(steps, preloaded_rows, summary), timestamp_ns, rules)
+    return apply_staged_steps(ledger_state, stage_steps(steps, preloaded_rows, payload), timestamp_ns, rules)
 
 
 def apply_staged_steps(
@@ -118,68 +121,54 @@ def apply_staged_steps(
 
     `apply_steps` describes the behavior.
     """
-    _, work, arrays, _ = staged_steps
+    steps, work, arrays, payload = staged_steps
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
-    start_batch(ledger_state, work, time_ns, len(expiry_rows), rules)
-    transits_max, reservations_max, transactions_max = _scan_steps(ledger_state.tables, work, arrays)
-    ledger_state.ensure_capacity(transits_max, reservations_max, transactions_max)
-    return build_step_result(ledger_state, staged_steps, execute_steps(ledger_state, work, arrays), expiry_rows)
-
-
-def build_step_result(
-    ledger_state: LedgerState, staged_steps: StagedSteps, stored_count: int, expiry_rows: Words
-) -> StepBatchResult:
-    """Advance the journal position after the kernel has produced `stored_count` rows, and collect its results."""
-    steps, work, arrays, payload = staged_steps
-    time_ns, rules = work.counts.item(RECORD_TIME), work.counts.item(RULES_VERSION)
-    rows = (
-        steps.rows[:stored_count] if not len(expiry_rows) else np.concatenate((expiry_rows, steps.rows[:stored_count]))
-    )
+    counts = start_batch(ledger_state, work, time_ns, expired_count := len(expiry_rows), rules)
+    ledger_state.ensure_capacity(*_scan_steps(ledger_state.tables, work, arrays))
+    stored_count = execute_steps(ledger_state, work, arrays)
+    rows = join_rows(expiry_rows, steps.rows, stored_count, counts)
     advance_position(ledger_state, rows, time_ns, rules)
-    requested_index, requested_amount = collect_requested_amounts(work, stored_count, len(expiry_rows))
-    amounts, reported_amounts = collect_step_amounts(_view_amounts(steps), work, arrays, stored_count)
-    can_reuse_payload = payload and not len(amounts) and stored_count == len(steps.rows)
-    journal_payload = (
-        payload if can_reuse_payload else _encode_journal_payload(steps, work, arrays, stored_count, amounts)
-    )
-    responses = StepResponses(np.frombuffer(arrays.responses, STEP_RESPONSE), reported_amounts, _NO_RESERVATIONS, b"")
-    return StepBatchResult(
-        rows,
-        requested_index,
-        requested_amount,
-        journal_payload,
-        responses,
-        arrays.changed,
-        time_ns,
-        collect_reversal_origins(work, stored_count, len(expiry_rows)),
-    )
+    requested, amounts, reported_amounts = NO_REQUESTED_AMOUNTS, _NO_AMOUNTS, _NO_AMOUNTS
+    if counts[HAS_AMOUNT_DIFFERENCES]:
+        requested = collect_requested_amounts(work, stored_count, expired_count)
+    if has_amounts := counts[HAS_AMOUNT_DIFFERENCES] or len(steps.amounts):
+        amounts, reported_amounts = _collect_step_amounts(_view_amounts(steps), work, arrays, stored_count)
+    if not payload or stored_count < len(steps.rows):
+        payload = _encode_journal_payload(steps, work, arrays, stored_count, amounts)
+    elif has_amounts:
+        header = PAYLOAD_HEADER.pack(*PAYLOAD_HEADER.unpack_from(payload)[:-1], len(amounts))
+        payload = header + payload[len(header) : len(payload) - steps.amounts.nbytes] + amounts.tobytes()
+    entries = np.frombuffer(bytearray(arrays.responses), STEP_RESPONSE)  # The next record may reuse the arrays.
+    responses = StepResponses(entries, reported_amounts, _NO_RESERVATIONS, b"")
+    origins = collect_reversal_origins(work, stored_count, expired_count) if counts[HAS_ORIGINS] else NO_ORIGINS
+    return StepBatchResult(rows, *requested, payload, responses, arrays.changed, time_ns, origins)
 
 
-def _allocate_step_arrays(
-    record: StepRecord, preloaded_rows: PreloadedRows, *, are_batched: bool = False
-) -> tuple[WorkArrays, StepArrays]:
-    """Allocate the kernel's work arrays for a log record of two-phase commit steps.
-
-    Pass `are_batched` if every step is for a single transfer and moves its requested amount.
-    """
-    rows, steps, amounts = record.rows, as_kernel_array(step_words(record.steps), np.uint64), _view_amounts(record)
-    legs_max, has_chain, has_resolved_leg, may_spend_return = (
-        (1, False, False, False) if are_batched else measure_steps(steps, rows, amounts)
-    )
-    work = allocate_work_arrays(rows, preloaded_rows, legs_max, sides=record.sides)
-    arrays = StepArrays(
+def allocate_step_arrays(steps: Words, row_count: int, legs_max: int) -> StepArrays:
+    """Allocate the arrays for `steps`, shape (s, 8), that have `row_count` rows and at most `legs_max` rows each."""
+    return StepArrays(
         steps,
-        np.zeros((len(rows), 2), np.uint64),
+        np.zeros((row_count, 2), np.uint64),
         np.empty((len(steps), _RESPONSE_WORDS), np.uint64),
         np.zeros(len(steps), np.bool_),
-        np.empty((4 * legs_max if has_chain else 0, NET_WORDS), np.uint64),
-        np.zeros(1 << (4 * legs_max).bit_length() if has_chain else 1, np.uint32),
-        np.zeros(len(rows), np.uint64) if has_resolved_leg else _NO_RESOLVED_LEGS,
-        _find_sides_spent_later(record) if has_chain and may_spend_return else _NOTHING_SPENT_LATER,
+        np.empty((4 * legs_max, NET_WORDS), np.uint64),
+        np.zeros(1 << (4 * legs_max).bit_length(), np.uint32),
+        _NO_RESOLVED_LEGS,
+        _NOTHING_SPENT_LATER,
     )
-    spread_amounts(amounts, rows, work.requested, arrays.returned, arrays.original_coordinators)
-    return work, arrays
+
+
+def stage_amounts(record: StepRecord, work: WorkArrays, arrays: StepArrays) -> StepArrays:
+    """Write the amount entries of steps to their rows, and return `arrays` with the optional arrays that they need."""
+    amounts = _view_amounts(record)
+    _, has_chain, has_resolved_leg, may_spend_return = measure_steps(arrays.steps, record.rows, amounts)
+    if has_resolved_leg:
+        arrays = arrays._replace(original_coordinators=np.zeros(len(record.rows), np.uint64))
+    if has_chain and may_spend_return:
+        arrays = arrays._replace(spent_later=_find_sides_spent_later(record))
+    spread_amounts(amounts, record.rows, work.requested, arrays.returned, arrays.original_coordinators)
+    return arrays
 
 
 def _view_amounts(record: StepRecord) -> Words:
@@ -216,12 +205,10 @@ def _encode_journal_payload(
     )
 
 
-def collect_step_amounts(
+def _collect_step_amounts(
     logged_amounts: Words, work: WorkArrays, arrays: StepArrays, stored_count: int
 ) -> tuple[npt.NDArray[np.void], npt.NDArray[np.void]]:
     """Return the `STEP_AMOUNT` entries for the journal and for the responses, and count the latter in each response."""
-    if not len(logged_amounts) and not work.counts.item(HAS_AMOUNT_DIFFERENCES):
-        return _NO_AMOUNTS, _NO_AMOUNTS
     stored, reported = np.empty(stored_count, _AMOUNT_WORDS), np.empty(stored_count, _AMOUNT_WORDS)
     entry_count, reported_count = _list_step_amounts(work, arrays, logged_amounts, stored, reported)
     return np.frombuffer(stored, STEP_AMOUNT, entry_count), np.frombuffer(reported, STEP_AMOUNT, reported_count)

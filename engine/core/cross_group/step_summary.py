@@ -6,7 +6,7 @@ groups run them and whether the journal can store the payload unchanged.
 """
 
 import struct
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -18,9 +18,9 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSIONS,
     PAYLOAD_HEADER,
+    STEP_AMOUNT,
     TIME_INCREMENT_VERSION,
     Sides,
-    StepRecord,
     StepsDecodeError,
     decode_steps,
     read_runs,
@@ -41,45 +41,28 @@ _RUN: Final = struct.Struct("<IBBHHHHHQ")
 
 The fields are the step count, step, zero, coordinator, both groups, reason, time increment and first time.
 """
-_SINGLE_KIND_SETS: Final = tuple(frozenset((kind,)) for kind in range(256))
 _STEPS_WITH_DECISION_TIME: Final = frozenset((Step.COMMIT, Step.HOLD))
 _CARRIES_DECISION_TIME: Final = np.isin(np.arange(256), sorted(_STEPS_WITH_DECISION_TIME))
 """Indexed by two-phase commit `Step`: whether it carries the time of the coordinator's decision."""
 
 
-class StepSummary(NamedTuple):
-    """A summary of all two-phase commit steps in one log record."""
+def is_canonical(payload: bytes) -> bool:
+    """Return whether `encode_steps` would produce this valid payload of ordinary steps, so that a block may repeat it.
 
-    kinds: frozenset[int]
-    """The kinds of two-phase commit step (`Step` values) that occur in the log record."""
-    payload: bytes
-    """The log record's encoded steps if the journal can store them unchanged, and otherwise b"".
-
-    That requires that every step is for a one-leg transaction, that they move the requested amounts, and that
-    `encode_steps` would produce the same bytes.
+    That requires that all unused bytes are zero, and that no adjacent runs could merge.
     """
-
-
-def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
-    """Return which two-phase commit steps a log record has, and whether the journal can store `payload` unchanged.
-
-    `record` must have been decoded from `payload`.
-    """
-    if len(payload) >= PAYLOAD_HEADER.size:
-        version, zero, count, _, amounts = PAYLOAD_HEADER.unpack_from(payload)
-        if count == 1 and version in COMPACT_VERSIONS:  # The usual case needs no array.
-            length, kind, unused_field, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
-            is_canonical = (
-                not (zero or unused_field or amounts)
-                and time_increment == (version == TIME_INCREMENT_VERSION)
-                and length > time_increment
-            )
-            return StepSummary(_SINGLE_KIND_SETS[kind], payload if is_canonical else b"")
-    runs = _read_runs_if_compact(payload)
-    if runs is None:
-        return StepSummary(frozenset(record.steps["step"].tobytes()), b"")
-    kinds = frozenset(runs.tobytes()[_STEP_BYTE :: 8 * RUN_WORDS])
-    return StepSummary(kinds, payload if not len(record.amounts) and _is_canonical(payload) else b"")
+    version, zero, count, row_count, amount_count = PAYLOAD_HEADER.unpack_from(payload)
+    if zero or not count:
+        return False
+    if version not in COMPACT_VERSIONS:
+        return not row_count % 2 or payload.endswith(bytes(4), 0, len(payload) - amount_count * STEP_AMOUNT.itemsize)
+    if count == 1:  # The usual case needs no array.
+        length, _, unused_field, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
+        return bool(not unused_field and length > time_increment == (version == TIME_INCREMENT_VERSION))
+    # `read_runs` would hide a nonzero value in the field that version 2 reserves, so the runs are read as they are.
+    return _are_canonical_runs(
+        read_words(payload, RUN_WORDS, count, PAYLOAD_HEADER.size), version == TIME_INCREMENT_VERSION
+    )
 
 
 def sides_of_payload(rows: Words, payload: bytes) -> Sides:
@@ -163,18 +146,8 @@ def _read_runs_if_compact(payload: bytes) -> Words | None:
     return read_runs(payload, runs)
 
 
-def _is_canonical(payload: bytes) -> bool:
-    """Return whether run-length encoded steps are canonical: reserved fields are zero, and no adjacent runs could
-    merge.
-    """
-    version, zero, run_count, *_ = PAYLOAD_HEADER.unpack_from(payload)
-    # `read_runs` would hide a nonzero value in the field that version 2 reserves, so the runs are read as they are.
-    runs = read_words(payload, RUN_WORDS, run_count, PAYLOAD_HEADER.size)
-    return not zero and are_canonical_runs(runs, version == TIME_INCREMENT_VERSION)
-
-
 @cached_jit(types.boolean(_READ_ONLY_WORDS, types.boolean))
-def are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
+def _are_canonical_runs(runs: Words, needs_increments: bool) -> bool:
     """Return whether `encode_steps` would produce these runs, in a format version with or without increments."""
     has_increments = False
     for index in range(len(runs)):

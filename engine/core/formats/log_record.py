@@ -154,6 +154,7 @@ CALLER: Final = struct.Struct("<IIHHIQ")
 Its fields are the first row, the row count, the request's attempt number, the size of the caller's identity, the flags
 below, and the time at which the request was first seen (ns UTC).
 """
+_FLAGS_OFFSET: Final = 12
 IN_ORDER: Final = 1
 """The caller flag, from version 6 on, for rows that must stay in order."""
 TENTATIVE: Final = 2
@@ -191,6 +192,7 @@ class RecordKind(IntEnum):
 
 _EVENTS: Final = int(RecordKind.EVENTS)
 _STEPS: Final = int(RecordKind.STEPS)
+_COPIED_BYTES_MAX: Final = 4096
 CACHED_CALLERS_MAX: Final = 256
 _pack_word: Final = struct.Struct("<Q").pack
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
@@ -349,10 +351,11 @@ def _encode_fixed_fields(
 
 def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
     """Decode a log record and verify its checksum. Raises `LogRecordDamaged` if the bytes are invalid."""
-    view = memoryview(data)
+    # Slicing a few bytes is faster than slicing a view.
+    view = data if isinstance(data, bytes) and len(data) <= _COPIED_BYTES_MAX else memoryview(data)
     if len(view) < HEADER_BYTES:
         raise LogRecordDamaged(f"a log record of {len(view)} bytes is shorter than its header of {HEADER_BYTES} bytes")
-    checksum, version, kind, row_count, timestamp_ns, caller_count, names_bytes, padding, extra_bytes, *_ = (
+    checksum, version, kind, row_count, timestamp_ns, caller_count, names_bytes, padding, extra_bytes, _, _ = (
         HEADER.unpack_from(view)
     )
     if version not in READABLE_VERSIONS:
@@ -411,6 +414,8 @@ def read_parts(preamble: bytes | memoryview) -> tuple[int, int, int]:
 def list_ordered_ranges(preamble: bytes) -> list[tuple[int, int, int]]:
     """Return the first row, the row count and the flags of each caller that has flags."""
     table = preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(preamble)[5] * CALLER.size]
+    if not table[_FLAGS_OFFSET :: CALLER.size].strip(b"\0"):
+        return []
     return [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags]
 
 

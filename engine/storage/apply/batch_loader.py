@@ -290,23 +290,22 @@ class BatchLoader:
             times[commits[reservation_positions >= 0]] = self.stored_rows_at(positions).rows[index, TIMESTAMP]
         return times
 
-    def load_steps(self, steps: StepRecord, kinds: frozenset[int]) -> tuple[PreloadedRows, BatchLookup | None]:
+    def load_steps(self, steps: StepRecord, *, may_register: bool) -> tuple[PreloadedRows, BatchLookup | None]:
         """Return the journal rows that a log record's two-phase commit steps refer to, and the id index lookup or None.
 
         COMMIT, HOLD and RELEASE steps are also looked up, because they are applied only if their legs equal the stored
-        legs. A single-leg transaction is skipped if the table of open transactions can confirm its leg. `kinds` is the
-        set of step kinds in the record.
+        legs. A single-leg transaction is skipped if the table of open transactions can confirm its leg.
 
         The lookup is returned only if it also registered the ids (`IdempotencyIndex.find_and_register`), which happens
-        only for batched steps.
+        only for batched steps and if `may_register` is true.
         """
-        skipped_rows = None
+        skipped_rows, kinds = None, frozenset(steps.steps["step"].tobytes())
         if not kinds.isdisjoint(LATER_STEPS):
             skipped_rows = np.zeros(len(steps.rows), np.bool_)
             _mark_verifiable_rows(
                 self._ledger_state.tables, as_kernel_array(step_words(steps.steps), np.uint64), steps.rows, skipped_rows
             )
-        if not steps.compact or not kinds <= _REGISTERED_STEPS:
+        if not (may_register and steps.compact and kinds <= _REGISTERED_STEPS):
             return self.load_from_lookup(steps.rows, self.ids.find(steps.rows, skipped_rows), steps), None
         lookup = self.ids.find_and_register(steps.rows, skipped_rows)
         return self.load_from_lookup(steps.rows, lookup, steps), lookup

@@ -1,7 +1,11 @@
 """Turns the effects of log records into journal blocks in memory, indexes their ids and reports their rows."""
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
 
 from engine.core.apply.batch_io import BatchResult, StepBatchResult
 from engine.core.checks.invariants import RecordChecker, require_invariant
@@ -23,7 +27,11 @@ UNREPORTED_BYTES_MAX: Final = 256 * RECORD_BYTES
 _TRANSFER_KINDS: Final = bytes(CALLER_TRANSFER_KINDS)
 
 
-class PendingBlock(NamedTuple):
+HashedIds: TypeAlias = tuple[Words, npt.NDArray[np.uint64], bool]
+"""The id under which each row of a block is indexed, its hash or 0, and whether a row is a dependent transfer."""
+
+
+class PendingBlock(msgspec.Struct, gc=False):
     """The effects of a log record that has changed the ledger state but has no journal block yet."""
 
     log_index: int
@@ -31,12 +39,13 @@ class PendingBlock(NamedTuple):
     preamble: bytes
     extra: bytes
     applied: BatchResult | StepBatchResult
+    """Its rows may be a view of reused arrays, unless there is a `buffer`."""
     buffer: BlockBuffer | None = None
     """The buffer in which the log record's transfers were applied, which becomes the journal block."""
-    later_steps: LaterSteps | None = None
+    hashed_ids: HashedIds | None = None
+    """The input of the id index, which then needs neither `lookup` nor `later_steps`."""
     lookup: BatchLookup | None = None
-    was_preloaded: bool = False
-    """Whether the log record was loaded before Raft committed it, in which case its ids are not in the Bloom filter."""
+    later_steps: LaterSteps | None = None
     settled_ranges: Words | None = None
     """The ranges of earlier journal rows that the record's last rows commit. See `PackedBlock`."""
 
@@ -59,48 +68,39 @@ class JournalWriter:
 
     def append(self, pending: PendingBlock) -> None:
         """Encode an applied log record as the next journal block, index its ids and advance the end of the journal."""
-        log_index, term, preamble, _, result, _, later_steps, lookup, was_preloaded, settled_ranges = pending
-        rows, position = result.rows, self.head.next_position
+        log_index, term, preamble, result = pending.log_index, pending.term, pending.preamble, pending.applied
+        hashed_ids, settled_ranges = pending.hashed_ids, pending.settled_ranges
+        rows, (previous_index, _, position, previous_hash) = result.rows, self.head
+        require_invariant(log_index > previous_index, "a log record is applied once (I2)")
         self._checker.check(result.timestamp_ns, position, len(rows))
-        data, digest = self._encode(pending)
-        if len(rows):
-            if was_preloaded and lookup is not None:
-                self._ids.register(lookup)
-            self._ids.add(rows, position, later_steps, lookup, settled_ranges)
-        if self._has_reported and (self._unreported_rows or rows.nbytes < UNREPORTED_BYTES_MAX):
-            self._collect_rows(rows.tobytes())
-        else:
-            self._report(rows)
-        if settled_ranges is not None and (len(result.requested_index) or len(result.origins)):
+        if hashed_ids is not None:
+            ids, keys, has_dependents = hashed_ids
+            self._ids.add_hashed(ids, position, keys, settled_ranges)
+            if has_dependents:
+                self._ids.add_dependent_entries(rows, position)
+        elif len(rows):
+            self._ids.add(rows, position, pending.later_steps, pending.lookup, settled_ranges)
+        packed_rows = rows.tobytes() if pending.buffer is None or self._unreported_rows else None
+        if has_sections := len(result.requested_index) or len(result.origins):
             settled_ranges = None  # A compact block has no room for these sections.
-        self._advance(PackedBlock(position, log_index, data, settled_ranges), preamble, term, len(rows), digest)
-
-    def append_small(
-        self,
-        log_index: int,
-        term: int,
-        time_ns: int,
-        preamble: bytes,
-        rows: bytes,
-        extra: bytes = b"",
-        settled_ranges: Words | None = None,
-        applied: BatchResult | None = None,
-    ) -> None:
-        """Do the work of `append` for packed transfers, except for indexing them.
-
-        Pass `applied` if the block must list requested amounts or the origins of reversals.
-        """
-        _, _, position, previous_hash = self.head
-        self._checker.check(time_ns, position, len(rows) // RECORD_BYTES)
         data: bytes | memoryview
-        if applied is None:
-            data, digest = encode_small_block(preamble, rows, log_index, term, time_ns, position, previous_hash, extra)
+        if packed_rows is None or has_sections:
+            data, digest = self._encode(pending)
         else:
-            data, digest = self._encode(PendingBlock(log_index, term, preamble, extra, applied))
-        block = PackedBlock(position, log_index, data, settled_ranges)
-        self._advance(block, preamble, term, len(rows) // RECORD_BYTES, digest)
-        self._unreported_rows += rows
-        if len(self._unreported_rows) >= UNREPORTED_BYTES_MAX or not self._has_reported:
+            data, digest = encode_small_block(
+                preamble, packed_rows, log_index, term, result.timestamp_ns, position, previous_hash, pending.extra
+            )
+        if preamble[VERSION_OFFSET] == COMBINED_VERSION and (texts_bytes := read_parts(preamble)[2]):
+            self._texts.add_payload(preamble[-texts_bytes:])
+        self._recent.append(PackedBlock(position, log_index, data, settled_ranges), len(rows))
+        self.unsaved_bytes += len(data)
+        self.head = JournalHead(log_index, term, position + len(rows), digest)
+        if packed_rows is None:
+            self._report(rows)
+            return
+        self._unreported_rows += packed_rows
+        has_other_kinds = hashed_ids is None and packed_rows[KIND_BYTE::RECORD_BYTES].strip(_TRANSFER_KINDS)
+        if has_other_kinds or len(self._unreported_rows) >= UNREPORTED_BYTES_MAX or not self._has_reported:
             self._report_collected()
 
     def append_replayed(self, span: BlockSpan) -> None:
@@ -135,20 +135,6 @@ class JournalWriter:
         rows, self._unreported_rows = as_words(self._unreported_rows), bytearray()
         self._report(rows)
 
-    def _collect_rows(self, packed_rows: bytes) -> None:
-        self._unreported_rows += packed_rows
-        has_other_kinds = packed_rows[KIND_BYTE::RECORD_BYTES].strip(_TRANSFER_KINDS)
-        if has_other_kinds or len(self._unreported_rows) >= UNREPORTED_BYTES_MAX:
-            self.report_rows()
-
     def _report(self, rows: Words) -> None:
         self._has_reported = True
         self._observe(rows)
-
-    def _advance(self, block: PackedBlock, preamble: bytes, term: int, row_count: int, digest: bytes) -> None:
-        require_invariant(block.log_index > self.head.log_index, "a log record is applied once (I2)")
-        if preamble[VERSION_OFFSET] == COMBINED_VERSION and (texts_bytes := read_parts(preamble)[2]):
-            self._texts.add_payload(preamble[-texts_bytes:])
-        self._recent.append(block, row_count)
-        self.unsaved_bytes += len(block.data)
-        self.head = JournalHead(block.log_index, term, block.first_position + row_count, digest)

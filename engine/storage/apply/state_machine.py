@@ -8,8 +8,8 @@ committed record must never be skipped and a half-applied record must never be b
 To cut the latency of a small record, `prepare` may load it before it is committed. `apply` may also be called in two
 halves: `begin_apply`, which returns the responses, and then `finish_apply`, which must be the next call.
 
-This module orders those calls. `SmallRecordApplier` or `RecordApplier` runs the kernel, `JournalWriter` appends the
-blocks, and `Saver` writes them to disk.
+This module orders those calls. `RecordStager` stages a record, `RecordApplier` runs the kernel, `JournalWriter` appends
+the blocks, and `Saver` writes them to disk.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -31,7 +31,6 @@ from engine.storage.apply.batch_loader import BatchLoader
 from engine.storage.apply.block_replay import replay_span
 from engine.storage.apply.journal_writer import JournalWriter
 from engine.storage.apply.record_applier import RecordApplier, Results, RetryObserver
-from engine.storage.apply.small_records import SmallRecordApplier
 from engine.storage.apply.stored_state import StoredState
 from engine.storage.cross_group.open_queries import OpenTransactionQueries
 from engine.storage.journal.block import BlockDamaged
@@ -84,7 +83,6 @@ class StateMachine:
         self.loader = BatchLoader(self.ledger_state, self._ids, self._store.journal)
         self.ledger_state.restore_locks(self.loader.transaction_states.prepared_state_at)
         self._records = RecordApplier(state, self.loader, self._writer, self._report_retries)
-        self._small = SmallRecordApplier(state, self.loader, self._writer, self._records)
         self.responder = self._records.responder
         self.open_queries = OpenTransactionQueries(
             self.ledger_state, self.loader.transaction_states, self._store.journal
@@ -132,16 +130,14 @@ class StateMachine:
         self.finish_apply()
         return results
 
-    def begin_apply_small(
-        self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True
-    ) -> Results | None:
-        """Do the work of `begin_apply` for a record that `SmallRecordApplier` accepts, or else return None."""
-        small = self._small
+    def begin_apply_small(self, log_index: int, term: int, record: bytes | memoryview) -> Results | None:
+        """Do the work of `begin_apply` for a record whose stored rows are in memory, or else return None."""
         if log_index <= self._writer.head.log_index or self._failed:
             return None
-        self._failed = True
-        results = small.apply(log_index, term, responds) if small.load(record) else None
-        self._failed = small.has_pending_block or self._records.pending_block is not None
+        records, self._failed = self._records, True
+        staged = records.stage(record)
+        results = records.apply(log_index, term, staged, True) if staged.is_quick else None
+        self._failed = records.pending_block is not None
         return results
 
     def report_rows(self) -> None:
@@ -185,8 +181,7 @@ class StateMachine:
         object and nothing was applied in between. Raises `EngineStopped`.
         """
         self._require_not_failed()
-        if not self._small.load(record):
-            self._records.preload(record)
+        self._records.preload(record)
 
     def begin_apply(self, log_index: int, term: int, record: bytes | memoryview, *, responds: bool = True) -> Results:
         """Apply a committed log record to the ledger state and return its responses, as the first half of `apply`.
@@ -197,12 +192,10 @@ class StateMachine:
         if log_index <= self._writer.head.log_index:
             return NO_RESULTS
         self._require_not_failed()
-        if (small_results := self.begin_apply_small(log_index, term, record, responds=responds)) is not None:
-            return small_results
         self._failed = True
         if len(record) > JOINED_RECORD_BYTES_MAX:
             self.report_rows()
-        results = self._records.apply(log_index, term, record, responds)
+        results = self._records.apply(log_index, term, self._records.stage(record), responds)
         self._failed = self._records.pending_block is not None
         return results
 
@@ -214,9 +207,6 @@ class StateMachine:
         pending_block, self._records.pending_block = self._records.pending_block, None
         if pending_block is not None:
             self._writer.append(pending_block)
-            self._failed = False
-        elif self._small.has_pending_block:
-            self._small.append_block()
             self._failed = False
         self._continue_upkeep()
 

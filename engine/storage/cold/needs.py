@@ -1,6 +1,6 @@
 """Predicts the cold chunks that applying a request would read, so that the leader can thaw them first.
 
-The prediction must cover every journal read of `BatchLoader`, `load_runs` and `StoredStateResponder`.
+The prediction must cover every journal read of `BatchLoader`, `RecordStager` and `StoredStateResponder`.
 `tests/property/test_cold_history.py` applies random histories without cold storage to check that.
 """
 

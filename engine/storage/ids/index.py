@@ -257,7 +257,7 @@ class IdempotencyIndex:
     def add_hashed(
         self, ids: Words, first_position: int, keys: npt.NDArray[np.uint64], settled_ranges: Words | None
     ) -> None:
-        """Do the work of `register` and `add` except `add_dependent_entries`, given each row's id and hash or 0."""
+        """Do the work of `add` except `add_dependent_entries`, given each row's id and hash or 0."""
         largest_count = max(self._id_memtable.count, self._dependent_memtable.count)
         if largest_count and largest_count + len(keys) > self._entries_max:
             self._flush_memtables(first_position)
@@ -409,13 +409,6 @@ class IdempotencyIndex:
         return BatchLookup(
             matches, original_keys if dependent_count else _NO_KEYS, create_count, own_keys, dependent_count
         )
-
-    def register(self, lookup: BatchLookup) -> None:
-        """Add the transfer ids from an earlier read-only lookup (`find`) to the Bloom filter.
-
-        Call this before `add`, and only if `find` skipped no rows.
-        """
-        self._filter.insert(lookup.keys)
 
     def find_originals(self, batch: Words, keys: npt.NDArray[np.uint64]) -> IndexMatches:
         """Return the entries that match the original transfers to which a batch, shape (n, 16), refers.

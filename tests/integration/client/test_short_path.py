@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from engine import short_path
 from engine.rpc.streams import _Stream
 from engine.service.writing.batcher import Batcher
-from engine.storage.apply.small_records import SmallRecordApplier
+from engine.storage.ids.index import IdempotencyIndex
 from postingengine import Account, AccountFlag, AsyncClient, Client, Limits, NotAllowed, Outcome, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.clusters.running_cluster import GROUPS, routing, running, two_groups
@@ -39,7 +39,7 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         monkeypatch.setattr(owner, name, counted)
 
     count_calls(Batcher, "post_single")
-    count_calls(SmallRecordApplier, "append_block")
+    count_calls(IdempotencyIndex, "add_hashed")
     return counts
 
 
@@ -65,7 +65,7 @@ async def test_card_payments_get_the_same_results_with_and_without_the_single_tr
         for group in range(GROUPS):
             await pay_by_card(client, *cluster.accounts(group, 2))
     if path == "short":
-        assert min(short_steps["post_single"], short_steps["append_block"]) > 0
+        assert min(short_steps["post_single"], short_steps["add_hashed"]) > 0
     elif path == "general":
         assert not short_steps
 

@@ -13,7 +13,7 @@ from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.runs.results import NONE_SKIPPED, RunResults
 from engine.core.cross_group.runs.routing import Phase
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
-from engine.core.cross_group.step_record import StepRecord, build_steps, decode_steps, join_steps
+from engine.core.cross_group.step_record import StepRecord, build_steps, decode_steps, encode_steps, join_steps
 from engine.core.cross_group.step_responses import blank_step_responses
 from engine.core.formats.records import Kind
 from engine.core.reshard_history import ReshardView
@@ -22,7 +22,8 @@ from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.cross_group.writing.step_queue import StepSubmission, slice_steps
 from engine.service.writing.batcher import Batcher
-from engine.storage.apply.state_machine import StateMachine
+from engine.storage.apply.record_stager import RecordStager, StagedRecord
+from engine.storage.cross_group.open_queries import OpenTransactionQueries
 
 KIND_SHIFT = np.uint64(16)
 BYTE = np.uint64(0xFF)
@@ -78,22 +79,20 @@ def plan_not_checked() -> Iterator[None]:
     A group applies COMMIT, HOLD and RELEASE to its open plan regardless of the plan they name. A driver assumes that
     every reported state is for its own plan.
     """
-    judge, machines = StateMachine.begin_apply, list[StateMachine]()
+    stage = RecordStager._stage_steps
 
-    def judge_by(self: StateMachine, *record: Any) -> Any:
-        machines[:] = [self]
-        return judge(self, *record)
-
-    def decode(rows: Any, payload: Any) -> StepRecord:
-        found = decode_steps(rows, payload)
-        if not machines:  # This is a prefetch, which contains no such step.
-            return found
+    def stage_for_open_plans(self: RecordStager, staged: StagedRecord) -> Any:
+        found = decode_steps(staged.record.rows, staged.record.extra)
+        queries = OpenTransactionQueries(self._ledger_state, self._loader.transaction_states, self._journal)
         opened = {
             one.stored_state.transaction.transaction_id: one.stored_state
-            for one in machines[0].open_queries.list_open_transactions(-1, 1 << 16)
+            for one in queries.list_open_transactions(-1, 1 << 16)
         }
         parts = [slice_steps(found, at, at + 1) for at in range(len(found.steps))]
-        return join_steps([of_open_plan(part, opened, machines[0].ledger_state.group) for part in parts])
+        changed = join_steps([of_open_plan(part, opened, self._ledger_state.group) for part in parts])
+        staged.record = staged.record._replace(rows=changed.rows, extra=encode_steps(changed))
+        staged.row_count = len(changed.rows)
+        return stage(self, staged)
 
     def steps(
         own: PlannedTransaction, states: Mapping[int, TransactionState], facts: DriverContext = ROUTER_CONTEXT
@@ -101,8 +100,7 @@ def plan_not_checked() -> Iterator[None]:
         return next_steps(own, {group: logged._replace(transaction=own) for group, logged in states.items()}, facts)
 
     with (
-        mock.patch.object(StateMachine, "begin_apply", judge_by),
-        mock.patch("engine.storage.apply.record_loader.decode_steps", decode),
+        mock.patch.object(RecordStager, "_stage_steps", stage_for_open_plans),
         mock.patch("engine.service.cross_group.recovery.worker.next_steps", steps),
         mock.patch("engine.core.cross_group.rule_cache.next_steps", steps),
     ):

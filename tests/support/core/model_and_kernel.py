@@ -28,7 +28,6 @@ from engine.core.cross_group.runs.request import RunRequest
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
 from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, build_step_responses
-from engine.core.cross_group.step_summary import summarize_steps
 from engine.core.formats.log_record import FORMAT_VERSION, IN_ORDER, PEAK_NEED_RULES, RUN_RULES, TENTATIVE, UNROUTED
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
@@ -156,11 +155,11 @@ class Twins:
         marks = self._set_marks()
         answer = self.model.apply_steps(record, timestamp_ns)
         mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows, record)
-        # Covers both paths: with an outline, as on a replica, and without.
-        outline = summarize_steps(mine, encode_steps(mine)) if record.compact else None
+        # Covers both paths: with the payload, as on a replica, and without.
+        payload = encode_steps(mine) if record.compact or len(record.rows) % 2 else b""
         applied = apply_staged_steps(
             self.ledger_state,
-            attach_marks(self.ledger_state, stage_steps(mine, known, outline), marks),
+            attach_marks(self.ledger_state, stage_steps(mine, known, payload), marks),
             timestamp_ns,
             rules,
         )

@@ -9,13 +9,13 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.apply.batch import (
-    MISSING_ROW_MESSAGE,
     NO_REQUESTED_AMOUNTS,
     NO_RESULTS,
     advance_position,
     allocate_work_arrays,
     clamp_record_time,
     expire_reservations,
+    join_rows,
     start_batch,
 )
 from engine.core.apply.batch_io import BatchResult, PreloadedRows
@@ -31,13 +31,10 @@ from engine.core.formats.records import Words
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
     FIRST_TIMESTAMP,
-    INCONSISTENT,
-    RECORD_TIME,
     TRANSACTION_COUNT,
     WorkArrays,
 )
 from engine.core.ledger_state import LedgerState
-from engine.exit_codes import ExitCode, require
 
 _apply_runs: Final = skip_type_checks(apply_runs)
 _apply_settlements: Final = skip_type_checks(apply_settlements)
@@ -65,6 +62,14 @@ class RunArrays(NamedTuple):
     step_entry: Words
     is_skipped: npt.NDArray[np.bool_]
     stored_runs: Words
+
+
+class StagedRuns(NamedTuple):
+    """Runs and settlements with the kernel's arrays. `work.batch` is the `batch` of `apply_run_record`."""
+
+    request: RunRequest
+    work: WorkArrays
+    arrays: RunArrays
 
 
 def allocate_run_arrays(row_count: int) -> RunArrays:
@@ -101,31 +106,15 @@ def apply_run_record(
     """
     time_ns = clamp_record_time(ledger_state, timestamp_ns)
     expiry_rows = expire_reservations(ledger_state, time_ns)
-    return continue_with_runs(ledger_state, request, batch, preloaded_rows, time_ns, expiry_rows)
+    staged = StagedRuns(request, allocate_work_arrays(batch, preloaded_rows, 0), allocate_run_arrays(len(batch)))
+    return apply_staged_runs(ledger_state, staged, time_ns, expiry_rows)
 
 
-def continue_with_runs(
-    ledger_state: LedgerState,
-    request: RunRequest,
-    batch: Words,
-    preloaded_rows: PreloadedRows,
-    time_ns: int,
-    earlier_rows: Words,
-) -> AppliedRuns:
+def apply_staged_runs(ledger_state: LedgerState, staged: StagedRuns, time_ns: int, earlier_rows: Words) -> AppliedRuns:
     """Do the rest of `apply_run_record` after a record's `earlier_rows`, which the journal position has not passed."""
-    work, arrays = allocate_work_arrays(batch, preloaded_rows, 0), allocate_run_arrays(len(batch))
-    start_batch(ledger_state, work, time_ns, len(earlier_rows), RUN_RULES)
-    sizes = execute_runs(ledger_state, request, work, arrays)
-    require(not work.counts.item(INCONSISTENT), ExitCode.APPLY_FAILED, MISSING_ROW_MESSAGE)
-    return build_run_result(ledger_state, request, work, arrays, sizes, earlier_rows)
-
-
-def execute_runs(
-    ledger_state: LedgerState, request: RunRequest, work: WorkArrays, arrays: RunArrays
-) -> tuple[int, int, int]:
-    """Run the kernel, and return the numbers of accepted transfers, of all journal rows, and of stored runs."""
-    (step_entry, is_skipped, stored_runs), row_count = arrays, len(request.rows)
-    accepted_count = run_count = 0
+    request, work, (step_entry, is_skipped, stored_runs) = staged
+    counts = start_batch(ledger_state, work, time_ns, len(earlier_rows), RUN_RULES)
+    batch, row_count, accepted_count, run_count = work.batch, len(request.rows), 0, 0
     counters = ledger_state.counter_words
     open_count = counters[TRANSACTION_COUNT]
     if row_count:
@@ -145,31 +134,17 @@ def execute_runs(
             "each settled transfer closes one transaction (I9)",
         )
     require_invariant(min(stored_count, 1) <= run_count <= stored_count, "the runs describe the stored rows (I11)")
-    return accepted_count, stored_count, run_count
-
-
-def build_run_result(
-    ledger_state: LedgerState,
-    request: RunRequest,
-    work: WorkArrays,
-    arrays: RunArrays,
-    sizes: tuple[int, int, int],
-    earlier_rows: Words,
-) -> AppliedRuns:
-    """Advance the journal position after `execute_runs` has returned `sizes`, and collect the record's effects."""
-    (accepted_count, stored_count, run_count), batch, row_count = sizes, work.batch, len(request.rows)
-    is_skipped, time_ns = arrays.is_skipped[: len(batch)], work.counts.item(RECORD_TIME)
+    rows = join_rows(earlier_rows, batch, stored_count, counts)
     settled_ranges = list_settled_ranges(request.settlements)
     if stored_count - accepted_count < len(batch) - row_count:
-        settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count:]])
-    rows = np.concatenate((earlier_rows, batch[:stored_count])) if len(earlier_rows) else batch[:stored_count]
+        settled_ranges = _join_into_ranges(expand_ranges(settled_ranges)[~is_skipped[row_count : len(batch)]])
     advance_position(ledger_state, rows, time_ns, RUN_RULES)
     skipped = NONE_SKIPPED if accepted_count == row_count else is_skipped[:row_count].nonzero()[0]
     return AppliedRuns(
         BatchResult(rows, *NO_REQUESTED_AMOUNTS, NO_RESULTS, time_ns),
-        encode_runs(arrays.stored_runs[:run_count], stored_count) if stored_count else b"",
-        RunResults(work.counts.item(FIRST_POSITION), work.counts.item(FIRST_TIMESTAMP), skipped),
-        None if stored_count == len(batch) else is_skipped,
+        encode_runs(stored_runs[:run_count], stored_count) if stored_count else b"",
+        RunResults(counts[FIRST_POSITION], counts[FIRST_TIMESTAMP], skipped),
+        None if stored_count == len(batch) else is_skipped[: len(batch)],
         settled_ranges,
     )
 

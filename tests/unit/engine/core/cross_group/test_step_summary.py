@@ -5,7 +5,7 @@ import pytest
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDecodeError, decode_steps, encode_steps
-from engine.core.cross_group.step_summary import decision_times, sides_of_payload, summarize_steps
+from engine.core.cross_group.step_summary import decision_times, is_canonical, sides_of_payload
 from tests.support.core.step_samples import decided_one_after_another, runs_of_batched_steps
 
 RUN_BYTES = 24
@@ -21,26 +21,21 @@ def changed(payload: bytes, at: int, byte: int) -> bytes:
     return payload[:at] + bytes((byte,)) + payload[at + 1 :]
 
 
-def test_canonical_two_phase_commit_batch_is_summarized_and_journaled_without_reencoding() -> None:
-    payload = encode_steps(as_asked())
-    assert summarize_steps(as_asked(), payload) == (frozenset({Step.RESERVE, Step.COMMIT}), payload)
+def test_encoded_steps_are_journaled_without_reencoding() -> None:
+    for record in (as_asked(), runs_of_batched_steps(), as_asked()._replace(compact=False)):
+        assert is_canonical(encode_steps(record))
 
 
-def test_two_phase_commit_batch_with_explicit_amounts_is_reencoded_for_the_journal() -> None:
-    record = runs_of_batched_steps()
-    assert summarize_steps(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
-
-
-def test_two_phase_commit_batch_in_format_v1_is_reencoded_for_the_journal() -> None:
-    record = as_asked()._replace(compact=False)
-    assert summarize_steps(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
+def test_steps_in_format_v1_with_nonzero_padding_are_reencoded_for_the_journal() -> None:
+    payload = encode_steps(as_asked()._replace(compact=False))
+    assert not is_canonical(changed(payload, len(payload) - 1, 1))
 
 
 @pytest.mark.parametrize("at", [2, PAYLOAD_HEADER.size + 5, PAYLOAD_HEADER.size + RUN_BYTES + 14])
 def test_two_phase_commit_batch_with_nonzero_unused_bytes_is_reencoded_for_the_journal(at: int) -> None:
     payload = changed(encode_steps(as_asked()), at, 1)
     record = decode_steps(as_asked().rows, payload)
-    assert summarize_steps(record, payload).payload == b""
+    assert not is_canonical(payload)
     assert encode_steps(record) == encode_steps(as_asked())
 
 
@@ -55,13 +50,13 @@ def test_two_phase_commit_batch_with_non_minimal_run_length_encoding_is_reencode
     payload = b"".join((header, first, second, runs[1:], whole[PAYLOAD_HEADER.size + 3 * RUN_BYTES :]))
     record = decode_steps(as_asked().rows, payload)
     assert encode_steps(record) == whole
-    assert summarize_steps(record, payload).payload == b""
+    assert not is_canonical(payload)
 
 
 def test_commit_batch_with_consecutive_timestamps_is_journaled_as_is_and_yields_commit_times() -> None:
     record = decided_one_after_another()
     payload = encode_steps(record)
-    assert summarize_steps(record, payload) == (frozenset({Step.COMMIT, Step.RELEASE}), payload)
+    assert is_canonical(payload)
     for told in (payload, encode_steps(record._replace(compact=False))):
         times = decision_times(record.rows, told)
         assert times is not None
@@ -89,7 +84,7 @@ def test_commit_batch_with_non_minimal_encoding_of_consecutive_timestamps_is_ree
     header = PAYLOAD_HEADER.pack(3, 0, 5, 8, 0)
     payload = b"".join((header, np.concatenate((runs[:run], parts, runs[run + 1 :])), whole[16 + 4 * RUN_BYTES :]))
     assert decode_steps(record.rows, payload).steps["time"].tolist() == record.steps["time"].tolist()
-    assert summarize_steps(record, payload).payload == b""
+    assert not is_canonical(payload)
     assert encode_steps(decode_steps(record.rows, payload)) == whole
 
 

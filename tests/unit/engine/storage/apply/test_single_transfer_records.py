@@ -43,7 +43,7 @@ def make_retried_records(seed: int) -> list[bytes]:
 
 
 def is_new_single_transfer(machine: StateMachine, record: bytes) -> bool:
-    return len(decode_log_record(record).rows) == 1 and machine._small.load(record)
+    return len(decode_log_record(record).rows) == 1 and machine._records.stage(record).is_quick
 
 
 def apply_as_a_node(machine: StateMachine, record: bytes, kinds: Counter[int]) -> bytes:

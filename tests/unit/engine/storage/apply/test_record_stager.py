@@ -1,6 +1,8 @@
-"""Tests that applying small records in reused arrays has the same effects as applying them on the general path."""
+"""Tests that a record has the same effects whether its stored rows come from memory or from the loader."""
 
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -23,6 +25,7 @@ from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import LAST_WORD, STEP_SHIFT, Kind, extract_kinds
 from engine.core.formats.texts import encode_texts
 from engine.exit_codes import EngineStopped
+from engine.storage.apply import record_stager, reused_arrays
 from engine.storage.apply.state_machine import StateMachine
 from tests.support.core.histories import name
 from tests.support.core.run_requests import Run, Settlement, build_request, encode_run_record
@@ -46,7 +49,8 @@ def apply_and_describe(machine: StateMachine, log_index: int, record: bytes) -> 
         results = machine.begin_apply_small(log_index, 1, record)
     if results is None:
         return machine.apply(log_index, 1, record), "declined"
-    decoded, is_usual = decode_log_record(record), machine._small.has_pending_block
+    decoded, block = decode_log_record(record), machine._records.pending_block
+    is_usual = decoded.kind == RecordKind.TEXTS or (block is not None and block.hashed_ids is not None)
     machine.finish_apply()
     kind = "RUNS" if decoded.version == RUN_RULES else decoded.kind.name
     if isinstance(results, CombinedResults):
@@ -77,7 +81,9 @@ def list_dependent_totals(machine: StateMachine) -> list[bytes]:
 @pytest.mark.money
 @pytest.mark.quick_cases(0, long=4)
 @pytest.mark.parametrize("seed", seeds(3, 12))
-def test_small_and_general_path_give_the_same_results_journal_and_id_index(tmp_path: Path, seed: int) -> None:
+def test_rows_from_memory_and_from_the_loader_give_the_same_results_journal_and_id_index(
+    tmp_path: Path, seed: int
+) -> None:
     traffic, labels, all_results = SmallTraffic(seed), Counter[str](), []
     records = chain(
         traffic.list_first_records(has_limits=seed % 2 == 1), (traffic.next_record() for _ in range(RECORDS))
@@ -150,6 +156,33 @@ def test_settlement_takes_the_small_path_after_its_run_took_the_general_path(tmp
         reserved = apply(encode_run_record(build_request(Run(Step.RESERVE, *OUT, [post])), 1), short_path.NEVER)
         apply(encode_run_record(build_request(Settlement(*reserved[:2], reserved[1], 1)), 1), short_path.ALWAYS)
     assert labels[-2:] == ["declined", "RUNS COMMIT"]
+
+
+@contextmanager
+def treating_records_as_large() -> Iterator[None]:
+    """Make the arrays start with two rows, and apply every longer record in its journal block."""
+    with patch.object(record_stager, "SMALL_ROWS_MAX", 2), patch.object(reused_arrays, "SMALL_ROWS_MAX", 2):
+        yield
+
+
+@pytest.mark.money
+@pytest.mark.quick_cases(1, long=3)
+@pytest.mark.parametrize("seed", seeds(3, 12))
+def test_growing_arrays_and_block_buffers_change_no_result_journal_or_id_index(tmp_path: Path, seed: int) -> None:
+    traffic, all_results = SmallTraffic(seed), []
+    records = chain(traffic.list_first_records(has_limits=seed % 2 == 1), (traffic.next_record() for _ in range(250)))
+    with ExitStack() as stack:
+        small = stack.enter_context(opened_group(tmp_path / "small", OURS, TINY))
+        with treating_records_as_large():
+            large = stack.enter_context(opened_group(tmp_path / "large", OURS, TINY))
+        for log_index, record in enumerate(records, 1):
+            traffic.note_results(expected := small.apply(log_index, 1, record))
+            with treating_records_as_large():
+                all_results.append((apply_and_describe(large, log_index, record)[0], plain_answer(expected)))
+            assert large.head == small.head
+        assert all(plain_answer(results) == expected for results, expected in all_results)
+        assert list_index_entries(large) == list_index_entries(small)
+        assert list_dependent_totals(large) == list_dependent_totals(small)
 
 
 def test_corrupt_small_record_stops_the_replica(tmp_path: Path) -> None:

@@ -1,7 +1,7 @@
-"""The compiled passes before and after the kernel for a small log record (`engine.storage.apply.small_records`).
+"""The compiled passes that stage a log record in reused arrays (`engine.storage.apply.record_stager`).
 
-A `stage_` function resets the reused work arrays to the contents that `allocate_work_arrays` gives them, and fills in
-`RecordIds`. It changes no ledger state, and returns False if the record needs the general path.
+A `reset_` function gives the work arrays the contents that `allocate_work_arrays` would give them, and fills in
+`RecordIds`. No function changes the ledger state.
 """
 
 from typing import Final, NamedTuple
@@ -24,7 +24,6 @@ from engine.core.cross_group.kernel.open_transactions import (
     read_step_kind,
     was_prepared_by_run,
 )
-from engine.core.cross_group.runs.request import SETTLEMENT_POSITION, read_settlement
 from engine.core.cross_group.states import State
 from engine.core.formats.records import (
     AMOUNT,
@@ -35,7 +34,6 @@ from engine.core.formats.records import (
     LINKED_BIT,
     RECORD_WORDS,
     STEP_SHIFT,
-    TIMESTAMP,
     Words,
 )
 from engine.core.kernel.arrays import (
@@ -43,8 +41,6 @@ from engine.core.kernel.arrays import (
     FIRST_POSITION,
     HAS_AMOUNT_DIFFERENCES,
     I64_NUMBER,
-    LAST_TIMESTAMP,
-    NEXT_POSITION,
     STEPS_TYPE,
     TABLES_TYPE,
     U64_TYPE,
@@ -56,6 +52,7 @@ from engine.core.kernel.arrays import (
     WorkArrays,
 )
 from engine.core.kernel.constants import (
+    KIND_ADJUST,
     KIND_POST,
     STEP_ABORT,
     STEP_COMMIT,
@@ -85,7 +82,7 @@ _RESERVED: Final = np.uint8(State.RESERVED)
 
 
 class RecordIds(NamedTuple):
-    """The input of the id index for a record of `n` rows, if every row reaches the journal."""
+    """The input of the id index for a small record of `n` rows, if all are stored. It is empty for a large record."""
 
     ids: Words
     """The id under which each row is indexed, shape (n, 2). For a final step, that is the transaction's id."""
@@ -107,19 +104,53 @@ def _set_id(ids: RecordIds, row: I64, low: U64, high: U64) -> None:
 
 
 @helper
-def _reset(work: WorkArrays, ids: RecordIds, new_count: I64) -> None:
-    """Clear the values of the previous record, and hash all ids. The first `new_count` ids must be new."""
-    for slot in range(len(work.id_slots)):
-        work.id_slots[slot] = 0
+def _reset(work: WorkArrays, ids: RecordIds, new_count: I64) -> I64:
+    kinds, row_count = np.int64(0), len(work.batch)
+    # Local names let the compiler clear each array in one sweep.
+    id_slots, credit_rows, ended, reversed_amounts = work.id_slots, work.credit_rows, work.ended, work.reversed
+    for slot in range(len(id_slots)):
+        id_slots[slot] = 0
     for word in range(len(work.counts)):
         work.counts[word] = ZERO
     for stored_index in range(len(work.preloaded_rows) + len(ids.keys)):
         work.origins[stored_index] = ZERO
+    for row in range(row_count):
+        credit_rows[row], ended[row] = 0, 0
+    for row in range(row_count):
+        reversed_amounts[row, 0] = reversed_amounts[row, 1] = ZERO
     for row in range(len(ids.keys)):
-        work.id_row[row], work.original_row[row], work.credit_rows[row], work.ended[row] = -1, -1, 0, 0
-        work.reversed[row, 0] = work.reversed[row, 1] = ZERO
+        work.id_row[row], work.original_row[row], kind = -1, -1, extract_kind(work.batch[row, LAST_WORD])
+        kinds |= 1 << np.int64(kind if kind <= KIND_ADJUST else ZERO)
         _set_id(ids, row, work.batch[row, ID], work.batch[row, ID + 1])
         ids.new_keys[row] = ids.keys[row] if row < new_count else ZERO
+    return kinds
+
+
+@entry((WORK_TYPE, _IDS_TYPE, I64_NUMBER))
+def reset_transfers(work: WorkArrays, ids: RecordIds, new_count: I64) -> I64:
+    """Clear the values of the previous record, and hash all ids. The first `new_count` ids must be new.
+
+    Returns the bit `1 << kind` of each kind of row in a small record. Bit 0 stands for all kinds that are no transfers.
+    """
+    return _reset(work, ids, new_count)
+
+
+@entry((WORK_TYPE, STEPS_TYPE, _IDS_TYPE))
+def reset_steps(work: WorkArrays, arrays: StepArrays, ids: RecordIds) -> I64:
+    """Do the work of `reset_transfers` for ordinary steps. Returns -1 unless the steps cover all rows in order."""
+    steps, row_count, end = arrays.steps, len(work.batch), np.int64(0)
+    kinds = _reset(work, ids, np.int64(row_count))
+    for row in range(row_count):
+        work.debit_rows[row] = work.credit_rows[row] = ACCOUNT_NOT_FOUND
+        work.row_state[row], work.row_step[row] = 0, 0
+        for word in range(2):
+            work.requested[row, word], arrays.returned[row, word] = work.batch[row, AMOUNT + word], ZERO
+    for index in range(len(steps)):
+        start, end = end, end + read_record_count(steps, index)
+        if read_first_record(steps, index) != start or end == start:
+            return np.int64(-1)
+        arrays.changed[index] = False
+    return kinds if end == row_count else np.int64(-1)
 
 
 @helper
@@ -129,18 +160,17 @@ def _find_slot(prepared: Words, position: U64) -> I64:
     return slot if prepared[slot, _END_POSITION] == position + ONE else np.int64(-1)
 
 
-@entry((WORK_TYPE, _IDS_TYPE, I64_NUMBER, WORDS_TYPE, WORDS_TYPE))
-def stage_transfers(work: WorkArrays, ids: RecordIds, row_count: I64, settlements: Words, prepared: Words) -> bool:
-    """Stage `row_count` local transfers or transfers of runs, followed by the rows that valid settlements name."""
-    row = row_count
-    for index in range(len(settlements)):
-        for offset in range(read_settlement(settlements, index)[0]):
-            slot = _find_slot(prepared, settlements[index, SETTLEMENT_POSITION] + np.uint64(offset))
+@entry((WORDS_TYPE, WORDS_TYPE, WORDS_TYPE))
+def copy_prepared_rows(prepared: Words, ranges: Words, target: Words) -> bool:
+    """Copy the rows in ranges of (first position, count) from the ring, and return whether it has all of them."""
+    row = 0
+    for index in range(len(ranges)):
+        for offset in range(np.int64(ranges[index, 1])):
+            slot = _find_slot(prepared, ranges[index, 0] + np.uint64(offset))
             if slot < 0:
                 return False
-            copy_row(work.batch, row, prepared, slot)
+            copy_row(target, row, prepared, slot)
             row += 1
-    _reset(work, ids, row_count)
     return True
 
 
@@ -194,37 +224,29 @@ def _stage_final_step(
 
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE, _IDS_TYPE, WORDS_TYPE))
-def stage_steps(tables: LedgerTables, work: WorkArrays, arrays: StepArrays, ids: RecordIds, prepared: Words) -> bool:
-    """Stage ordinary steps, except for amount entries. They must cover all rows in order, with distinct ids."""
-    steps, row_count, end = arrays.steps, len(work.batch), np.int64(0)
-    _reset(work, ids, row_count)
-    for row in range(row_count):
+def preload_steps(tables: LedgerTables, work: WorkArrays, arrays: StepArrays, ids: RecordIds, prepared: Words) -> bool:
+    """Preload the RESERVE rows of a small record's final steps, and return whether its other steps all open something.
+
+    It also returns False if two rows share an id.
+    """
+    steps = arrays.steps
+    for row in range(len(work.batch)):
         for earlier_row in range(row):
             if ids.keys[earlier_row] == ids.keys[row]:
                 return False
-        work.debit_rows[row] = work.credit_rows[row] = ACCOUNT_NOT_FOUND
-        work.row_state[row], work.row_step[row] = 0, 0
-        for word in range(2):
-            work.requested[row, word], arrays.returned[row, word] = work.batch[row, AMOUNT + word], ZERO
     for index in range(len(steps)):
-        start, end, step = end, end + read_record_count(steps, index), read_step_kind(steps, index)
-        if read_first_record(steps, index) != start or not start < end <= row_count:
-            return False
-        arrays.changed[index] = False
+        step = read_step_kind(steps, index)
         if step in (STEP_COMMIT, STEP_HOLD, STEP_RELEASE):
             if not _stage_final_step(tables, work, steps, index, ids, prepared):
                 return False
         elif step not in (STEP_RESERVE, STEP_DECIDE, STEP_ABORT):
             return False
-    return bool(end == row_count)
+    return True
 
 
-@entry((U64_TYPE, WORK_TYPE, I64_NUMBER, WORDS_TYPE, WORDS_TYPE))
-def finish_rows(counters: U64Array, work: WorkArrays, stored_count: I64, returned: Words, prepared: Words) -> bool:
-    """Copy the kernel's new RESERVE rows to the ring, and return whether it stored every row.
-
-    Only in that case, this also advances the journal position in `LedgerTables.counters`.
-    """
+@entry((WORK_TYPE, I64_NUMBER, WORDS_TYPE, WORDS_TYPE))
+def remember_prepared_rows(work: WorkArrays, stored_count: I64, returned: Words, prepared: Words) -> None:
+    """Copy the kernel's new RESERVE rows to the ring."""
     stores_returns = work.counts[HAS_AMOUNT_DIFFERENCES] != ZERO
     for row in range(stored_count):
         if work.batch[row, LAST_WORD] >> STEP_SHIFT == STEP_RESERVE:
@@ -238,8 +260,3 @@ def finish_rows(counters: U64Array, work: WorkArrays, stored_count: I64, returne
                     prepared[slot, _SIDES + word] = work.sides[row, word]
                     prepared[slot, _REQUESTED + word] = work.requested[row, word]
                     prepared[slot, _RETURNED + word] = returned[row, word] if stores_returns else ZERO
-    if stored_count < len(work.batch):
-        return False
-    counters[LAST_TIMESTAMP] = work.batch[stored_count - 1, TIMESTAMP]
-    counters[NEXT_POSITION] += np.uint64(stored_count)
-    return True
