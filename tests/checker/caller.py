@@ -45,6 +45,14 @@ class Attempt(NamedTuple):
         return self.fault is None or self.fault.code in FINAL_CODES
 
 
+def raise_first_error(cluster: Cluster) -> None:
+    """Raise `Violation` if a server or a concurrent check has failed."""
+    for error in cluster.raised[:1]:
+        if isinstance(error, Violation):
+            raise error
+        raise Violation("uncaught exception", repr(error)) from error
+
+
 async def send(cluster: Cluster, router: str, request: Any, timeout_s: float, cancel_s: float = 0.0) -> Attempt:
     """Make one call, and cancel it after `cancel_s` unless that is 0. Raises `Violation` if a server shows a bug."""
     rpc, start_s, response = _get_rpc(request), cluster.loop.time(), None
@@ -59,8 +67,7 @@ async def send(cluster: Cluster, router: str, request: Any, timeout_s: float, ca
         fault = fault_from_rpc_error(error) or Fault(faults.UNAVAILABLE, error.code().name, "", Logged.UNKNOWN)
     except TimeoutError:
         fault = faults.CALLER_CANCELLED._replace(logged=Logged.UNKNOWN)
-    if cluster.raised:
-        raise Violation("uncaught exception", repr(cluster.raised[0])) from cluster.raised[0]
+    raise_first_error(cluster)
     if fault and fault.message == faults.INTERNAL_ERROR.message:
         raise Violation(f"{rpc} fails", fault)
     return Attempt(start_s, response, fault)

@@ -21,6 +21,8 @@ from tests.checker.controls import planted_faults as control_faults
 from tests.checker.controls import schedules as controls
 from tests.checker.direct import planted_faults as direct_faults
 from tests.checker.direct import schedules as direct
+from tests.checker.disasters import histories as disasters
+from tests.checker.disasters.runner import run_disasters
 from tests.checker.history import History
 from tests.checker.interleavings import planted_faults as interleaving_faults
 from tests.checker.interleavings import schedules as interleavings
@@ -112,6 +114,7 @@ MODES.update(
 MODES.update(
     {f"array-{name}": Mode(mode.generate, partial(run_with_arrays, mode.run)) for name, mode in list(MODES.items())}
 )
+MODES["disasters"] = Mode(disasters.generate_scenario, run_disasters)
 MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
 MODES.update(
     {

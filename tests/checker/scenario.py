@@ -18,6 +18,8 @@ post pool shop 5 id=t2 ! kill 3     # an `Action` before the third call between 
 | post shop pool 5 id=t3 @cancel=4  # another caller starts concurrently, and cancels its first attempt after 4 ms
 > read pool,shop @timeout=2 @once   # that caller's next request has a deadline of 2 ms, and is not retried
 audit                               # checks the cluster's state, as at the end of every scenario
+
+`tests.checker.disasters.events` has the further commands of the mode `disasters`.
 """
 
 from collections.abc import Iterator
@@ -26,6 +28,7 @@ from enum import StrEnum
 from typing import Final, TypeAlias
 
 from engine.core.settings import ChainRouting
+from tests.checker.disasters.events import EVENT_WORDS, Event, format_event, parse_event
 from tests.checker.limits import SHEDDING_LIMITS
 from tests.equality.acts import Act, Grow, Opening, read_lines, text_of
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Layout
@@ -66,7 +69,7 @@ class Import:
     """Starts a lifecycle run from an import of the preceding accounts and transfers, whose requests become retries."""
 
 
-Command: TypeAlias = Act | Until | Clock | Audit | RouteChains | Import
+Command: TypeAlias = Act | Until | Clock | Audit | RouteChains | Import | Event
 _WORDS: Final = {"audit": Audit(), "route-chains": RouteChains(), "import": Import()}
 
 
@@ -217,6 +220,8 @@ class Scenario:
 
 def format_command(command: Command) -> str:
     """Format a command as the start of a script line."""
+    if isinstance(command, Event):
+        return format_event(command)
     if isinstance(command, Until):
         return f"until {command.time_s}"
     if isinstance(command, Clock):
@@ -280,6 +285,8 @@ def _parse_operation(line: str) -> Operation:
 
 def _parse_command(text: str) -> Command:
     word, _, argument = text.partition(" ")
+    if word in EVENT_WORDS:
+        return parse_event(text)
     if word == "until":
         return Until(float(argument))
     if word == "clock":

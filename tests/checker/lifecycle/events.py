@@ -37,7 +37,6 @@ class _ReplicaStream:
 
     def __init__(self, cluster: Deployment, address: str, request: bytes) -> None:
         node = next(node for node in cluster.nodes if node.address == address)
-        node.replica.applier.on_apply = []  # The journal does not grow, so the stream needs no notifications.
         self._responses, self._delay_s = asyncio.Queue[bytes](1), STREAM_DELAY_S_MAX / (1 + node.group)
         publisher = EventPublisher(node.replica, JournalFeed(node.replica), node.group_clients.client)
         self._task = node.process.spawn(publisher.publish(SubscribeRequest.FromString(request), self))

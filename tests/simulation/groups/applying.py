@@ -49,6 +49,8 @@ class SimulatedApplier:
         self._delivery = DeliveryTracker(machine.applied_index, loop)
         self._due = False
         self.turn_s_max = TURN_S_MAX
+        self.on_apply: list[Callable[[], None]] = []
+        """Never called, because no simulated subscriber waits for new records."""
         self.on_save: list[Callable[[], None]] = []
 
     def start(self) -> None:
@@ -59,6 +61,12 @@ class SimulatedApplier:
         while self._queue:
             self._run_once()
         self._machine.save()
+
+    def save_soon(self, for_s: float) -> None:
+        """Save after the queued records, because a reader waits for saved data."""
+        if self._machine.synced_log_index < self._machine.applied_index:
+            self._queue.extend((self._machine.save, *self.on_save))
+            self._turn_soon()
 
     def skip_to(self, log_index: int) -> None:
         """Mark records up to `log_index` as delivered, because they were copied instead of applied from the log."""

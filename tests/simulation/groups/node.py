@@ -28,6 +28,7 @@ from engine.rpc.tcp_transport.frames import POST_TRANSFERS, STEP
 from engine.service.api.admin import AdminServicer
 from engine.service.api.callers import with_placement_check
 from engine.service.api.direct_reads import DirectReads
+from engine.service.api.journal import RAW_JOURNAL_METHODS, JournalServicer
 from engine.service.api.peers import RAW_PEER_METHODS, PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.api.single_posts import SinglePostHandler
@@ -40,6 +41,7 @@ from engine.service.replica_identity import ReplicaIdentity
 from engine.service.resharding.cutover_driver import CutoverDriver
 from engine.service.resharding.journal_copy import SourceJournalPage
 from engine.service.resharding.peer_clients import build_resharding_tasks
+from engine.service.subscriptions.feed import JournalFeed
 from engine.service.writing.clock import GroupClock
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.ids.index import IdIndexLimits
@@ -101,6 +103,8 @@ class Node:
     serves_short_calls = False
     shares_time = False
     """Whether the node exchanges clock readings, as real nodes do. Otherwise it follows its wall clock at once."""
+    serves_journal = False
+    """Whether backups and new groups read the journal through its RPCs. Otherwise a new group reads `journals`."""
 
     def __init__(
         self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[["Node"], Any]
@@ -142,6 +146,9 @@ class Node:
         """Return the node's monotonic clock, which has another origin in each group."""
         return int((self.loop.time() + 1000 * (self.group + 1)) * 1e9)
 
+    def _build_clock(self) -> GroupClock:
+        return GroupClock(self.clock_ns, steady_ns=self._read_steady_ns if self.shares_time else None)
+
     async def start(self) -> None:
         """Start a new process, which recovers the node's data and begins serving."""
         process = self.process = Process(self.address, self.loop)
@@ -152,9 +159,9 @@ class Node:
         source = group_config(self.place.config, self.group).splits
         machine, _ = open_state_machine(folder, self.group, STORE, source)
         self._close = lambda: (machine.abandon(), folder.close())  # type: ignore[func-returns-value]
+        clock = self.clock = self._build_clock()
         log = cast(ReplicatedLog, self._make_log(self))
         log = log if source is None else NewGroupLog(log, self.group)
-        clock = GroupClock(self.clock_ns, steady_ns=self._read_steady_ns if self.shares_time else None)
         replica = SimulatedReplica(
             self.place, machine, log, failed=lambda stopped: self.failed(self, stopped), clock=clock
         )
@@ -165,7 +172,7 @@ class Node:
         machine.on_rows.append(watch)
         neighbours = self.group_clients = PeerGroupClients(replica)
         worker = _make_recovery_worker(replica, neighbours)
-        handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
+        handlers = _handlers(replica, worker, neighbours, self.statements(replica, folder.views), self.serves_journal)
         if self.serves_short_calls:
             calls = CallLimiter(self.place.config.limits.calls_max)
             singles = SinglePostHandler(replica, None)
@@ -175,7 +182,7 @@ class Node:
         self.replica = replica
         await replica.start()
         worker.start()
-        for one in build_resharding_tasks(replica, neighbours, self._read_journal):
+        for one in build_resharding_tasks(replica, neighbours, None if self.serves_journal else self._read_journal):
             if isinstance(one, CutoverDriver) and not self.takes:
                 self.take = one.start
             else:
@@ -258,20 +265,20 @@ class RouterNode:
 
 
 def _handlers(
-    replica: Replica, worker: RecoveryWorker, neighbours: PeerGroupClients, statements: Any
+    replica: Replica, worker: RecoveryWorker, neighbours: PeerGroupClients, statements: Any, serves_journal: bool
 ) -> dict[str, Handler]:
     """Return the node's real RPC handlers, keyed by full method name."""
     calls = CallLimiter(replica.identity.config.limits.calls_max)
     streams = Streams(calls, replica.identity.config.limits.stream_batches_in_flight_max)
     posting = PostingServicer(replica, statements, streams)
-    services = (
+    admin_service = _named(admin_service_pb2, "AdminService")
+    services = [
         Service(_named(posting_service_pb2, "PostingService"), posting, RAW_METHODS),
-        Service(
-            _named(admin_service_pb2, "AdminService"),
-            AdminServicer(replica, statements, worker.blocking_groups, neighbours.client),
-        ),
+        Service(admin_service, AdminServicer(replica, statements, worker.blocking_groups, neighbours.client)),
         Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica, posting.account_sums), RAW_PEER_METHODS),
-    )
+    ]
+    if serves_journal:
+        services.append(Service(admin_service, JournalServicer(replica, JournalFeed(replica)), RAW_JOURNAL_METHODS))
     found: dict[str, Handler] = {}
     for service in services:
         for name, handler in _served(service, calls, with_placement_check(replica, lambda _, read: read)).items():

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 from engine.exit_codes import EngineStopped
 from engine.replication.raft.boot import HostEnvironment, ReplicaPlacement
@@ -40,6 +41,9 @@ class NoSnapshots:
 class RaftGroup:
     """The real replicated logs of one group, with the fault controls that the simulation needs."""
 
+    settings = SETTINGS
+    transport_type = SimulatedTransport
+
     def __init__(self, group: int, members: Sequence[str], loop: VirtualLoop, rng: random.Random) -> None:
         """Create the group with an empty disk for every replica."""
         self.group, self.members, self.loop, self.rng = group, tuple(members), loop, rng
@@ -49,8 +53,8 @@ class RaftGroup:
         self.failed: Callable[[BaseException], None] = lambda error: None
         self.network.failed = lambda name, error: self.failed(error)
 
-    def make(self, name: str, cluster_id: str, stop_process: Callable[[EngineStopped], None]) -> RaftLog:
-        """Build a replica's log for the current simulated process."""
+    def make(self, name: str, cluster_id: str, stop_process: Callable[[EngineStopped], None], **host: Any) -> RaftLog:
+        """Build a replica's log for the current simulated process. `host` replaces fields of its `HostEnvironment`."""
         disk = self.disks[name]
         worker = SimulatedWorker(self.loop, disk, self.rng)
         machine = HostEnvironment(
@@ -65,11 +69,11 @@ class RaftGroup:
         log = RaftLog(
             ReplicaPlacement(cluster_id, self.group, name, self.members),
             LOG_FOLDER,
-            SimulatedTransport(self.network, name),
+            self.transport_type(self.network, name),
             NoSnapshots(),
             stop_process=stop_process,
-            settings=SETTINGS,
-            machine=machine,
+            settings=self.settings,
+            machine=machine._replace(**host),
         )
         self.lives[name] = (log, worker)
         return log

@@ -1,0 +1,154 @@
+"""The faults and operator actions of a disaster history, as data and as script lines.
+
+    replicas 3,1,3       # the size of each group, including the groups that will be added
+    skew 1b 3600         # sets the error of wall clocks in seconds; the first lines apply before the start
+    suspend 7200         # the host of all machines sleeps, so that only their wall clocks advance
+    harm 1-leader pause  # applies a `Damage` until the machine is repaired
+    trap 1 kill          # isolates the group's leader while it logs its next request, and then applies the damage
+    repair 1-others      # ends all damage, and starts the processes that are down
+    storm 5              # loses, resets or duplicates 5% of all messages until `repair all`
+    lose 1 victim        # destroys every other replica of the group; with `none`, it destroys all of them
+    archive wait         # runs `backup`; with `background`, the next operations run concurrently
+    standby              # creates a standby from the archive
+    recover restore 3    # replaces the cluster by a `Recovery`, with three replicas per group
+    probe                # repairs all machines, and requires that payments between all groups post
+
+A *target* is `all`, `router`, a group such as `1`, or a machine such as `1b`. `1-leader` is the group's leader,
+`1-victim` is its machine that was last harmed alone, and `1-others` are its machines except for that victim.
+"""
+
+from dataclasses import astuple, dataclass, fields
+from enum import StrEnum, auto
+from typing import Final, TypeAlias
+
+
+class Damage(StrEnum):
+    """A temporary fault of a machine."""
+
+    KILL = auto()
+    """Ends the process. Half of the time, the machine also loses power."""
+    ISOLATE = auto()
+    """Cuts the machine off from the other replicas of its group, but not from routers or other groups."""
+    DISCONNECT = auto()
+    """Cuts the machine off from routers and other groups, but not from the replicas of its group."""
+    PAUSE = auto()
+    """Stops the process while its clocks keep running, as SIGSTOP does."""
+    FREEZE = auto()
+    """Stops the process and its monotonic clock, as the pause of a virtual machine does."""
+    BLACKOUT = auto()
+    """Ends the processes of the machine's entire group."""
+
+
+class Recovery(StrEnum):
+    """A way to create a new cluster from the archive."""
+
+    RESTORE = auto()
+    REWIND = auto()
+    """Runs `restore --at` with the booking time of a random payment."""
+    PROMOTE = auto()
+    PLAN = auto()
+    """Runs `promote --new-plan`."""
+
+
+@dataclass(frozen=True)
+class Replicas:
+    """Sets the number of replicas of each group."""
+
+    counts: str
+
+
+@dataclass(frozen=True)
+class Skew:
+    """Sets the error of the target's wall clocks."""
+
+    target: str
+    ahead_s: float
+
+
+@dataclass(frozen=True)
+class Suspend:
+    """Advances the true time and all wall clocks, but no monotonic clock."""
+
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Harm:
+    """Damages the target's machines."""
+
+    target: str
+    damage: Damage
+
+
+@dataclass(frozen=True)
+class Trap:
+    """Damages a group's leader after it has logged a request that no other replica has received."""
+
+    group: int
+    damage: Damage
+
+
+@dataclass(frozen=True)
+class Repair:
+    """Ends the damage of the target's machines."""
+
+    target: str
+
+
+@dataclass(frozen=True)
+class Storm:
+    """Loses, resets and duplicates a share of all messages."""
+
+    percent: int
+
+
+@dataclass(frozen=True)
+class Lose:
+    """Destroys all replicas of a group except for one, which is repaired."""
+
+    group: int
+    survivor: str
+    """A replica's name, "leader", "victim" or "none"."""
+
+
+@dataclass(frozen=True)
+class Archive:
+    """Runs `backup`."""
+
+    mode: str = "wait"
+
+
+@dataclass(frozen=True)
+class Standby:
+    """Creates a standby from the archive, unless one exists."""
+
+
+@dataclass(frozen=True)
+class Recover:
+    """Replaces the cluster with a copy from its archive, and resends every write."""
+
+    recovery: Recovery
+    replicas: int
+
+
+@dataclass(frozen=True)
+class Probe:
+    """Repairs all machines, and sends new payments between all groups."""
+
+
+Event: TypeAlias = Replicas | Skew | Suspend | Harm | Trap | Repair | Storm | Lose | Archive | Standby | Recover | Probe
+EVENT_WORDS: Final = {event_type.__name__.lower(): event_type for event_type in Event.__args__}
+
+
+def format_event(event: Event) -> str:
+    """Format an event as a script line."""
+    return " ".join([type(event).__name__.lower(), *map(str, astuple(event))])
+
+
+def parse_event(line: str) -> Event:
+    """Parse a script line that starts with one of `EVENT_WORDS`. Raises ValueError."""
+    word, *arguments = line.split()
+    event_fields = fields(EVENT_WORDS[word])
+    if len(arguments) != len(event_fields):
+        raise ValueError(f"`{word}` takes the arguments {[field.name for field in event_fields]}; got {line}")
+    return EVENT_WORDS[word](*(field.type(text) for field, text in zip(event_fields, arguments, strict=True)))

@@ -1,0 +1,230 @@
+"""Plays one disaster history. A caller that gets no response keeps retrying while the history continues."""
+
+import asyncio
+from collections.abc import Coroutine, Sequence
+from itertools import count, permutations, takewhile
+from typing import Any, Final
+
+from chaos.generator import operations
+from chaos.generator.operations import Leg, Opening, Write, build_request, legs_of
+from chaos.generator.transfers import EXPIRY_PERIOD_S
+from engine.core.formats.records import Kind
+from engine.core.placement import compute_account_slot
+from engine.core.settings import NEWEST_HASH_VERSION, list_slot_owners
+from engine.exit_codes import EngineStopped
+from engine.formatting import NS_PER_S
+from postingengine.v1 import admin_service_pb2 as admin
+from tests.checker.caller import raise_first_error, send
+from tests.checker.disasters import events
+from tests.checker.disasters.books import Books
+from tests.checker.disasters.cluster import DisasterCluster, deploy
+from tests.checker.disasters.recovery import Operator
+from tests.checker.disasters.times import TimeChecker
+from tests.checker.history import History
+from tests.checker.scenario import Command, Scenario
+from tests.checker.violations import Violation
+from tests.equality.cluster import HASH_SEED, OTHER_ROUTER, ROUTER, Layout
+from tests.equality.names import id_of
+from tests.equality.play import skip_periods
+
+SPARE_SLOTS: Final = 8
+RESPONSE_WAIT_S: Final = 0.25
+"""How long the history waits for a response before its next operation starts."""
+BACKUP_ATTEMPTS_MAX: Final = 5
+
+
+def run_disasters(scenario: Scenario, seed: int) -> list[History]:
+    """Play a scenario, and return its history. `seed` determines the delays of all messages and disks."""
+    commands = list(scenario.commands())
+    sizes = next((command.counts for command in commands if isinstance(command, events.Replicas)), "3")
+    homes = [(command.name, command.home or 0) for command in commands if isinstance(command, Opening)]
+    # A group may own only the slots of its named accounts, so each gets more that it can give away.
+    homes += [(f"spare{group}-{index}", group) for group in range(1, scenario.groups) for index in range(SPARE_SLOTS)]
+    layout = Layout(scenario.groups, tuple(homes), (), scenario.unique_ids, scenario.limits)
+    with deploy(seed, layout, list(map(int, sizes.split(",")))) as cluster:
+        try:
+            cluster.loop.run_until_complete(_Run(cluster).play(commands))
+            raise_first_error(cluster)
+            cluster.judge_again()
+        except Violation as violation:
+            return [History(scenario, violation=violation)]
+        except EngineStopped as error:
+            return [History(scenario, violation=Violation("journal differs from the model", error))]
+    return [History(scenario)]
+
+
+class _Run:
+    """The callers, the faults and the operator of one history."""
+
+    def __init__(self, cluster: DisasterCluster) -> None:
+        self._cluster, self._books, self._times = cluster, Books(cluster), TimeChecker(cluster)
+        self._operator, self._probe_numbers = Operator(cluster), count(1)
+        self._callers: list[asyncio.Task[Any]] = []
+        self._backup: asyncio.Task[Any] | None = None
+        cluster.on_record = [self._times.check_record, self._operator.note_record]
+
+    async def play(self, commands: Sequence[Command]) -> None:
+        """Play all commands, correct the clocks, and check the books. Raises `Violation`."""
+        setup = list(takewhile(lambda command: isinstance(command, events.Replicas | events.Skew), commands))
+        for command in setup:
+            await self._perform(command)
+        await self._cluster.start()
+        for command in commands[len(setup) :]:
+            await self._perform(command)
+            raise_first_error(self._cluster)
+        if self._cluster.destroyed:
+            await self._perform(events.Archive())
+            await self._perform(events.Recover(events.Recovery.RESTORE, 1))
+        await self._perform(events.Skew("all", 0.0))
+        await self._probe()
+        await self._stop_callers()
+        await self._books.resend_all()
+        await self._books.check_accounts()
+
+    def _spawn(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+        """Start concurrent work, whose exception ends the run."""
+        task = asyncio.create_task(work)
+        task.add_done_callback(lambda _: task.cancelled() or self._cluster.note_error(task.exception()))
+        return task
+
+    async def _start_caller(self, work: Coroutine[Any, Any, Any]) -> None:
+        self._callers.append(self._spawn(work))
+        await asyncio.wait(self._callers[-1:], timeout=RESPONSE_WAIT_S)
+
+    async def _stop_callers(self) -> None:
+        for caller in self._callers:
+            caller.cancel()
+        self._callers = []
+        await self._finish_backup()
+
+    async def _finish_backup(self) -> None:
+        if self._backup is not None:
+            await asyncio.wait([self._backup])
+
+    async def _perform(self, command: Command) -> None:
+        cluster = self._cluster
+        match command:
+            case _ if isinstance(command, Write):
+                self._times.note_sent(legs_of(command))
+                await self._start_caller(self._books.write(command))
+            case operations.Wait(seconds):
+                await asyncio.sleep(seconds)
+            case operations.Expire(periods):
+                await skip_periods(cluster, periods)
+            case operations.Split(name, by):
+                request = admin.SplitAccountRequest(account=id_of(name), buckets=len(cluster.list_serving_groups()))
+                await self._start_caller(send(cluster, OTHER_ROUTER if by == "other" else ROUTER, request, 5.0))
+            case operations.Merge(name):
+                await self._start_caller(send(cluster, ROUTER, admin.MergeAccountRequest(account=id_of(name)), 5.0))
+            case operations.Grow(source):
+                await cluster.add_group(int(source))
+                self._times.note_clocks()
+            case _:
+                await self._operate(command)
+
+    async def _operate(self, command: Command) -> None:
+        match command:
+            case events.Archive(mode):
+                await self._finish_backup()
+                self._backup = self._spawn(self._operator.back_up())
+                if mode == "wait":
+                    await self._finish_backup()
+            case events.Standby():
+                await self._finish_backup()
+                if any(backup.is_complete for backup in self._operator.backups):
+                    self._operator.update_standby(1)
+            case events.Lose(group, survivor):
+                await self._lose(group % len(self._cluster.logs), survivor)
+            case events.Recover():
+                await self._recover(command)
+            case events.Replicas():
+                pass
+            case events.Probe():
+                if not self._cluster.destroyed:
+                    await self._probe()
+            case _:
+                await self._inject(command)
+
+    async def _inject(self, event: Command) -> None:
+        cluster = self._cluster
+        match event:
+            case events.Skew(target, ahead_s):
+                cluster.set_clocks(target, ahead_s)
+                self._times.note_clocks()
+            case events.Suspend(seconds):
+                cluster.loop.suspended_ns += int(seconds * NS_PER_S)
+            case events.Harm("router", _):
+                cluster.routers[0].crash()
+            case events.Harm(target, damage):
+                cluster.harm(cluster.resolve(target), damage)
+            case events.Trap(group, damage):
+                cluster.traps[group % len(cluster.logs)] = damage
+            case events.Repair("all"):
+                await cluster.repair_all()
+            case events.Repair("router"):
+                await cluster.start_routers()
+            case events.Repair(target):
+                await cluster.repair(cluster.resolve(target))
+            case events.Storm(percent):
+                cluster.set_storm(percent / 100)
+            case _:
+                raise ValueError(f"this checker does not support the operation {event}")
+
+    async def _lose(self, group: int, survivor: str) -> None:
+        """Destroy a group's majority, unless the group would then have neither a survivor nor a backup."""
+        cluster = self._cluster
+        await self._finish_backup()
+        has_survivor = survivor != "none" and len(cluster.logs[group].members) > 1
+        if has_survivor or any(backup.is_complete for backup in self._operator.backups):
+            await cluster.destroy(group, cluster.resolve(f"{group}-{survivor}") if has_survivor else [])
+
+    async def _recover(self, event: events.Recover) -> None:
+        cluster, books = self._cluster, self._books
+        await self._stop_callers()
+        for _ in range(BACKUP_ATTEMPTS_MAX):
+            if not self._operator.backups:
+                await cluster.repair_all()
+                await self._operator.back_up()
+        if not self._operator.backups:
+            raise Violation("backup fails", "every group has a survivor, but no attempt has created an archive")
+        await cluster.stop()
+        times_ns = [time_ns for response in books.responses.values() for time_ns in response.booked_ns[:1]]
+        books.note_loss(self._operator.recover(event.recovery, event.replicas, cluster.rng.choice(times_ns or [0])))
+        self._operator = Operator(cluster)
+        cluster.on_record = [self._times.check_record, self._operator.note_record]
+        self._times.note_recovery()
+        await cluster.start()
+        await books.check_balance()
+        await books.resend_all()
+        await books.check_accounts()
+
+    async def _probe(self) -> None:
+        """Repair all machines, and require that a payment and a captured hold post between any two groups."""
+        cluster, books = self._cluster, self._books
+        await cluster.start()
+        names = self._choose_probe_accounts()
+        for name in names:
+            await books.write_promptly(Opening(name))
+        for debit, credit in permutations(names, 2):
+            post_id, hold_id, capture_id = (f"probe{next(self._probe_numbers)}" for _ in range(3))
+            for leg in (
+                Leg(Kind.POST, debit, credit, 1, post_id),
+                Leg(Kind.RESERVE, debit, credit, 2, hold_id, timeout=EXPIRY_PERIOD_S),
+                Leg(Kind.COMMIT, debit, credit, 2, capture_id, hold_id),
+            ):
+                self._times.note_sent([leg])
+                await books.write_promptly(build_request(leg))
+                response = books.responses.get((leg,))
+                if (response is None or not response.is_posted) and not self._times.has_jumped_since(hold_id):
+                    raise Violation("payment between groups is refused", f"{leg} has {response}")
+
+    def _choose_probe_accounts(self) -> list[str]:
+        """Return the name of an account in each group."""
+        cluster = self._cluster
+        replica = next(node.replica for node in cluster.nodes if node.leads)
+        owners, names = list_slot_owners(replica.machine.ledger_state.settings), dict[int, str]()
+        candidates = map("probe-{}".format, count())
+        while len(names) < len(cluster.logs):
+            name = next(candidates)
+            names.setdefault(owners[compute_account_slot(id_of(name), HASH_SEED, NEWEST_HASH_VERSION)], name)
+        return list(names.values())
