@@ -77,9 +77,11 @@ _sweep_with_strays: Final = partial(run_with_strays, runner.sweep)
 MODES: Final = {
     "contention": Mode(contention.generate_scenario, runner.sweep),
     "direct-contention": Mode(partial(direct.generate_scenario, contention.generate_scenario), runner.sweep),
+    "direct-disasters": Mode(partial(direct.generate_scenario, disasters.generate_scenario), run_disasters),
     "direct-lifecycle": Mode(direct.generate_lifecycle, _run_lifecycle),
     "direct-pins": Mode(partial(pins.generate_scenario, routes.generate_scenario, is_direct=True), runner.sweep),
     "direct-routes": Mode(partial(direct.generate_scenario, routes.generate_scenario), runner.sweep),
+    "disasters": Mode(disasters.generate_scenario, run_disasters),
     "interleavings": Mode(interleavings.generate_scenario, runner.sweep),
     "lifecycle": Mode(lifecycle.generate_scenario, _run_lifecycle),
     "pins": Mode(partial(pins.generate_scenario, routes.generate_scenario), runner.sweep),
@@ -90,6 +92,7 @@ MODES: Final = {
     "routes-lifecycle": Mode(routes.generate_sequential_scenario, _run_lifecycle),
     "shared": Mode(shared.generate_scenario, runner.sweep),
     "stray-contention": Mode(contention.generate_scenario, _sweep_with_strays),
+    "stray-disasters": Mode(disasters.generate_scenario, partial(run_with_strays, run_disasters)),
     "stray-interleavings": Mode(interleavings.generate_scenario, _sweep_with_strays),
     "stray-lifecycle": Mode(lifecycle.generate_scenario, partial(run_with_strays, _run_lifecycle)),
     "stray-retries": Mode(partial(retries.generate_scenario, has_one_sender=False), _sweep_with_strays),
@@ -114,7 +117,6 @@ MODES.update(
 MODES.update(
     {f"array-{name}": Mode(mode.generate, partial(run_with_arrays, mode.run)) for name, mode in list(MODES.items())}
 )
-MODES["disasters"] = Mode(disasters.generate_scenario, run_disasters)
 MODES["controls"] = Mode(partial(clocks.generate_scenario, controls.generate_scenario), runner.sweep)
 MODES.update(
     {

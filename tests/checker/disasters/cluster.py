@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from unittest import mock
 
 from msgspec.structs import replace
@@ -16,15 +16,19 @@ from engine.core.formats.log_record import decode_log_record
 from engine.replication.raft.log import RaftLog
 from engine.service.group_log import LOG_FOLDER
 from engine.service.writing.clock import GroupClock
+from engine.storage.cold.cold_storage import open_cold_storage
+from engine.storage.folder import DataFolder
+from engine.storage.recovery import open_state_machine
 from tests.checker.caller import raise_first_error
 from tests.checker.disasters.events import Damage
 from tests.checker.disasters.machines import Machine, MachineGroup, PausingLoop
+from tests.checker.lifecycle.cold_history import add_cold_storage, fetch_without_threads
 from tests.checker.patches import cheap_processes, deterministic
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, Replica, config_of
 from tests.simulation.disk import Crash
 from tests.simulation.groups import raft_group
-from tests.simulation.groups.node import RouterNode
+from tests.simulation.groups.node import STORE, RouterNode
 from tests.simulation.groups.process import CURRENT, own_tasks
 from tests.simulation.groups.scenario import _end, _folder, _product
 from tests.simulation.groups.wire import CLIENTS, Weather, Wire
@@ -37,6 +41,15 @@ SEGMENT_BYTES: Final = 1 << 18
 WAIT_S_MAX: Final = 60.0
 TRAP_DELAY_S: Final = 0.01
 """The time in which a trapped leader syncs its record."""
+
+
+class Shape(NamedTuple):
+    """The cluster that a history needs."""
+
+    layout: Layout
+    sizes: tuple[int, ...]
+    """The number of replicas of each group."""
+    has_cold_history: bool
 
 
 class MachineNode(Replica):
@@ -59,15 +72,16 @@ class DisasterCluster(Cluster):
 
     loop: PausingLoop
 
-    def __init__(self, seed: int, loop: PausingLoop, folder: Path, layout: Layout, sizes: Sequence[int]) -> None:
-        """Build the servers without starting them. `sizes` has the number of replicas of each group."""
-        self.rng, self.loop, self.folder, self._sizes = random.Random(seed), loop, folder, sizes
+    def __init__(self, seed: int, loop: PausingLoop, folder: Path, shape: Shape) -> None:
+        """Build the servers without starting them."""
+        self.rng, self.loop, self.folder, self._sizes = random.Random(seed), loop, folder, shape.sizes
         self.wire, self.raised, self.ids_sent_as_router = Wire(loop, self.rng), [], set()
         self.machines = {f"{group}{name}": Machine(loop, self.rng) for group in range(GROUPS_MAX) for name in "abc"}
         self.on_record: list[Callable[..., None]] = []
         """Each callback receives the node, the record and its journal rows, whenever a replica applies a record."""
         self._nodes_by_process = dict[object, MachineNode]()
-        config = config_of(layout)
+        config = config_of(shape.layout)
+        config = add_cold_storage(config, folder) if shape.has_cold_history else config
         groups = tuple(replace(group, replicas=self._list_replicas(group.group)) for group in config.groups)
         self._build_servers(replace(config, groups=groups))
         loop.set_exception_handler(self._callback_raised)
@@ -116,6 +130,10 @@ class DisasterCluster(Cluster):
         return self.loop.read_true_ns()
 
     # Callbacks of the servers.
+
+    def open_store(self, folder: DataFolder, group: int, _limits: object = None, source: int | None = None) -> Any:
+        """Open a replica's store with this cluster's cold storage."""
+        return open_state_machine(folder, group, STORE._replace(cold_storage=open_cold_storage(self.config)), source)
 
     def _log_of(self, node: MachineNode) -> RaftLog:
         self._nodes_by_process[node.process] = node
@@ -334,16 +352,22 @@ class DisasterCluster(Cluster):
 
 
 @contextlib.contextmanager
-def deploy(seed: int, layout: Layout, sizes: Sequence[int]) -> Iterator[DisasterCluster]:
+def deploy(seed: int, shape: Shape) -> Iterator[DisasterCluster]:
     """Yield a cluster that is not started yet, on its own virtual event loop."""
     loop = PausingLoop()
     loop.set_task_factory(own_tasks)
     asyncio.set_event_loop(loop)
     with contextlib.ExitStack() as stack:
-        cluster = DisasterCluster(seed, loop, stack.enter_context(_folder(loop)), layout, sizes)
-        for context in (cheap_processes(), _product(cluster), deterministic(cluster, seed)):
+        cluster = DisasterCluster(seed, loop, stack.enter_context(_folder(loop)), shape)
+        for context in (
+            cheap_processes(),
+            _product(cluster),
+            deterministic(cluster, seed),
+            fetch_without_threads(cluster),
+            mock.patch("tests.simulation.groups.node.open_state_machine", cluster.open_store),
+            mock.patch("random.random", random.Random(seed).random),  # PySyncObj's election timer uses it.
+        ):
             stack.enter_context(context)
-        stack.enter_context(mock.patch("random.random", random.Random(seed).random))  # PySyncObj's election timer.
         stack.callback(_end, loop, cluster)
         stack.callback(lambda: cluster.harm(cluster.nodes, Damage.KILL))
         yield cluster

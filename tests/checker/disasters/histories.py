@@ -30,7 +30,7 @@ from tests.checker.disasters.events import (
     Trap,
 )
 from tests.checker.model import LedgerModel
-from tests.checker.scenario import Command, Operation, Scenario
+from tests.checker.scenario import Command, Operation, RouteChains, Scenario
 
 FEATURES: Final = frozenset(
     {
@@ -65,6 +65,11 @@ def generate_scenario(seed: int) -> Scenario:
     enabled |= {Feature.CONTROLS} if rng.random() < 0.2 else set()
     # Without this setting, two groups may each accept one use of an id.
     enabled |= {Feature.REUSED_IDS} if Feature.UNIQUE_IDS in enabled else set()
+    additions_rng = random.Random(f"additions {seed}")
+    if additions_rng.random() < 0.2:
+        enabled |= {Feature.COLD_HISTORY}
+    if additions_rng.random() < 0.2:
+        enabled |= {Feature.CLOSED_DAYS, Feature.VALUE_DATES}
     features, groups = FeatureSet(enabled, focus), rng.choice((2, 2, 2, 3))
     generator = FlowGenerator(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
     requests = list[Command]()
@@ -72,6 +77,8 @@ def generate_scenario(seed: int) -> Scenario:
         model.predict(operation)
         if not isinstance(operation, Reading):
             requests.append(operation)
+    if additions_rng.random() < 0.15:
+        requests.insert(additions_rng.randrange(len(requests) // 2, len(requests)), RouteChains())
     commands = _FaultGenerator(rng, groups).interleave(requests)
     limits = (("election_timeout_ms", rng.choice(ELECTION_TIMEOUTS_MS)),)
     return Scenario(groups, tuple(map(Operation, commands)), Feature.UNIQUE_IDS in enabled, limits)

@@ -26,6 +26,7 @@ from operations.backups.journal_copy import JournalCopier
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReplicaRole
 from tests.checker.disasters.cluster import SEGMENT_BYTES, DisasterCluster, MachineNode
 from tests.checker.disasters.events import Recovery
+from tests.checker.lifecycle.cold_history import drop_history_of_standby
 from tests.checker.violations import Violation
 from tests.simulation.groups.virtual_time import VirtualClock
 
@@ -133,6 +134,8 @@ class Operator:
             output = self._run(restore, self._archive, "--to", folder, "--replicas", replicas, *options)
         else:
             self.update_standby(replicas)
+            if self._cluster.config.cold_history is not None:
+                drop_history_of_standby(self._cluster, self._standby)
             folder, options = self._standby, ["--new-plan", self._folder / "plan"] * (recovery is Recovery.PLAN)
             output = self._run(promote, "--folder", folder, "--yes", *options)
         config = load_config(folder / "cluster.yml")

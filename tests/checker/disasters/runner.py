@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Coroutine, Sequence
+from contextlib import suppress
 from itertools import count, permutations, takewhile
 from typing import Any, Final
 
@@ -13,19 +14,23 @@ from engine.core.placement import compute_account_slot
 from engine.core.settings import NEWEST_HASH_VERSION, list_slot_owners
 from engine.exit_codes import EngineStopped
 from engine.formatting import NS_PER_S
+from engine.rpc.faults import CallFailed
 from postingengine.v1 import admin_service_pb2 as admin
-from tests.checker.caller import raise_first_error, send
+from tests.checker.caller import ATTEMPT_S, raise_first_error, send
+from tests.checker.direct.client import DirectClient
 from tests.checker.disasters import events
 from tests.checker.disasters.books import Books
-from tests.checker.disasters.cluster import DisasterCluster, deploy
+from tests.checker.disasters.cluster import DisasterCluster, Shape, deploy
 from tests.checker.disasters.recovery import Operator
 from tests.checker.disasters.times import TimeChecker
 from tests.checker.history import History
-from tests.checker.scenario import Command, Scenario
+from tests.checker.lifecycle.cold_history import move_history
+from tests.checker.scenario import Command, RouteChains, Scenario
 from tests.checker.violations import Violation
 from tests.equality.cluster import HASH_SEED, OTHER_ROUTER, ROUTER, Layout
 from tests.equality.names import id_of
-from tests.equality.play import skip_periods
+from tests.equality.play import DATE, ENDS, skip_periods
+from tests.support.router.old_routing import start_with_routing
 
 SPARE_SLOTS: Final = 8
 RESPONSE_WAIT_S: Final = 0.25
@@ -41,7 +46,11 @@ def run_disasters(scenario: Scenario, seed: int) -> list[History]:
     # A group may own only the slots of its named accounts, so each gets more that it can give away.
     homes += [(f"spare{group}-{index}", group) for group in range(1, scenario.groups) for index in range(SPARE_SLOTS)]
     layout = Layout(scenario.groups, tuple(homes), (), scenario.unique_ids, scenario.limits)
-    with deploy(seed, layout, list(map(int, sizes.split(",")))) as cluster:
+    has_cold_history = any(isinstance(command, operations.MoveHistory) for command in commands)
+    shape = Shape(layout, tuple(map(int, sizes.split(","))), has_cold_history)
+    with start_with_routing(scenario.initial_routing), deploy(seed, shape) as cluster:
+        if scenario.is_direct:
+            DirectClient(cluster, claims_ids=scenario.unique_ids)
         try:
             cluster.loop.run_until_complete(_Run(cluster).play(commands))
             raise_first_error(cluster)
@@ -111,16 +120,39 @@ class _Run:
                 await asyncio.sleep(seconds)
             case operations.Expire(periods):
                 await skip_periods(cluster, periods)
-            case operations.Split(name, by):
-                request = admin.SplitAccountRequest(account=id_of(name), buckets=len(cluster.list_serving_groups()))
-                await self._start_caller(send(cluster, OTHER_ROUTER if by == "other" else ROUTER, request, 5.0))
-            case operations.Merge(name):
-                await self._start_caller(send(cluster, ROUTER, admin.MergeAccountRequest(account=id_of(name)), 5.0))
+            case operations.Split() | operations.Merge() | operations.Close() | RouteChains():
+                await self._start_caller(self._administer(command))
+            case operations.MoveHistory(chunk_bytes):
+                await self._move_history(chunk_bytes)
             case operations.Grow(source):
                 await cluster.add_group(int(source))
                 self._times.note_clocks()
             case _:
                 await self._operate(command)
+
+    async def _administer(self, command: Command) -> None:
+        """Make one attempt to change the cluster, so that a fault can leave the change unfinished."""
+        cluster, router = self._cluster, OTHER_ROUTER if getattr(command, "by", "") == "other" else ROUTER
+        match command:
+            case operations.Split(name):
+                requests = [admin.SplitAccountRequest(account=id_of(name), buckets=len(cluster.list_serving_groups()))]
+            case operations.Merge(name):
+                requests = [admin.MergeAccountRequest(account=id_of(name))]
+            case operations.Close():
+                calendar = admin.BusinessCalendar(time_zone="UTC", ends=ENDS)
+                requests = [admin.ChangeCalendarRequest(calendar=calendar), admin.CloseDayRequest(date=DATE)]
+            case _:
+                requests = [admin.RouteChainsRequest()]
+        for request in requests:
+            await send(cluster, router, request, ATTEMPT_S)
+
+    async def _move_history(self, chunk_bytes: int) -> None:
+        """Repair all machines, and move their history to cold storage unless a leader changes meanwhile."""
+        cluster = self._cluster
+        if not cluster.destroyed:
+            await cluster.start()
+            with suppress(CallFailed):
+                await move_history(cluster, list(map(cluster.get_leader, range(len(cluster.logs)))), chunk_bytes)
 
     async def _operate(self, command: Command) -> None:
         match command:

@@ -5,19 +5,17 @@ from pathlib import Path
 from unittest import mock
 
 import click
-import msgspec
 from click.testing import CliRunner
 
 from cli.backups.restore import restore
 from cli.backups.standby import promote, standby
 from engine.config import load_config
 from engine.storage.archive.writer import open_archive
-from engine.storage.folder import open_existing
+from tests.checker.lifecycle.cold_history import drop_history_of_standby
 from tests.checker.lifecycle.deployment import Deployment
 from tests.checker.violations import Violation
 from tests.simulation.groups.virtual_time import VirtualClock
 from tests.support.storage.archives import add_all
-from tests.support.storage.cold_history import drop_released
 
 
 def _get_path(cluster: Deployment, name: str) -> Path:
@@ -48,13 +46,7 @@ async def promote_standby(cluster: Deployment, lost_group: int) -> None:
     folder = _get_path(cluster, "standby")
     _run_command(cluster, standby, _get_path(cluster, "archive"), "--to", folder, "--replicas", 1)
     if cluster.shape.has_cold_history:
-        with (folder / "cluster.yml").open("ab") as file:
-            file.write(msgspec.yaml.encode({"cold_history": {"location": cluster.config.cold_history.location}}))
-        for group in load_config(folder / "cluster.yml").groups:
-            with open_existing(Path(group.replicas[0].folder)) as data_folder:
-                machine, _ = cluster.open_store(data_folder, group.group)
-                drop_released(machine)  # A running standby does this in the background.
-                machine.close()
+        drop_history_of_standby(cluster, folder)
     await back_up(cluster, lost_group)
     _run_command(cluster, promote, "--folder", folder, "--yes")
     await cluster.switch_to(load_config(folder / "cluster.yml"))

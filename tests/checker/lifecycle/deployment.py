@@ -12,26 +12,23 @@ from unittest import mock
 import grpc
 from msgspec.structs import replace
 
-from engine.config import ClusterConfig, ColdHistoryConfig, ReplicaConfig
+from engine.config import ClusterConfig, ReplicaConfig
 from engine.core.formats.log_record import RecordKind, encode_log_record
-from engine.service.cold.fetching import FetchingApplier
-from engine.service.writing.applier import Applier
 from engine.storage.cold.cold_storage import open_cold_storage
 from engine.storage.folder import FolderIdentity, open_folder, reassign_folder
 from engine.storage.ids.index import IdIndexLimits
 from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
+from tests.checker.lifecycle.cold_history import add_cold_storage, fetch_without_threads
 from tests.checker.patches import VIEW_ROWS, cheap_processes, deterministic
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, DozingLoop, Layout, Replica, config_of
-from tests.simulation.groups.applying import SimulatedApplier
 from tests.simulation.groups.node import STORE, Node, RouterNode
 from tests.simulation.groups.process import own_tasks
 from tests.simulation.groups.scenario import _end, _folder, _product
 from tests.simulation.groups.shared_log import SharedLog
 from tests.simulation.groups.wire import CLIENTS, Wire, failed
 from tests.support.router.split_cluster import _start_background_work
-from tests.support.storage.cold_history import drop_released, write_object
 
 WAIT_S_MAX = 30.0
 LARGE_ROWS = 1 << 16
@@ -80,12 +77,7 @@ class Deployment(Cluster):
         config = config_of(shape.layout)
         groups = tuple(replace(group, replicas=self._list_replicas(group.group)) for group in config.groups)
         config = replace(config, groups=groups, limits=replace(config.limits, store_map_bytes_max=1 << 30))
-        if shape.has_cold_history:
-            (folder / "cold").mkdir()
-            config = replace(
-                config, cold_history=ColdHistoryConfig(str(folder / "cold"), hot_days=0, read_timeout_ms=60_000)
-            )
-        self._build_servers(config)
+        self._build_servers(add_cold_storage(config, folder) if shape.has_cold_history else config)
         loop.set_exception_handler(self._callback_raised)
         loop.is_idle = self._is_idle
 
@@ -181,17 +173,6 @@ class Deployment(Cluster):
         await asyncio.sleep(0.3)
         await node.start()
 
-    async def move_history(self, chunk_bytes: int) -> None:
-        """Move as much of each journal as possible to cold storage, and drop it from every replica."""
-        for group in range(self.group_count):
-            leader = await self.find_leader(group)
-            for change in write_object(leader.replica.machine, chunk_bytes=chunk_bytes)[:1]:
-                await leader.process.spawn(leader.replica.batcher.log_cold_change(change))
-                await leader.process.spawn(leader.replica.batcher.release_copies())
-        await asyncio.sleep(0.1)
-        for node in self.begun:
-            drop_released(node.replica.machine)
-
     async def switch_to(self, restored: ClusterConfig) -> None:
         """Stop all servers, and start new servers on the data folders of a restored or promoted cluster."""
         for server in self.places.values():
@@ -214,10 +195,6 @@ class Deployment(Cluster):
             log.term, log.committed = head.term, _RestoredRecords(head.log_index, head.term)
 
 
-async def _run_inline(work):
-    return work()
-
-
 @contextlib.contextmanager
 def deploy(seed: int, shape: Shape) -> Iterator[Deployment]:
     """Yield a cluster that is not started yet, on its own virtual event loop."""
@@ -226,21 +203,13 @@ def deploy(seed: int, shape: Shape) -> Iterator[Deployment]:
     asyncio.set_event_loop(loop)
     with contextlib.ExitStack() as stack:
         deployment = Deployment(seed, loop, stack.enter_context(_folder(loop)), shape)
-
-        class ThreadlessApplier(SimulatedApplier, Applier):
-            rng, watched = deployment.rng, deployment.watched
-
-        class ColdApplier(FetchingApplier, ThreadlessApplier):
-            """The engine's fetching of cold chunks, on top of the simulated apply thread."""
-
         for context in (
             cheap_processes(LARGE_ROWS if shape.is_large else VIEW_ROWS),
             _product(deployment),
             deterministic(deployment, seed),
             mock.patch("tests.simulation.groups.node.open_state_machine", deployment.open_store),
             mock.patch("engine.storage.journal.pack_writer.PACK_BYTES", (600, 1200, 4080)[seed % 3]),
-            mock.patch("engine.service.replica_core.FetchingApplier", ColdApplier),
-            mock.patch("engine.service.cold.fetching.run_detached", _run_inline),
+            fetch_without_threads(deployment),
         ):
             stack.enter_context(context)
         stack.callback(_end, loop, deployment)

@@ -17,6 +17,7 @@ from tests.checker.caller import Rejected, call, send
 from tests.checker.direct.client import DirectClient
 from tests.checker.lifecycle import backups
 from tests.checker.lifecycle.annotations import AnnotationChecker
+from tests.checker.lifecycle.cold_history import move_history
 from tests.checker.lifecycle.deployment import Deployment, deploy
 from tests.checker.lifecycle.events import check_events, check_mirror, read_events
 from tests.checker.lifecycle.histories import choose_shape
@@ -181,7 +182,8 @@ class _Run:
                 self._writes.note_closed_day()
                 self._backup_ns = 0
             case operations.MoveHistory(chunk_bytes):
-                await cluster.move_history(chunk_bytes)
+                leaders = [await cluster.find_leader(group) for group in range(cluster.group_count)]
+                await move_history(cluster, leaders, chunk_bytes)
             case operations.Consume(name):
                 await self._consumers.setdefault(name, Consumer(cluster, name)).consume(self._choose_router())
             case operations.Backup():
