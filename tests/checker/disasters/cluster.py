@@ -50,6 +50,8 @@ class Shape(NamedTuple):
     sizes: tuple[int, ...]
     """The number of replicas of each group."""
     has_cold_history: bool
+    follows_steps: bool
+    """Whether the replicas follow a step on which all clocks agree, as they do in a cluster on one host."""
 
 
 class MachineNode(Replica):
@@ -57,6 +59,7 @@ class MachineNode(Replica):
 
     serves_journal = True
     machine: Machine
+    follows_steps: bool
 
     @property
     def machine_name(self) -> str:
@@ -64,7 +67,8 @@ class MachineNode(Replica):
 
     def _build_clock(self) -> GroupClock:
         replicas = len(self.place.config.groups[self.group].replicas)
-        return GroupClock(self.machine.read_wall_ns, steady_ns=self.machine.read_steady_ns, replicas=replicas)
+        wall_ns, steady_ns = self.machine.read_wall_ns, self.machine.read_steady_ns
+        return GroupClock(wall_ns, steady_ns=steady_ns, replicas=replicas, follows_steps=self.follows_steps)
 
 
 class DisasterCluster(Cluster):
@@ -74,7 +78,7 @@ class DisasterCluster(Cluster):
 
     def __init__(self, seed: int, loop: PausingLoop, folder: Path, shape: Shape) -> None:
         """Build the servers without starting them."""
-        self.rng, self.loop, self.folder, self._sizes = random.Random(seed), loop, folder, shape.sizes
+        self.rng, self.loop, self.folder, self.shape = random.Random(seed), loop, folder, shape
         self.wire, self.raised, self.ids_sent_as_router = Wire(loop, self.rng), [], set()
         self.machines = {f"{group}{name}": Machine(loop, self.rng) for group in range(GROUPS_MAX) for name in "abc"}
         self.on_record: list[Callable[..., None]] = []
@@ -89,7 +93,7 @@ class DisasterCluster(Cluster):
     def _list_replicas(self, group: int, count: int = 0) -> tuple[ReplicaConfig, ...]:
         return tuple(
             ReplicaConfig(id=name, peer=f"peer-{group}{name}:1", grpc=f"node-{group}{name}:1", folder="")
-            for name in REPLICA_NAMES[: count or self._sizes[group % len(self._sizes)]]
+            for name in REPLICA_NAMES[: count or self.shape.sizes[group % len(self.shape.sizes)]]
         )
 
     def _build_servers(self, config: ClusterConfig) -> None:
@@ -110,6 +114,7 @@ class DisasterCluster(Cluster):
             folder = self.folder / self.config.cluster_id / f"{group.group}{name}"
             node = MachineNode(self.config, group.group, name, folder, self.wire, self._log_of)
             node.machine, node.failed, node.on_end = self.machines[node.machine_name], self._stopped, self._ended
+            node.follows_steps = self.shape.follows_steps
             self.nodes.append(node)
             self.damages[node] = set()
 

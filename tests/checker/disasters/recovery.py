@@ -134,7 +134,7 @@ class Operator:
             output = self._run(restore, self._archive, "--to", folder, "--replicas", replicas, *options)
         else:
             self.update_standby(replicas)
-            if self._cluster.config.cold_history is not None:
+            if self._cluster.shape.has_cold_history:
                 drop_history_of_standby(self._cluster, self._standby)
             folder, options = self._standby, ["--new-plan", self._folder / "plan"] * (recovery is Recovery.PLAN)
             output = self._run(promote, "--folder", folder, "--yes", *options)

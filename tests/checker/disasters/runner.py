@@ -20,7 +20,7 @@ from tests.checker.caller import ATTEMPT_S, raise_first_error, send
 from tests.checker.direct.client import DirectClient
 from tests.checker.disasters import events
 from tests.checker.disasters.books import Books
-from tests.checker.disasters.cluster import DisasterCluster, Shape, deploy
+from tests.checker.disasters.cluster import WAIT_S_MAX, DisasterCluster, Shape, deploy
 from tests.checker.disasters.recovery import Operator
 from tests.checker.disasters.times import TimeChecker
 from tests.checker.history import History
@@ -36,6 +36,10 @@ SPARE_SLOTS: Final = 8
 RESPONSE_WAIT_S: Final = 0.25
 """How long the history waits for a response before its next operation starts."""
 BACKUP_ATTEMPTS_MAX: Final = 5
+ONE_HOST_EVERY: Final = 3
+"""In seeds that are a multiple of this number, the cluster follows a step of all clocks by itself."""
+LAG_NS_MAX: Final = 15 * NS_PER_S
+"""How far a group's time may lag behind correct clocks, after the cluster has accepted them."""
 
 
 def run_disasters(scenario: Scenario, seed: int) -> list[History]:
@@ -47,7 +51,7 @@ def run_disasters(scenario: Scenario, seed: int) -> list[History]:
     homes += [(f"spare{group}-{index}", group) for group in range(1, scenario.groups) for index in range(SPARE_SLOTS)]
     layout = Layout(scenario.groups, tuple(homes), (), scenario.unique_ids, scenario.limits)
     has_cold_history = any(isinstance(command, operations.MoveHistory) for command in commands)
-    shape = Shape(layout, tuple(map(int, sizes.split(","))), has_cold_history)
+    shape = Shape(layout, tuple(map(int, sizes.split(","))), has_cold_history, seed % ONE_HOST_EVERY == 0)
     with start_with_routing(scenario.initial_routing), deploy(seed, shape) as cluster:
         if scenario.is_direct:
             DirectClient(cluster, claims_ids=scenario.unique_ids)
@@ -86,6 +90,7 @@ class _Run:
             await self._perform(events.Recover(events.Recovery.RESTORE, 1))
         await self._perform(events.Skew("all", 0.0))
         await self._probe()
+        await self._catch_up()
         await self._stop_callers()
         await self._books.resend_all()
         await self._books.check_accounts()
@@ -249,6 +254,21 @@ class _Run:
                 response = books.responses.get((leg,))
                 if (response is None or not response.is_posted) and not self._times.has_jumped_since(hold_id):
                     raise Violation("payment between groups is refused", f"{leg} has {response}")
+
+    async def _catch_up(self) -> None:
+        """Require that every group reaches the correct clocks within a minute, by itself or through `accept-time`."""
+        cluster, deadline_s = self._cluster, self._cluster.loop.time() + WAIT_S_MAX
+        while late_groups := [group for group in range(len(cluster.logs)) if self._is_late(group)]:
+            if cluster.loop.time() > deadline_s:
+                raise Violation("time stays behind correct clocks", f"groups {late_groups}")
+            for group in () if cluster.shape.follows_steps else late_groups:
+                await send(cluster, ROUTER, admin.AcceptTimeRequest(group=group, time=cluster.now_ns()), ATTEMPT_S)
+            await asyncio.sleep(4.0)
+            await self._probe()
+
+    def _is_late(self, group: int) -> bool:
+        leader = self._cluster.get_leader(group)
+        return leader is None or leader.replica.now_ns() < self._cluster.now_ns() - LAG_NS_MAX
 
     def _choose_probe_accounts(self) -> list[str]:
         """Return the name of an account in each group."""
