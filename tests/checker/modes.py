@@ -22,6 +22,7 @@ from tests.checker.controls import schedules as controls
 from tests.checker.direct import planted_faults as direct_faults
 from tests.checker.direct import schedules as direct
 from tests.checker.disasters import histories as disasters
+from tests.checker.disasters import planted_faults as disaster_faults
 from tests.checker.disasters.runner import run_disasters
 from tests.checker.history import History
 from tests.checker.interleavings import planted_faults as interleaving_faults
@@ -139,6 +140,7 @@ PLANTED_FAULTS: Final = {
     **capacity_faults.PLANTED_FAULTS,
     **contention_faults.PLANTED_FAULTS,
     **direct_faults.PLANTED_FAULTS,
+    **disaster_faults.PLANTED_FAULTS,
     **generated_ids.PLANTED_FAULTS,
     **interleaving_faults.PLANTED_FAULTS,
     **lifecycle_faults.PLANTED_FAULTS,

@@ -20,7 +20,7 @@ from tests.checker.caller import Attempt, omits_amount, send_until_final
 from tests.checker.disasters.cluster import WAIT_S_MAX, DisasterCluster
 from tests.checker.disasters.recovery import Loss
 from tests.checker.model import MOVING_KINDS, Item, list_ids
-from tests.checker.responses import build_message
+from tests.checker.responses import ID_REUSED, build_message
 from tests.checker.violations import Violation
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.equality.play import id_of, number, signed
@@ -92,7 +92,9 @@ class Books:
 
     def _note_response(self, item: Item, results: list[Any]) -> None:
         response = Response(tuple(Outcome(result.outcome).name for result in results))
-        if response.is_posted:
+        if any(outcome.startswith(ID_REUSED) for outcome in response.outcomes):
+            response = Response((ID_REUSED,))  # Nothing is stored, so the details depend on the ids that are in use.
+        elif response.is_posted:
             if len(set(response.outcomes)) > 1:
                 raise Violation("chain is posted in part", f"{list_ids(item)} has {response}")
             moved, booked_ns = zip(*((number(result.moved), result.timestamp) for result in results), strict=True)

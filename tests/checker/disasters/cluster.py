@@ -306,6 +306,13 @@ class DisasterCluster(Cluster):
         await self.repair_all()
         await self.wait_for(lambda: all(map(self._is_serving, range(len(self.logs)))), "leaders that serve")
 
+    async def save_settings(self) -> None:
+        """Let every replica save its first record. A real replica does so within moments, even if it is idle."""
+        machines = [node.replica.machine for node in self.nodes]
+        await self.wait_for(lambda: all(machine.ledger_state.settings for machine in machines), "settings")
+        for machine in machines:
+            machine.save()
+
     def _is_serving(self, group: int) -> bool:
         leader = self.get_leader(group)
         if leader is None or leader.replica.batcher.refusal or leader.replica.machine.ledger_state.is_source_copy:

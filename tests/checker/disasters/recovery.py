@@ -1,12 +1,14 @@
 """Backs a cluster up with the real copier, replaces it through the real commands, and states what it may lose."""
 
-import re
+import csv
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unittest import mock
+from uuid import UUID
 
 import click
 from click.testing import CliRunner
@@ -15,7 +17,7 @@ from cli.backups.restore import restore
 from cli.backups.standby import promote, standby
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import format_timestamp
+from engine.formatting import NS_PER_US, format_timestamp
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.rpc.groups import group_client
 from engine.storage.archive.manifest import read_manifest
@@ -23,6 +25,7 @@ from engine.storage.archive.tail import read_tails
 from engine.storage.archive.writer import open_archive
 from operations.backups.backup import explain_shortfall
 from operations.backups.journal_copy import JournalCopier
+from operations.backups.selection import LEFT_OUT_FILE
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReplicaRole
 from tests.checker.disasters.cluster import SEGMENT_BYTES, DisasterCluster, MachineNode
 from tests.checker.disasters.events import Recovery
@@ -31,8 +34,15 @@ from tests.checker.violations import Violation
 from tests.simulation.groups.virtual_time import VirtualClock
 
 BACKUP_DEADLINE_S: Final = 1.5
-OMISSION: Final = re.compile(r"^group (\d+)\b.*(?:until|left out)", re.MULTILINE)
-"""Matches a line in which `restore` or `promote` reports that it has left out records of a group."""
+RESTORE_ADVICE: Final = "run `posting-engine restore"
+"""Part of the error with which `promote` refers the operator to `restore`."""
+
+
+class _Record(NamedTuple):
+    term: int
+    applied_s: float
+    """The time at which the first replica applied the record."""
+    ids: list[bytes]
 
 
 class Backup(NamedTuple):
@@ -48,11 +58,11 @@ class Loss(NamedTuple):
     """The acknowledged writes that a recovery may have lost."""
 
     safe_until_s: float
-    """The start of the last complete backup. No write that was acknowledged earlier may be lost."""
+    """The time of the first lost record, or of a complete backup's start. No earlier write may be lost."""
     copied_until_s: float
     """The start of the last backup. Any write that was acknowledged later may be lost."""
     ids: frozenset[bytes]
-    """The ids in lost records, and in the groups for which the command has reported an omission."""
+    """The ids in the records that only lost replicas had, and the ids that the command has reported as left out."""
 
     def may_include(self, ids: Iterable[bytes], acknowledged_s: float) -> bool:
         """Return whether the recovery may have lost a write."""
@@ -66,13 +76,14 @@ class Operator:
     def __init__(self, cluster: DisasterCluster) -> None:
         self._cluster, self._folder = cluster, cluster.folder / cluster.config.cluster_id
         self._archive, self._standby = self._folder / "archive", self._folder / "standby"
-        self._records = defaultdict[int, dict[int, tuple[int, list[bytes]]]](dict)
-        """The term and the row ids of each committed record, by group and log index."""
+        self._records = defaultdict[int, dict[int, _Record]](dict)
+        """The committed records, by group and log index."""
         self.backups: list[Backup] = []
 
     def note_record(self, node: MachineNode, committed: Any, rows: Any) -> None:
         """Remember a record that a replica has applied."""
-        self._records[node.group].setdefault(committed.log_index, (committed.term, [row[:2].tobytes() for row in rows]))
+        record = _Record(committed.term, self._cluster.loop.time(), [row[:2].tobytes() for row in rows])
+        self._records[node.group].setdefault(committed.log_index, record)
 
     async def back_up(self) -> bool:
         """Run `backup`, and return whether it has extended the archive. Raises `Violation`."""
@@ -99,7 +110,7 @@ class Operator:
             for node in survivors:
                 if node.group == group and node.replica and not cluster.damages[node] and not cluster.wire.weather.lost:
                     logged += node.replica.log.records_after(index, 1 << 30)
-            terms = {log_index: term for log_index, (term, _) in self._records[group].items()}
+            terms = {log_index: record.term for log_index, record in self._records[group].items()}
             shared = [record.log_index for record in logged if terms.get(record.log_index) == record.term]
             rescued_indexes[group] = max([index, *shared])
         self.backups.append(Backup(began_s, not explain_shortfall(result), rescued_indexes))
@@ -128,40 +139,48 @@ class Operator:
 
     def recover(self, recovery: Recovery, replicas: int, booked_ns: int) -> Loss:
         """Give the stopped cluster new servers from its archive. `booked_ns` is the time for a rewind, or 0."""
-        folder, is_rewind = self._folder / "restored", recovery is Recovery.REWIND and self._has_time(booked_ns)
-        if recovery in (Recovery.RESTORE, Recovery.REWIND):
-            options = ["--at", format_timestamp(booked_ns)] * is_rewind
-            output = self._run(restore, self._archive, "--to", folder, "--replicas", replicas, *options)
-        else:
-            self.update_standby(replicas)
-            if self._cluster.shape.has_cold_history:
-                drop_history_of_standby(self._cluster, self._standby)
-            folder, options = self._standby, ["--new-plan", self._folder / "plan"] * (recovery is Recovery.PLAN)
-            output = self._run(promote, "--folder", folder, "--yes", *options)
-        config = load_config(folder / "cluster.yml")
-        self._cluster.adopt(config)
-        if is_rewind:
-            return Loss(0.0, 0.0, frozenset())
-        last_indexes = self.backups[-1].rescued_indexes | dict.fromkeys(map(int, OMISSION.findall(output)), 0)
-        # The loss or omission of a cutover takes the added group with it.
-        last_indexes |= dict.fromkeys(self._records.keys() - {group.group for group in config.groups}, 0)
-        ids = frozenset(
-            row_id
-            for group, last_index in last_indexes.items()
-            for log_index, (_, row_ids) in self._records[group].items()
-            if log_index > last_index
-            for row_id in row_ids
-        )
-        safe_until_s = max((backup.began_s for backup in self.backups if backup.is_complete), default=0.0)
-        return Loss(safe_until_s, self.backups[-1].began_s, ids)
+        folder, is_rewind = self._standby, recovery is Recovery.REWIND and self._has_time(booked_ns)
+        if recovery in (Recovery.RESTORE, Recovery.REWIND) or not self._promote(recovery, replicas):
+            folder, options = self._folder / "restored", ["--at", format_timestamp(booked_ns)] if is_rewind else []
+            self._run(restore, self._archive, "--to", folder, "--replicas", replicas, *options)
+        self._cluster.adopt(load_config(folder / "cluster.yml"))
+        return Loss(0.0, 0.0, frozenset()) if is_rewind else self._compute_loss(folder / LEFT_OUT_FILE)
+
+    def _promote(self, recovery: Recovery, replicas: int) -> bool:
+        """Promote the standby, and return False if the command refers the operator to `restore`."""
+        self.update_standby(replicas)
+        if self._cluster.shape.has_cold_history:
+            drop_history_of_standby(self._cluster, self._standby)
+        options = ["--new-plan", self._folder / "plan"] * (recovery is Recovery.PLAN)
+        try:
+            self._run(promote, "--folder", self._standby, "--yes", *options)
+        except Violation as violation:
+            if RESTORE_ADVICE not in str(violation):
+                raise
+            return False
+        return True
+
+    def _compute_loss(self, left_out_path: Path) -> Loss:
+        last_backup, rows = self.backups[-1], left_out_path.read_text().splitlines() if left_out_path.exists() else []
+        lost_records = [
+            record
+            for group, rescued_index in last_backup.rescued_indexes.items()
+            for log_index, record in self._records[group].items()
+            if log_index > rescued_index
+        ]
+        ids = {row_id for record in lost_records for row_id in record.ids}
+        ids |= {UUID(row["id"]).bytes for row in csv.DictReader(rows)}
+        first_loss_s = min([last_backup.began_s, *(record.applied_s for record in lost_records)])
+        safe_until_s = max([first_loss_s, *(backup.began_s for backup in self.backups if backup.is_complete)])
+        return Loss(safe_until_s, last_backup.began_s, frozenset(ids))
 
     def _has_time(self, time_ns: int) -> bool:
         """Return whether the archive covers a time in all groups."""
         manifest = read_manifest(self._archive)
-        return time_ns <= manifest.last_ns and manifest.first_ns <= manifest.last_consistent_time(time_ns - 1000)
+        return manifest.first_ns + NS_PER_US <= time_ns <= manifest.last_ns  # `--at` takes microseconds.
 
-    def _run(self, command: click.Command, *arguments: object) -> str:
-        """Run a command, and return its output. Raises `Violation` if it fails."""
+    def _run(self, command: click.Command, *arguments: object) -> None:
+        """Run a command. Raises `Violation` if it fails."""
         clock = mock.Mock(time_ns=self._cluster.now_ns)
         replacements = {
             "engine.service.backups.restore.time": clock,
@@ -177,4 +196,3 @@ class Operator:
             result = CliRunner().invoke(command, list(map(str, arguments)))
         if result.exit_code:
             raise Violation(f"{command.name} fails", f"{result.exception!r} {result.output}") from result.exception
-        return result.output

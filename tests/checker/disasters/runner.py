@@ -82,6 +82,7 @@ class _Run:
         for command in setup:
             await self._perform(command)
         await self._cluster.start()
+        await self._cluster.save_settings()
         for command in commands[len(setup) :]:
             await self._perform(command)
             raise_first_error(self._cluster)

@@ -59,7 +59,7 @@ async def move_history(cluster: Cluster, leaders: Sequence[Node], chunk_bytes: i
 
 def drop_history_of_standby(cluster: Cluster, folder: Path) -> None:
     """Give a standby the cluster's cold storage, and drop the released history, as a running standby does."""
-    if not load_config(folder / "cluster.yml").cold_history.location:
+    if load_config(folder / "cluster.yml").cold_history is msgspec.UNSET:
         with (folder / "cluster.yml").open("ab") as file:
             file.write(msgspec.yaml.encode({"cold_history": {"location": cluster.config.cold_history.location}}))
     for group in load_config(folder / "cluster.yml").groups:
