@@ -7,10 +7,9 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from engine.config import LimitsConfig
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_from_status, refused
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, after_unknown, fault_from_status
 from engine.rpc.messages.annotations import build_unknown_transfer_fault, require_valid_changes
 from engine.rpc.security.callers import require_annotatable
 from postingengine.v1.annotation_pb2 import (
@@ -26,9 +25,6 @@ from router.directory import ClusterDirectory
 from router.reading.fan_out import CallerContext
 from router.reading.reads import ReadHandlers
 from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
-
-_UNIMPLEMENTED: Final = 12
-"""The gRPC status code with which a node of an earlier release rejects the call."""
 
 
 class AnnotationRouter:
@@ -72,10 +68,7 @@ class AnnotationRouter:
             client = self._directory.client(group)
             data = await client.call(ANNOTATE_TRANSFERS, request, caller.deadline_s, caller.metadata)
         except CallFailed as error:
-            if error.fault.code != _UNIMPLEMENTED:
-                return error.fault._replace(item=None)
-            message = f"group {group} runs a release without annotations: finish `posting-engine upgrade`, and retry"
-            return refused(Reason.CALL_UNKNOWN, message)._replace(logged=error.fault.logged)
+            return error.fault._replace(item=None)
         return AnnotateTransfersResponse.FromString(data)
 
 

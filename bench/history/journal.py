@@ -23,7 +23,7 @@ from engine.core.apply.batch_io import BatchResult, build_empty_preload
 from engine.core.bounds import SLOTS
 from engine.core.formats import log_record
 from engine.core.formats.log_record import Caller, RecordKind, decode_log_record, encode_log_record
-from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, VARIABLE_FLAGS, Words, as_records
+from engine.core.formats.records import RECORD_BYTES, TIMESTAMP, Words
 from engine.core.ledger_state import LedgerState
 from engine.core.settings import NEWEST_HASH_VERSION, ChainRouting, Settings, SlotRange, encode_settings
 from engine.progress import ProgressDisplay, hide_progress
@@ -76,7 +76,9 @@ class JournalGenerator:
         yield [self._encode_whole(record, apply_settings(self.ledger_state, self.settings, time_ns))]
         for rows in build_opening_batches(self._wallet):
             callers = [Caller(0, len(rows), "", time_ns)]
-            record = encode_log_record(RecordKind.EVENTS, rows.tobytes(), timestamp_ns=time_ns, callers=callers)
+            record = encode_log_record(
+                RecordKind.EVENTS, rows.tobytes(), timestamp_ns=time_ns, callers=callers, version=log_record.ROUTE_RULES
+            )
             yield [self._encode_whole(record, self._apply(rows))]
         with show_progress("generating", self._payments, "payments") as advance:
             for batch in PaymentSource(self._wallet).draw_batches(self._payments):
@@ -92,7 +94,7 @@ class JournalGenerator:
 
     def _apply(self, rows: Words) -> BatchResult:
         no_stored_rows = build_empty_preload(len(rows))
-        return apply_events(self.ledger_state, rows.copy(), no_stored_rows, 0, log_record.VARIABLE_LEG_RULES)
+        return apply_events(self.ledger_state, rows.copy(), no_stored_rows, 0, log_record.ROUTE_RULES)
 
     def _encode_whole(self, data: bytes, result: BatchResult) -> bytes:
         record = decode_log_record(data)
@@ -104,8 +106,7 @@ class JournalGenerator:
         seen_times_ns = times_ns - self._rng.integers(GAP_NS_MIN // 4, GAP_NS_MIN // 2, len(starts))
         self._time_ns = int(times_ns[-1])
         result.rows[:, TIMESTAMP] = (times_ns - starts).repeat(sizes) + np.arange(len(batch.rows))
-        is_variable = as_records(batch.rows)["flags"][starts] & VARIABLE_FLAGS
-        versions = np.where(is_variable, log_record.VARIABLE_LEG_RULES, log_record.FORMAT_VERSION).tolist()
+        version = log_record.ROUTE_RULES
         requested = dict[int, dict[int, bytes]]()
         first_rows = np.repeat(starts, sizes)[result.requested_index].tolist()
         for start, row, amount in zip(
@@ -113,8 +114,8 @@ class JournalGenerator:
         ):
             requested.setdefault(start, {})[row - start] = amount.tobytes()
         sent_rows, stored_rows, kind = batch.rows.tobytes(), result.rows.tobytes(), int(RecordKind.EVENTS)
-        for start, end, version, time_ns, seen_ns in zip(
-            starts, batch.ends, versions, times_ns.tolist(), seen_times_ns.tolist(), strict=True
+        for start, end, time_ns, seen_ns in zip(
+            starts, batch.ends, times_ns.tolist(), seen_times_ns.tolist(), strict=True
         ):
             if texts := batch.texts.get(start):
                 record = encode_log_record(RecordKind.TEXTS, b"", timestamp_ns=seen_ns, callers=[], extra=texts)

@@ -7,8 +7,8 @@ stored as the cursor of a subscription with a reserved name.
 2. Every upgraded leader finds the pin in its ledger state, and its upgrade gate allows no higher level.
 3. `upgrade --finalize` deletes the pin.
 
-Both commands can be repeated after a crash. For example, a group with the cursor `posting-engine:format-pin:9` refuses
-the formats of level 10, even after all of its replicas have reported that level.
+Both commands can be repeated after a crash. For example, a group with the cursor `posting-engine:format-pin:10` refuses
+the formats of level 11, even after all of its replicas have reported that level.
 """
 
 import re

@@ -93,9 +93,8 @@ class ArrayPoster:
             self._report()  # These transfers must leave with the first round too.
             return
         self._was_tried[rows] = context.is_tentative
-        uses_map = any(call.context.routed_by_map is not None for call in calls)
         is_bulk = self._origin.is_bulk or max(len(call.rows) for call in calls) > context.network.live_rows_max
-        options = TransferOptions(context.network.splits.map.epoch * uses_map, context.is_tentative, is_bulk, False)
+        options = TransferOptions(context.is_tentative, is_bulk, False)
         transfers = self._transfers
         if len(rows) < len(transfers):
             gather_transfers(self._transfers, rows, transfers := np.empty((len(rows), RECORD_WORDS), np.uint64))

@@ -81,7 +81,7 @@ class LocalDriver:
         """Store the outcomes that a group gives without waiting, and return the other rows. Raises `CallFailed`."""
         context, results = self._context, self.results
         is_bulk = len(rows) > context.network.live_rows_max
-        options = TransferOptions(self._split_epoch(rows), context.is_tentative, is_bulk, context.is_shared)
+        options = TransferOptions(context.is_tentative, is_bulk, context.is_shared)
         context.network.lanes[group].put(item := TransfersItem(context.origin, self._select_transfers(rows), options))
         reply = await item.ended
         results.recorded.update(rows.tolist() if item.may_be_logged else ())
@@ -124,22 +124,12 @@ class LocalDriver:
 
     async def _send(self, group: int, rows: RowIndexes, *, is_tentative: bool) -> LocalPostResponse:
         context, transfers = self._context, self._select_transfers(rows)
-        return await context.network.post_local(
-            group, transfers, context.deadline_s, self._split_epoch(rows), is_tentative
-        )
+        return await context.network.post_local(group, transfers, context.deadline_s, is_tentative)
 
     def _select_transfers(self, rows: RowIndexes) -> Words:
         """Return the batch's transfers at the indexes `rows`, shape (n, 16). The caller must not modify them."""
         transfers = self._context.transfers
         return transfers if len(rows) == len(transfers) else transfers.take(rows, axis=0)
-
-    def _split_epoch(self, rows: RowIndexes) -> int:
-        """Return the epoch (version) of the map of split accounts if it routed any of these transfers, and
-        otherwise 0. Only a leader of the previous release reads it.
-        """
-        by_map = self._context.routed_by_map
-        is_routed_by_map = by_map is not None and bool(by_map[rows].any())
-        return self._context.network.splits.map.epoch if is_routed_by_map else 0
 
     async def _create_missing_buckets(self, group: int, rows: RowIndexes) -> bool:
         """Create the split-account buckets and ranks that `group` is missing for these transfers.

@@ -17,7 +17,6 @@ from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, Logged, R
 from engine.rpc.groups.group_client import (
     RESENDS_WAITING,
     RETRY_ELSEWHERE_REASONS,
-    SPLIT_EPOCH_KEY,
     TENTATIVE_POST,
     GroupClient,
     epoch_metadata,
@@ -60,7 +59,6 @@ async def post_local(
     group: int,
     transfers: Words,
     deadline_s: float,
-    split_epoch: int,
     is_tentative: bool,
 ) -> LocalPostResponse:
     """Post some of a batch's transfers, shape (n, 16), to one group, with their descriptions and text references.
@@ -68,7 +66,8 @@ async def post_local(
     With its first three arguments bound, this is a `PostLocal`. `transfers` is sent without being copied, and must
     never be modified afterwards.
     """
-    client, metadata = client_of(group), _routing_metadata(sent_as, split_epoch, is_tentative)
+    client = client_of(group)
+    metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
     texts_field = b""
     if batch.texts:
         texts = packed_texts(select_referenced_texts(transfers, batch.texts))
@@ -79,11 +78,6 @@ async def post_local(
     with client.expect_prompt_response() if batch.is_shared else nullcontext():
         _, response, follows_lost_attempt = await post_with_retries(client, request, deadline_s, metadata)
     return _read_local_response(response, follows_lost_attempt)
-
-
-def _routing_metadata(sent_as: StepRequestOptions, split_epoch: int, is_tentative: bool) -> Metadata:
-    metadata: Metadata = (*sent_as.caller, *epoch_metadata(sent_as.placement_epoch), *[TENTATIVE_POST] * is_tentative)
-    return (*metadata, (SPLIT_EPOCH_KEY, str(split_epoch))) if split_epoch else metadata
 
 
 def _read_local_response(response: PostTransfersResponse, follows_lost_attempt: bool) -> LocalPostResponse:

@@ -67,11 +67,11 @@ class LocalPostResponse(NamedTuple):
     """Whether an earlier attempt got no response and may still reach the group."""
 
 
-PostLocal = Callable[[int, Words, float, int, bool], Awaitable[LocalPostResponse]]
+PostLocal = Callable[[int, Words, float, bool], Awaitable[LocalPostResponse]]
 """A function that posts transfers, shape (n, 16), to their group in a request of their own, which it may hold.
 
-Its arguments are the group, the transfers, the deadline, the epoch of the map of split accounts, and whether the post
-is tentative (`batch_order`). The epoch is 0 if the map routed none of the transfers. It raises `CallFailed`.
+Its arguments are the group, the transfers, the deadline, and whether the post is tentative (`batch_order`). It raises
+`CallFailed`.
 """
 MakeBuckets = Callable[[int, Sequence[bytes], float], Awaitable[None]]
 """A function that creates a group's buckets of split accounts, called with (group, accounts, deadline).

@@ -1,27 +1,15 @@
-"""The router's part of a search by flag or caller: it rejects unfiltered pages, and completes the callers' names."""
+"""The router's part of a search by flag or caller: it completes the callers' names."""
 
 from collections.abc import Awaitable, Callable
 from typing import Final
 
 from engine.core.caller_names import RECOVERY_CALLER_PREFIX, is_same_caller
-from engine.rpc.faults import CallFailed, Reason, refused
-from postingengine.finding import AUDIT_FILTERS, is_audit_search
-from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
+from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from router.reading.fan_out import gather_or_cancel
 
 CONCURRENT_HISTORIES_MAX: Final = 16
-
-
-def require_audit_filters(query: ListTransfersRequest, page: ListTransfersResponse, group: int) -> None:
-    """Raise `CallFailed` if a replica of an earlier release has ignored the filters by flag and caller."""
-    if is_audit_search(query) and not page.is_audit_search:
-        message = (
-            f"group {group} is served by a replica of an earlier release, which ignores {AUDIT_FILTERS}: "
-            "finish `posting-engine upgrade`, and search again"
-        )
-        raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
 
 async def replace_recovery_callers(

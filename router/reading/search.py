@@ -39,7 +39,7 @@ from router.admin.merge_responses import (
 )
 from router.directory import ClusterDirectory
 from router.reading.account_lists import AccountListRouter, rewind_reservation
-from router.reading.audit_search import replace_recovery_callers, require_audit_filters
+from router.reading.audit_search import replace_recovery_callers
 from router.reading.chains import get_chain, order_refused_legs
 from router.reading.fan_out import (
     MOVED_REASONS,
@@ -573,16 +573,11 @@ class _PageFetcher(NamedTuple):
         request, response_type = cursor.build_request(query), finding_pb2.ListTransfersResponse
         request.page_size = self.size + bool(cursor.last_id)
         try:
-            page = await self.call_group("ListTransfers", group, request, response_type, self.snapshot_ns)
+            return await self.call_group("ListTransfers", group, request, response_type, self.snapshot_ns)
         except CallFailed as error:
             if error.fault.reason == Reason.PLACED_ELSEWHERE:
                 return response_type(has_only_refusals=query.only_refusals)
             raise
-        require_audit_filters(query, page, group)
-        if query.annotations and page.transfers and not page.transfers[0].annotations:
-            message = f"group {group} runs a release that cannot search by annotations: finish `posting-engine upgrade`"
-            raise CallFailed(faults.refused(Reason.CALL_UNKNOWN, message))
-        return page
 
     async def _fetch_or_partial(
         self, group: int, cursor: _TransferCursor, query: finding_pb2.ListTransfersRequest

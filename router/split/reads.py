@@ -572,15 +572,8 @@ def sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> B
 def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketState:
     """Build one bucket's state from its balances of callers' transfers (`head`) and of moves between buckets (`share`).
 
-    No move is in transit in a snapshot, because both sides of a move are booked with the same time. Raises
-    `CallFailed`.
+    No move is in transit in a snapshot, because both sides of a move are booked with the same time.
     """
-    if not share.HasField("state"):
-        message = (
-            f"group {head.read_at.group} runs an earlier release that cannot report its bucket of a split account; "
-            "upgrade that group's replicas"
-        )
-        raise CallFailed(unavailable(Reason.NOT_READY, message))
     moves = share.state.balances
     return BucketState(
         group=head.read_at.group,

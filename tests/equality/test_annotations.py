@@ -9,7 +9,6 @@ import pytest
 
 from engine.core import annotations as rules
 from engine.rpc.faults import Fault, Logged, Reason, fault_from_rpc_error
-from engine.rpc.upgrade_gate.levels import LEVEL_9
 from engine.storage.views.queries import annotation_search
 from postingengine import AnnotationOutcome, metadata
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
@@ -236,20 +235,5 @@ def test_restarted_coordinator_delivers_a_change_whose_caller_gave_up() -> None:
         await asyncio.sleep(5)
         assert [await read_listed(caller, name, "t") for name in "ab"] == [{"k": "v"}] * 2
         assert not node.replica.machine.store.annotations.may_have_undelivered
-
-    lived(THREE, "post a b 5 id=t", check)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("old_group", [0, 1])
-def test_change_is_refused_until_each_of_its_groups_has_the_format_level(old_group: int) -> None:
-    async def check(caller: Caller) -> None:
-        with pytest.MonkeyPatch.context() as patches:
-            patches.setattr(caller.cluster.nodes[old_group].replica.log, "read_peer_levels", lambda: {"b": LEVEL_9})
-            fault = await fail(caller, build_change("c", "t", set={"k": "v"}))
-        assert (fault.reason, fault.logged) == (Reason.CALL_UNKNOWN, Logged.NO)
-        assert "annotations" in fault.message
-        assert "posting-engine upgrade" in fault.message
-        assert await annotate(caller, "c", "t", set={"k": "v"}) == "APPLIED 1"
 
     lived(THREE, "post a b 5 id=t", check)

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 import pytest
 
 from engine.rpc.faults import Reason
-from engine.service.api.peers import PeerServicer
 from engine.service.reading import account_counter, account_sums
 from engine.storage.accounts import account_metadata
 from engine.storage.journal import range_reader
@@ -256,17 +255,6 @@ def test_sums_exceed_128_bits_and_limits_are_enforced(monkeypatch):
             assert await read_reason(player, GetTotalsRequest(by_level=True, **fields)) == reason
 
     run(Layout(1), ACCOUNTS, test)
-
-
-def test_router_reads_each_account_while_leaders_run_an_earlier_release(monkeypatch):
-    monkeypatch.delattr(PeerServicer, "SumAccounts")
-
-    async def test(player: Player) -> None:
-        await pay_round(player, 0)
-        totals = await read_totals(player, ledger=1)
-        assert [(line.code, int(line.total.balance)) for line in totals.codes] == [(0, -15), (1, -85), (2, 100)]
-
-    run(TWO_GROUPS, ACCOUNTS, test)
 
 
 def test_totals_at_a_past_booking_time_subtract_later_runs_as_a_whole(monkeypatch):

@@ -8,10 +8,8 @@ from random import Random
 
 import pytest
 
-from engine.core.formats.log_record import read_format_version
+from engine.core.formats.log_record import RUN_RULES, read_parts
 from engine.core.outcomes import Outcome
-from engine.rpc.upgrade_gate.levels import LEVEL_10
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.posting_service_pb2 import (
@@ -178,17 +176,6 @@ def test_splitting_and_velocity_limits_are_mutually_exclusive() -> None:
     live(APART, story)
 
 
-def test_only_journal_blocks_with_velocity_limits_use_the_newer_format() -> None:
-    async def story(one: Cluster, player: Player) -> None:
-        await right(player, "account shop\naccount card most=5/-/-\npost card shop 1 id=t")
-        machine = one.nodes[0].replica.machine
-        machine.save()
-        blocks = [block for block in machine.store.journal.blocks_from(1) if len(block.rows)]
-        assert [read_format_version(block.preamble) for block in blocks] == [3, 4, 3]
-
-    live(TOGETHER, story)
-
-
 async def post_fee(running: Cluster) -> TransferResult:
     fee = Transfer(
         id=id_of("fee"),
@@ -206,20 +193,17 @@ async def post_fee(running: Cluster) -> TransferResult:
 def logged_versions(running: Cluster, group: int) -> set[int]:
     machine = running.nodes[group].replica.machine
     machine.save()
-    return {read_format_version(block.preamble) for block in machine.store.journal.blocks_from(1)}
+    blocks = [block for block in machine.store.journal.blocks_from(1) if len(block.rows)]
+    return {version for block in blocks for version in read_parts(block.preamble)[:2]} - {0, RUN_RULES}
 
 
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
-def test_velocity_limit_exempt_transfer_uses_log_format_7_on_each_of_its_groups(layout: Layout, monkeypatch) -> None:
-    monkeypatch.setattr(UpgradeGate, "is_pinned_below", lambda _, level: level >= LEVEL_10)  # Its steps have format 21.
-
+def test_all_transfers_and_steps_use_the_log_format_of_the_previous_release(layout: Layout) -> None:
     async def story(running: Cluster, player: Player) -> None:
         await right(player, "account shop\naccount card most=5/5/-\npost card shop 1 id=t => POSTED")
-        groups = {0} if layout is TOGETHER else {0, 1}
-        assert all(7 not in logged_versions(running, group) for group in groups)
         assert (await post_fee(running)).outcome == Outcome.POSTED
         await right(player, "read card => posted 10/0, left 4")
-        assert all(7 in logged_versions(running, group) for group in groups)
+        assert all(logged_versions(running, group) == {21} for group in ({0} if layout is TOGETHER else {0, 1}))
 
     live(layout, story)
 

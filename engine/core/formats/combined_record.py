@@ -13,7 +13,7 @@ over the due reservations and one journal block. A run skips an id that a local 
 
 **After a crash.** The log has either all parts or none.
 
-**Example.** A round has 400 local transfers of version 3, 25 prepares and 25 settlements. Its STEPS record has 425
+**Example.** A round has 400 local transfers, 25 prepares and 25 settlements. Its STEPS record has 425
 rows, and its journal block has 450.
 """
 

@@ -21,7 +21,8 @@ first saw the request, and the attempt number. The checksum covers all bytes aft
 The last 16 bytes of the header count the retries that the leader answered with a stored outcome since the previous
 record (`DuplicateCount`), because retries write no rows. No rule reads them, and older engines leave them zero.
 
-The format version also selects the rules, so that a record has the same outcomes on every later engine:
+The format version also selects the rules, so that a record has the same outcomes on every later engine. Leaders now
+write version 21 or 22 for all transfers, account commands and ordinary steps. Up to 0.3.0, they chose as follows:
 
 1. The original rules.
 2. An amount of zero passes every limit. A REVERSE can reverse the whole remaining amount. A cross-group transaction

@@ -3,7 +3,6 @@
 from typing import Final
 
 import numpy as np
-from numba import types
 
 from engine.core.compiler.jit import entry, helper, outlined
 from engine.core.cross_group.kernel.in_doubt import defer_if_dependent
@@ -254,7 +253,7 @@ def apply_batch(tables: LedgerTables, work: WorkArrays) -> I64:
             if not checks_routes:
                 redirect = find_remote_coordinator(tables, work, record_index, end, has_known_id)
         if checks_routes and kind != KIND_BUCKET:
-            redirect = find_redirect(tables, work, record_index, end, has_known_id, False)
+            redirect = find_redirect(tables, work, record_index, end, has_known_id)
         if redirect != ON_ROUTE:
             end = write_redirects(tables, work, record_index, end, redirect)
             lookup_end = max(lookup_end, end)
@@ -270,19 +269,3 @@ def apply_batch(tables: LedgerTables, work: WorkArrays) -> I64:
             row_index = apply_new_chain(tables, work, record_index, end, row_index)
         record_index = end
     return row_index
-
-
-@entry((TABLES_TYPE, WORK_TYPE, types.boolean))
-def predict_redirects(tables: LedgerTables, work: WorkArrays, trusts_order: bool) -> None:
-    """Write only the results that the route rule would give a batch, and change no state.
-
-    A leader calls this while it may not log version 21 yet. `find_redirect` explains `trusts_order`.
-    """
-    record_index, record_count = np.int64(0), np.int64(len(work.batch))
-    _look_up_accounts(tables, work, record_index, record_count)
-    while record_index < record_count:
-        end, has_known_id = find_chain_end(work, record_index), False
-        if extract_kind(work.batch[record_index, LAST_WORD]) != KIND_CREATE_ACCOUNT:
-            has_known_id = look_up_chain_ids(work, record_index, end)
-        redirect = find_redirect(tables, work, record_index, end, has_known_id, trusts_order)
-        record_index = end if redirect == ON_ROUTE else write_redirects(tables, work, record_index, end, redirect)

@@ -74,13 +74,11 @@ OFF_ROUTE: Final = np.int64(-2)
 
 
 @helper
-def find_redirect(
-    tables: LedgerTables, work: WorkArrays, start: I64, end: I64, has_known_id: bool, trusts_order: bool
-) -> I64:
+def find_redirect(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, has_known_id: bool) -> I64:
     """Return `ON_ROUTE`, `OFF_ROUTE`, or the group to name in a redirect, for the records start..end-1 of a batch.
 
     The records are a transfer, a chain, or a command to create or update an account. Their accounts and ids must have
-    been looked up. `trusts_order` waives the proof of which account was split last.
+    been looked up.
     """
     kind = extract_kind(work.batch[start, LAST_WORD])
     if kind >= KIND_CREATE_ACCOUNT:
@@ -96,7 +94,7 @@ def find_redirect(
         if work.debit_rows[record_index] | work.credit_rows[record_index] < 0 or _is_between_buckets(
             tables, work, record_index
         ):
-            redirect = _check_anchors(tables, work, start, end, has_known_id, trusts_order)
+            redirect = _check_anchors(tables, work, start, end, has_known_id)
             break
     if redirect == OFF_ROUTE:
         return redirect
@@ -114,23 +112,21 @@ def _is_between_buckets(tables: LedgerTables, work: WorkArrays, record_index: I6
 
 
 @outlined
-def _check_anchors(
-    tables: LedgerTables, work: WorkArrays, start: I64, end: I64, has_known_id: bool, trusts_order: bool
-) -> I64:
+def _check_anchors(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, has_known_id: bool) -> I64:
     """Apply the rule to a chain that has a leg between two buckets, or an account without a row in this group."""
     batch, routes_chains = work.batch, tables.counters[CHAIN_ROUTING] != ZERO
     for record_index in range(start, end):
         if batch[record_index, DEBIT] == ALL_ONES or batch[record_index, CREDIT] == ALL_ONES:
             return ON_ROUTE if is_home_group(tables, batch[end - 1, CREDIT], batch[end - 1, CREDIT + 1]) else OFF_ROUTE
     has_original = needs_search = False
-    is_anchored = _is_anchor_home(tables, work, start, end, trusts_order)
+    is_anchored = _is_anchor_home(tables, work, start, end)
     for record_index in range(start, end):
         is_remote = work.debit_rows[record_index] == ACCOUNT_REMOTE or work.credit_rows[record_index] == ACCOUNT_REMOTE
         if extract_kind(batch[record_index, LAST_WORD]) <= KIND_RESERVE:
             if is_remote:
                 return OFF_ROUTE
             if is_anchored and not routes_chains and end > start + 1:
-                is_anchored = _is_anchor_home(tables, work, record_index, record_index + 1, trusts_order)
+                is_anchored = _is_anchor_home(tables, work, record_index, record_index + 1)
         elif not is_original_missing(tables, work, record_index):
             has_original = True
         elif is_remote:
@@ -157,7 +153,7 @@ def _follows_earlier_leg(work: WorkArrays, start: I64, record_index: I64) -> boo
 
 
 @outlined
-def _is_anchor_home(tables: LedgerTables, work: WorkArrays, start: I64, end: I64, trusts_order: bool) -> bool:
+def _is_anchor_home(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> bool:
     """Return whether this group is provably the home of an anchor of the transfers start..end-1."""
     last_share_row, last_rank, has_remote_account = np.int64(-1), ZERO, False
     for side_index in range(2 * start, 2 * end):
@@ -171,7 +167,7 @@ def _is_anchor_home(tables: LedgerTables, work: WorkArrays, start: I64, end: I64
             last_rank = max(last_rank, read_rank(tables, head))
     if has_remote_account or last_share_row < 0:
         return False
-    for side_index in range(2 * start, 2 * start if trusts_order else 2 * end):
+    for side_index in range(2 * start, 2 * end):
         head = _read_account_row(work, side_index)
         if not _is_at_home(tables, head):
             share_row = find_partner_row(tables, head)

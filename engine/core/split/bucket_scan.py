@@ -1,6 +1,6 @@
-"""Compiled checks that tell a leader whether local transfers need any special handling for buckets.
+"""A compiled check that tells a leader whether local transfers need any special handling for buckets.
 
-Any thread may run them, because a bucket's limit flags never change. `rows` has shape (n, 16).
+Any thread may run it, because a bucket's limit flags never change. `rows` has shape (n, 16).
 """
 
 from typing import Final
@@ -8,11 +8,11 @@ from typing import Final
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, entry, helper
 from engine.core.cross_group.step_fields import read_kind_and_flags
-from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, ID, Flag, Kind, Words
+from engine.core.formats.records import CREDIT, DEBIT, FLAGS_WORD, Flag, Kind, Words
 from engine.core.kernel.accounts import BUCKET, CREDIT_LIMITED, DEBIT_LIMITED
-from engine.core.kernel.arrays import ACCOUNT_REMOTE, TABLES_TYPE, LedgerTables
-from engine.core.kernel.tables import find_account, is_home_group
-from engine.core.kernel.u128 import ALL_ONES, U64, ZERO
+from engine.core.kernel.arrays import TABLES_TYPE, LedgerTables
+from engine.core.kernel.tables import find_account
+from engine.core.kernel.u128 import U64, ZERO
 
 _BALANCING_DEBIT, _BALANCING_CREDIT = int(Flag.BALANCING_DEBIT), int(Flag.BALANCING_CREDIT)
 _FORCE_OR_REMAINDER: Final = int(Flag.FORCE | Flag.REMAINDER)
@@ -24,24 +24,6 @@ def _read_bucket_flags(tables: LedgerTables, rows: Words, row: int, word: int) -
     account_row = find_account(tables, rows[row, word], rows[row, word + 1])
     flags = tables.accounts[account_row, FLAGS_WORD] if account_row >= 0 else ZERO
     return flags if flags & BUCKET else ZERO
-
-
-@entry((TABLES_TYPE, REQUEST_ROWS_TYPE))
-def _may_leave_group(tables: LedgerTables, rows: Words) -> bool:
-    for row in range(len(rows)):
-        kind = read_kind_and_flags(rows, row)[0]
-        if kind >= Kind.CREATE_ACCOUNT:
-            word = ID if kind == Kind.CREATE_ACCOUNT else DEBIT
-            if not is_home_group(tables, rows[row, word], rows[row, word + 1]):
-                return True
-            continue
-        for word in (DEBIT, CREDIT):
-            low, high = rows[row, word], rows[row, word + 1]
-            if low == ALL_ONES or find_account(tables, low, high) == ACCOUNT_REMOTE:
-                return True
-        if _read_bucket_flags(tables, rows, row, DEBIT) and _read_bucket_flags(tables, rows, row, CREDIT):
-            return True
-    return False
 
 
 @entry((TABLES_TYPE, REQUEST_ROWS_TYPE))
@@ -60,7 +42,5 @@ def _may_balance_or_force_bucket(tables: LedgerTables, rows: Words) -> bool:
     return False
 
 
-may_leave_group: Final = skip_type_checks(_may_leave_group)
-"""Return false only if the accounts alone show that this group is on the route of every row."""
 may_balance_or_force_bucket: Final = skip_type_checks(_may_balance_or_force_bucket)
 """Return false only if all rows are transfers, and no flag makes one balance a bucket or pass its limit."""

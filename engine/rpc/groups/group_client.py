@@ -982,12 +982,6 @@ EPOCH_KEY: Final = "postingengine-placement-epoch"
 The value is in decimal digits, and is sent with posts and with reads across groups. A group with a newer epoch responds
 with ABORTED and PLACEMENT_STALE.
 """
-SPLIT_EPOCH_KEY: Final = "split-epoch"
-"""gRPC metadata key that marks a post with transfers that the router directed to buckets of split accounts.
-
-The value is the newest version (epoch) of the router's directory of split accounts, in decimal digits. Only a leader of
-the previous release reads it, and would otherwise refuse a transfer whose bucket is missing.
-"""
 IDS_CLAIMED: Final = ("ids-claimed", "yes")
 """The metadata entry by which a router states that it has claimed a request's ids
 (`engine.core.cross_group.id_claims`).

@@ -3,8 +3,8 @@
 The cutoff is the latest time of any group, so it includes every acknowledged transfer. The groups send only sums
 (`engine.service.reading.account_sums`), and `engine.rpc.messages.total_lines` combines them.
 
-If the caller wants each account's part, or if a leader runs an earlier release, the server instead runs the Python
-client's `TotalsReader` on its own read handlers.
+If the caller wants each account's part, the server instead runs the Python client's `TotalsReader` on its own read
+handlers.
 """
 
 import asyncio
@@ -88,11 +88,7 @@ class TotalsHandler:
         try:
             async with asyncio.timeout_at(deadline_s), self._permits:
                 if not query.with_accounts:
-                    try:
-                        return await self._add_up_in_groups(query, deadline_s)
-                    except CallFailed as error:
-                        if error.fault.reason != Reason.CALL_UNKNOWN:
-                            raise
+                    return await self._add_up_in_groups(query, deadline_s)
                 return await self._read_each_account(query, deadline_s)
         except TimeoutError:
             raise CallFailed(TOTALS_LATE) from None
@@ -125,8 +121,6 @@ class TotalsHandler:
         request.query.time = min(query.time, now_ns)
         request.cutoff = now_ns if query.basis == types_pb2.BASIS_VALUE else request.query.time
         responses = await self._sum_groups(request, deadline_s)
-        if query.owners and not all(part.knows_owners for part in responses):
-            raise CallFailed(faults.refused(Reason.CALL_UNKNOWN, "a group cannot add up accounts by owner: upgrade it"))
         ledgers = await self._read_ledgers(deadline_s)
 
         def build(pause: Callable[[], None]) -> totals_pb2.GetTotalsResponse:

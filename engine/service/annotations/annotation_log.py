@@ -1,8 +1,7 @@
 """Logs the entries of annotations in this group and, through PeerService.LogAnnotations, in other groups."""
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeAlias, cast
 
 import msgspec
@@ -24,18 +23,14 @@ from engine.rpc.faults import (
     Reason,
     after_unknown,
     deadline_passed,
-    refused,
     unavailable,
     unreadable,
 )
 from engine.rpc.groups.group_client import GroupClient
-from engine.rpc.upgrade_gate.levels import LEVEL_10
-from engine.rpc.upgrade_gate.peer_gate import PeerGate
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import Caller
 
 LOG_ANNOTATIONS: Final = "/engine.peer.v1.PeerService/LogAnnotations"
-FEATURE: Final = "annotations and redactions of transfers"
 RECORD_ENTRIES_MAX: Final = 64
 """The most entries in one log record, so that applying it delays payments by only a few milliseconds."""
 RECORDS_IN_FLIGHT_MAX: Final = 2
@@ -54,7 +49,6 @@ class AnnotationLog:
     def __init__(self, replica: ReplicaCore) -> None:
         self._replica, self._window = replica, asyncio.Semaphore(RECORDS_IN_FLIGHT_MAX)
         self._get_client: Callable[[int], GroupClient] | None = None
-        self._peer_gates = defaultdict[int, PeerGate](PeerGate)
 
     def connect(self, get_client: Callable[[int], GroupClient]) -> None:
         """Set the function that returns the client for another group's leader."""
@@ -67,19 +61,6 @@ class AnnotationLog:
         replica.settings()
         if not replica.is_leader:
             raise CallFailed(replica.not_leader_fault())
-        replica.gate.require(FEATURE, LEVEL_10)
-
-    async def probe_groups(self, groups: Collection[int], epoch: int, deadline_s: float) -> None:
-        """Send an empty request to each group whose gate is not known to allow annotations, and raise its refusal.
-
-        Call this first, so that no change is decided whose copies would be refused.
-        """
-        unknown_groups: dict[int, list[PeerEntry]] = {
-            group: [] for group in groups if not self._peer_gates[group].allows(LEVEL_10)
-        }
-        for result in (await self.send(unknown_groups, epoch, deadline_s)).values():
-            if isinstance(result, Fault):
-                raise CallFailed(result._replace(logged=Logged.NO))
 
     async def log(
         self, entries: Sequence[Entry], caller: Caller, deadline_s: float
@@ -94,7 +75,6 @@ class AnnotationLog:
                     part = list(entries[start : start + RECORD_ENTRIES_MAX])
                     payload = msgspec.msgpack.encode(AnnotationPayload(caller.identity, part))
                     async with self._window:
-                        self._replica.gate.require(FEATURE, LEVEL_10)
                         log_index, results = await self._replica.batcher.log_annotations(payload, caller, not_before_ns)
                     receipts += cast(AnnotationResults, results).receipts
         except TimeoutError:
@@ -138,13 +118,10 @@ class AnnotationLog:
             data = await self._get_client(group).call(LOG_ANNOTATIONS, request.SerializeToString(), deadline_s)
         except CallFailed as error:
             return _explain_peer_fault(group, error.fault)
-        self._peer_gates[group].note_reported(LEVEL_10)
         return LogAnnotationsResponse.FromString(data)
 
 
 def _explain_peer_fault(group: int, fault: Fault) -> Fault:
     """Return another group's fault in a form that does not make this group's caller look for another leader."""
-    if fault.reason == Reason.CALL_UNKNOWN:
-        return refused(Reason.CALL_UNKNOWN, f"group {group} does not support {FEATURE} yet: {fault.message}")
     message = f"group {group} did not confirm its part of the change ({fault.message})"
     return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)

@@ -19,7 +19,6 @@ from engine.core.outcomes import took_effect
 from engine.rpc.faults import Fault, Reason, refused, with_item_index
 from engine.rpc.messages.account_codec import AccountCommands
 from engine.rpc.messages.responses import BatchResponse, empty_results
-from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.api.post_requests import fault_item_index
 from engine.service.replica import Replica
 from postingengine.v1.types_pb2 import Consistency
@@ -39,8 +38,6 @@ _VERSION_AHEAD: Final = refused(
 async def find_owner_faults(replica: Replica, commands: AccountCommands, deadline_s: float) -> list[Fault]:
     """Return a fault for each command whose owner must not be logged. Raises `CallFailed`."""
     items = _list_items_with_owner(commands)
-    if fault := replica.gate.find_fault("owners of accounts", LEVEL_10):
-        return [with_item_index(fault, item) for item in items]
     items = [item for item in items if extract_kinds(commands.rows[item, LAST_WORD]) == Kind.UPDATE_ACCOUNT]
     if not items:
         return []

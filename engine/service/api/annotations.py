@@ -62,7 +62,6 @@ async def annotate_transfers(
     epoch = replica.placement_epoch  # It is read before the plans, so that a cutover between them rejects the record.
     plans = await _plan_changes(replica, request.changes[:], context, deadline_s)
     require_annotatable(context, (plan.transfer for plan in plans))
-    await replica.annotations.probe_groups({group for plan in plans for group in plan.copy_groups}, epoch, deadline_s)
     conflicts = await _bind_ids(replica, plans, epoch, deadline_s)
     changes = {item: plan.change for item, plan in enumerate(plans) if item not in conflicts}
     caller = Caller(caller_identity(context), 1, epoch=epoch)

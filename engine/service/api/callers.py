@@ -115,10 +115,8 @@ def check_router(sender: RequestMetadata, replica: Replica) -> None:
 
 
 def choose_route_check(replica: Replica) -> RouteCheck:
-    """Return the point at which the rows of a call that arrives now must meet the route rule."""
-    if not _has_other_groups(replica):
-        return RouteCheck.NONE
-    return RouteCheck.IN_KERNEL if replica.gate.allows(LEVEL_10) else RouteCheck.BEFORE_LOG
+    """Return whether the route rule can redirect the rows of a call that arrives now."""
+    return RouteCheck.IN_KERNEL if _has_other_groups(replica) else RouteCheck.NONE
 
 
 def _has_other_groups(replica: Replica) -> bool:
@@ -235,17 +233,13 @@ def with_placement_check(replica: Replica, wrap: HandlerDecorator) -> HandlerDec
     return lambda path, handler: wrap(path, _wrap_read(replica, path, handler) if is_read_only(path) else handler)
 
 
-def _is_servers_read(replica: Replica, sender: RequestMetadata, context: Context) -> bool:
-    """Return whether a read comes from a router or a node, which combines the responses of several groups.
-
-    A router of the previous release marks only some of its reads. Without TLS, a gRPC read therefore counts as a
-    server's until the upgrade is final.
-    """
+def _is_servers_read(sender: RequestMetadata, context: Context) -> bool:
+    """Return whether a read comes from a router or a node, which combines the responses of several groups."""
     if (identity := get_caller_identity(context)) is not None:
         return identity.is_member
     if isinstance(context, TransportCallContext) or FROM_SERVER in (context.invocation_metadata() or ()):
         return True
-    return bool(sender.identity) or not replica.gate.allows(LEVEL_10)
+    return bool(sender.identity)
 
 
 def _wrap_read(replica: Replica, path: str, read: UnaryHandler) -> UnaryHandler:
@@ -265,7 +259,7 @@ def _wrap_read(replica: Replica, path: str, read: UnaryHandler) -> UnaryHandler:
     async def call(data: bytes, context: Context) -> bytes:
         sender = parse_request_metadata(context)
         if sender.epoch is None:
-            is_callers_read = rpc in _ROUTED_READS and not _is_servers_read(replica, sender, context)
+            is_callers_read = rpc in _ROUTED_READS and not _is_servers_read(sender, context)
             return await (read_for_caller if is_callers_read else read)(data, context)
         deadline_s = asyncio.get_running_loop().time() + EPOCH_WAIT_S_MAX
         while replica.placement_epoch < sender.epoch and asyncio.get_running_loop().time() < deadline_s:

@@ -25,7 +25,6 @@ from engine.core.settings_change import (
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
-from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.api.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -65,8 +64,6 @@ async def change_ledgers(
         version = FORMAT_VERSION
         if isinstance(change, SetRoles) and change.roles.new_feature:
             version = ROUTE_RULES
-            if not settings.roles.new_feature:  # Otherwise the log needs this level already.
-                replica.gate.require(change.roles.new_feature, LEVEL_10)
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
             async with asyncio.timeout_at(deadline_s):
@@ -95,7 +92,7 @@ async def change_ledgers(
         begun=first_record_ns,
         has_limits=has_limits,
         supports_limit_exempt=True,
-        supports_pinned_accounts=replica.gate.allows(LEVEL_10),
+        supports_pinned_accounts=True,
     )
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 import numpy as np
@@ -11,7 +11,7 @@ import numpy.typing as npt
 from engine.core.apply.batch_io import NO_POSITION
 from engine.core.formats.records import Words
 from engine.core.settings import owns_all_slots
-from engine.rpc.faults import CallFailed, Fault, stale_placement, with_item_index
+from engine.rpc.faults import CallFailed, Fault, with_item_index
 from engine.rpc.groups.group_client import BULK_CALLS, MERGED_CALLS, ROW_CALLERS_KEY, ROW_CALLERS_MAX, TENTATIVE_POST
 from engine.rpc.grpc.server import Context
 from engine.rpc.messages.batch import Batch, read_batch
@@ -30,7 +30,7 @@ from engine.service.api.callers import (
     truncate_identity,
 )
 from engine.service.api.lookups import is_probably_stored, run_lookup
-from engine.service.api.redirects import find_redirects, needs_prediction, report_redirects
+from engine.service.api.redirects import report_redirects
 from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from engine.service.split.buckets import defer_cross_group_retries
@@ -40,7 +40,6 @@ from engine.storage.reading.stored_outcomes import read_stored_results
 
 CountResults: TypeAlias = Callable[[Results, list[Fault]], None]
 """Callback that records a batch's results and faults in the metrics."""
-_NOT_SUBMITTED: Final = stale_placement("the transfer belongs to another group: post through a router")
 """Keeps a transfer that the route rule redirects out of the log. Its result replaces this fault."""
 
 
@@ -146,29 +145,8 @@ async def post(
     `faults` lists the items that failed decoding. `texts` holds the descriptions and text references that the rows
     refer to. Raises `CallFailed` if the batch was not admitted or no item got a result.
     """
-    all_faults = find_item_faults(rows, faults)
-    if caller.route_check is RouteCheck.NONE:
-        return await _submit(replica, rows, all_faults, caller, deadline_s, texts)
-    submit = _submit_after_route_check if needs_prediction(replica, rows, caller) else _submit
-    return report_redirects(replica, await submit(replica, rows, all_faults, caller, deadline_s, texts), caller)
-
-
-async def _submit_after_route_check(
-    replica: Replica, rows: Words, faults: list[Fault], caller: Caller, deadline_s: float, texts: Texts
-) -> BatchResponse:
-    """Do the work of `_submit` in a group whose kernel may not apply the route rule yet."""
-    items = np.delete(np.arange(len(rows)), list(map(fault_item_index, faults)))
-    redirects = await find_redirects(replica, rows[items], caller, deadline_s) if len(items) else empty_results(0)
-    is_redirected = redirects["flags"] != 0
-    placeholders = [with_item_index(_NOT_SUBMITTED, item) for item in items[is_redirected].tolist()]
-    response = await _submit(
-        replica, rows, sorted(faults + placeholders, key=fault_item_index), caller, deadline_s, texts
-    )
-    if not placeholders:
-        return response
-    response.results[items[is_redirected]] = redirects[is_redirected]
-    other_faults = [fault for fault in response.faults if fault.message != _NOT_SUBMITTED.message]
-    return BatchResponse(response.results, other_faults, response.log_indexes)
+    response = await _submit(replica, rows, find_item_faults(rows, faults), caller, deadline_s, texts)
+    return response if caller.route_check is RouteCheck.NONE else report_redirects(replica, response, caller)
 
 
 async def _submit(

@@ -340,7 +340,7 @@ class PostingServicer:
         rows, sender = commands.rows, parse_request_metadata(context)
         require_placement(sender, self._replica)
         names_limits = names_velocity_limits(rows)
-        caller = Caller(caller_identity(context), clamp_attempt(attempt), epoch=sender.epoch, names_limits=names_limits)
+        caller = Caller(caller_identity(context), clamp_attempt(attempt), epoch=sender.epoch)
         caller = bind_to_placement(caller, self._replica)
         deadline = deadline_s(context, self._post_timeout_s)
         await self._freezes.wait_before_closures(rows, deadline)

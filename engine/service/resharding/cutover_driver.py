@@ -17,7 +17,6 @@ from engine.config import group_config, parse_share
 from engine.core.settings import Settings, SlotCutover
 from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange
 from engine.rpc.faults import CallFailed, Fault
-from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S
 from engine.service.replica import Replica
 from engine.service.resharding.cutover_plan import plan_cutover
@@ -209,7 +208,7 @@ class CutoverDriver:
         cutover, missing_count = await replica.applier.run(partial(plan, True))
         if cutover is not None and cutover.pinned_accounts:
             try:
-                may_pin = replica.gate.allows(LEVEL_10) and await self._can_pin(groups)
+                may_pin = await self._can_pin(groups)
             except CallFailed as error:
                 LOG.warning("group %d cannot take over its accounts yet: %s", group, error)
                 return None

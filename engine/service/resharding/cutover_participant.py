@@ -23,7 +23,6 @@ from engine.core.settings_change import (
 )
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Fault, overloaded
-from engine.rpc.upgrade_gate.levels import LEVEL_10
 from engine.service.activity import sleep_aligned
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.cross_group.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S, TIMEOUT_MULTIPLIER_MAX
@@ -161,8 +160,6 @@ async def _drain_and_log_cutover(
     async with pause.log_lock:
         if change.cut.source == replica.identity.group:
             _require_attempt(replica, new_group, attempt_ns)
-            if change.cut.pinned_accounts:  # The other groups agreed before the attempt, and must follow this one.
-                replica.gate.require("moving the slots of split accounts", LEVEL_10)
         await pause.pause_and_drain(new_group)
         try:
             if change.cut.source == replica.identity.group:

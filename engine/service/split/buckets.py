@@ -60,7 +60,7 @@ from engine.rpc.messages.batch import require_count
 from engine.rpc.messages.checks import spread_over_chains
 from engine.rpc.messages.message_codec import ID_BYTES
 from engine.rpc.messages.responses import BatchResponse, Results
-from engine.rpc.upgrade_gate.levels import LEVEL_10, describe_too_old
+from engine.rpc.upgrade_gate.levels import describe_too_old
 from engine.service.cross_group.controls import find_stopped_transactions
 from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.replica import Replica
@@ -186,19 +186,15 @@ async def make_buckets(
 async def rank_buckets(
     replica: Replica, packed: bytes, ranks: Sequence[int], caller: Caller, deadline_s: float
 ) -> None:
-    """Log the rank of the bucket that each BUCKET record names (`engine.core.kernel.routes`). Raises `CallFailed`.
-
-    A group that may not log ranks yet ignores them, because it takes the order of splits from the routers.
-    """
+    """Log the rank of the bucket that each BUCKET record names (`engine.core.kernel.routes`). Raises `CallFailed`."""
     words = _parse_bucket_rows(packed)
     if len(ranks) != len(words) or not all(0 < rank < int(LOW_32_MASK) for rank in ranks):
         message = f"a request to rank {len(words)} buckets must have one rank for each, from 1: report this as a bug"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="ranks"))
-    if replica.gate.allows(LEVEL_10):
-        words[:, AMOUNT], words.view(RECORD_DTYPE)["flags"] = ranks, 0
-        submission = await replica.post(words, replace(caller, route_check=RouteCheck.IN_KERNEL), deadline_s)
-        if submission.missing:
-            raise CallFailed(submission.missing[0].fault)
+    words[:, AMOUNT], words.view(RECORD_DTYPE)["flags"] = ranks, 0
+    submission = await replica.post(words, replace(caller, route_check=RouteCheck.IN_KERNEL), deadline_s)
+    if submission.missing:
+        raise CallFailed(submission.missing[0].fault)
 
 
 async def _pause(replica: Replica, words: Words, caller: Caller, deadline_s: float) -> Submission:

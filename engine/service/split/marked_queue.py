@@ -12,10 +12,8 @@ import numpy as np
 
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import BATCH_TRANSFERS_MAX
-from engine.core.checks.feature_scan import scan_transfers
-from engine.core.formats import versions
 from engine.core.formats.log_record import RecordKind, encode_log_record
-from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
+from engine.core.formats.records import Words
 from engine.rpc.faults import Fault
 from engine.service.writing.call_settings import encode_record_settings
 from engine.service.writing.request_queue import QueueContext, RequestQueue
@@ -23,7 +21,6 @@ from engine.service.writing.submission import (
     Caller,
     CallerTable,
     Results,
-    RouteCheck,
     Submission,
 )
 
@@ -71,27 +68,22 @@ class MarkedQueue(RequestQueue[MarkedSubmission, MarkedSubmission]):
         return submissions
 
     def _encode(self, parts: list[MarkedSubmission]) -> bytes:
-        pieces, table, features = [], CallerTable(), versions.MARKS
+        pieces, table = [], CallerTable()
         for submission in parts:
             caller, count = submission.caller, submission.count
             is_in_order = submission.needs_ordering or caller.is_tentative
             table.add(caller, caller.list_ranges(0, count, count), submission.first_seen_ns, is_in_order=is_in_order)
             pieces.append(submission.rows_bytes(0, count))
-            rows = as_words(pieces[-1])
-            is_pause = extract_kinds(rows[:1, LAST_WORD])[0] == Kind.BUCKET
-            features |= scan_transfers(rows) | (versions.BUCKET_PAUSE if is_pause else 0)
-            features |= versions.ROUTE_CHECK * (caller.route_check is RouteCheck.IN_KERNEL)
         extra = b""
         if parts[-1].caller.settings is not None:
             extra = encode_record_settings([submission.caller.settings for submission in parts], pieces)
-            features |= versions.TAGGED_SETTINGS
         return encode_log_record(
             RecordKind.EVENTS,
             pieces,
             timestamp_ns=self._context.clock_ns(),
             callers=table.entries,
             extra=extra,
-            version=self._context.choose_version(features),
+            version=self._context.choose_version(),
             duplicates=self._context.duplicates.take(),
             marks=parts[0].marks,
         )

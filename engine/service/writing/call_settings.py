@@ -6,7 +6,6 @@ from typing import Final
 from engine.core.accounts.amounts import has_amounts
 from engine.core.formats.records import KIND_BYTE, RECORD_BYTES, Kind
 from engine.core.formats.tagged_settings import (
-    OWNER,
     AccountSettings,
     SettingsPayload,
     encode_settings_payload,
@@ -30,8 +29,6 @@ class CallSettings:
         self.by_command = dict[bytes, bytes]()
         self.size_bytes = 0
         self._has_amounts = False
-        self.sets_owner = False
-        """Whether the call needs a record of its own, whose version would change the route rule for other calls."""
 
     def add(self, row: bytes, settings: AccountSettings) -> None:
         """Add the call's next command. An equal later row is a replay, so the first update's settings win."""
@@ -39,7 +36,6 @@ class CallSettings:
             encoded = self.by_command.setdefault(row, encode_tagged_settings(settings) if settings else b"")
             self.size_bytes += _ENTRY_BYTES + len(encoded) if encoded else 0
             self._has_amounts |= has_amounts(settings)
-            self.sets_owner |= OWNER in settings
 
     @property
     def record_bytes(self) -> int:
@@ -48,7 +44,7 @@ class CallSettings:
         A call with a tagged amount fills its record, because no transfer may follow it
         (`engine.core.accounts.amounts`).
         """
-        return SETTINGS_BYTES_TARGET if self._has_amounts or self.sets_owner else self.size_bytes
+        return SETTINGS_BYTES_TARGET if self._has_amounts else self.size_bytes
 
 
 def encode_record_settings(calls: Iterable[CallSettings | None], pieces: Iterable[memoryview]) -> bytes:

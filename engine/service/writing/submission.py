@@ -52,11 +52,10 @@ class Priority(Enum):
 
 
 class RouteCheck(Enum):
-    """The point at which a call's rows meet the route rule (`engine.service.api.redirects`)."""
+    """Whether the route rule can redirect a call's rows (`engine.service.api.redirects`)."""
 
     NONE = "none"
     """The group owns all slots, or the rows are the engine's own."""
-    BEFORE_LOG = "before the log"
     IN_KERNEL = "in the kernel"
 
 
@@ -77,11 +76,6 @@ class Caller(msgspec.Struct, frozen=True):
     """The version of the account-to-group placement by which the request was routed, or None if it is valid under any
     placement.
     """
-    names_limits: bool = False
-    """Whether any account command in the batch sets velocity limits.
-
-    If so, older engine versions must stop instead of applying the batch's log record.
-    """
     is_merged: bool = False
     """Whether a router merged several calls into the batch, and will itself retry the transfers that are in doubt."""
     resends_waiting: bool = False
@@ -97,7 +91,6 @@ class Caller(msgspec.Struct, frozen=True):
     settings: CallSettings | None = None
     """The tagged settings of the batch's account commands, which are logged in the same records as their rows."""
     route_check: RouteCheck = RouteCheck.NONE
-    """It is chosen when the call is admitted, because the upgrade gate can close before the call is logged."""
     is_router: bool = True
     """Whether the sender routes by a placement and can follow a redirect. It affects no safety check in the kernel."""
     claims_implicitly: bool = False

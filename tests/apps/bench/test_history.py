@@ -6,11 +6,9 @@ from pathlib import Path
 
 from bench.history.journal import JournalGenerator, build_wallet
 from bench.history.payments import PaymentSource, build_opening_batches
-from engine.core.checks.feature_scan import scan_transfers
-from engine.core.formats.log_record import RecordKind, read_format_version, read_record_kind
+from engine.core.formats.log_record import ROUTE_RULES, RecordKind, read_format_version, read_record_kind
 from engine.core.formats.record_objects import unpack
 from engine.core.formats.records import Kind
-from engine.core.formats.versions import choose_version
 from engine.core.outcomes import Outcome
 from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal.block import decode_block
@@ -35,8 +33,8 @@ def test_generated_journal_equals_the_journal_of_applying_each_payment_alone(tmp
         for block in map(decode_block, chain.from_iterable(generator.generate_blocks())):
             body = block.extra
             if read_record_kind(block.preamble) == RecordKind.EVENTS:
-                body = (rows := next(requests)).tobytes()
-                assert read_format_version(block.preamble) == choose_version(scan_transfers(rows))
+                body = next(requests).tobytes()
+                assert read_format_version(block.preamble) == ROUTE_RULES
                 outcomes.update((row.kind, row.outcome) for row in unpack(block.rows.tobytes()))
             machine.apply(block.header.log_index, block.header.term, block.preamble + body)
             assert machine.state_hash == block.header.hash

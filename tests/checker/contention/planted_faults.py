@@ -7,20 +7,12 @@ from unittest import mock
 import numpy as np
 
 from engine.core.accounts.metadata import SetAccountMetadata, apply_metadata_change, describe_metadata_changes
-from engine.core.formats import versions
+from engine.core.formats.log_record import WITHDRAWAL_RULES
 from engine.core.outcomes import Outcome
 from engine.core.settings_change import encode_change
 from engine.service.api.post_requests import post
-from engine.service.writing.request_queue import QueueContext
 from router.cross_group.coordinator_choice import _find_obstacles
-
-_choose_version = QueueContext.choose_version
-
-
-def _choose_version_without_locks(context: QueueContext, features: int) -> int:
-    return _choose_version(
-        context, features & ~(versions.ISOLATED_STEP | versions.STEPS) if features & versions.PREPARE else features
-    )
+from tests.checker.old_rules import has_prepare, log_steps_with
 
 
 async def _post_and_label(replica, commands, caller, deadline_s):
@@ -45,9 +37,7 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
         "engine.service.writing.write_scope.WriteScope.__exit__": lambda *_: None,
         "engine.service.split.underfunded_steps.Reason": mock.Mock(),
     },
-    "sweeps-swap-balances": {
-        "engine.service.writing.request_queue.QueueContext.choose_version": _choose_version_without_locks
-    },
+    "sweeps-swap-balances": log_steps_with(lambda record: WITHDRAWAL_RULES if has_prepare(record) else None),
     "full-wallets-deadlock": {"engine.service.cross_group.recovery.deadlocks.must_step_back": lambda *_: False},
     "sources-exceed-maximum": {
         "router.cross_group.coordinator_choice._find_obstacles_by_shape": _find_obstacles_without_limits

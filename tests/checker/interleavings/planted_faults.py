@@ -9,9 +9,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from engine.core.cross_group.step_record import StepRecord
 from engine.core.formats.log_record import (
     ADJUSTMENT_RULES,
-    BUCKET_RULES,
     CALL_ORDER_RULES,
     FORMAT_VERSION,
     ROUTE_RULES,
@@ -19,37 +19,30 @@ from engine.core.formats.log_record import (
     RecordKind,
     encode_log_record,
 )
-from engine.core.formats.records import LAST_WORD, Kind, Words, as_words, extract_kinds
-from engine.core.formats.versions import CONTROLS_WAIT, ISOLATED_STEP, VERSION_TABLE
+from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.split.marks import AccountMark, build_mark
 from engine.service.split.recall.needs import Need
 from engine.service.split.recall.peers import Reading
 from engine.service.split.recall.rounds import Rounds
 from router.posting.batch_results import BatchResults
+from tests.checker.old_rules import has_prepare, log_steps_with
 
 _STEP_QUEUE: Final = "engine.service.cross_group.writing.step_queue"
-_VERSIONS_WITHOUT_LOCKS: Final = [row for row in VERSION_TABLE if not row[1] & (ISOLATED_STEP | CONTROLS_WAIT)]
-"""A step that takes locks would get the newest format version, which includes the fixes of all older versions."""
 
 
 def _encode_without_bucket_rules(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-    version = CALL_ORDER_RULES if version in (BUCKET_RULES, ROUTE_RULES) else version
+    version = CALL_ORDER_RULES if version == ROUTE_RULES else version
     return encode_log_record(kind, rows, version=version, **fields)
 
 
 def _log_steps_without_bucket_rules(*, for_reversals: bool) -> Mapping[str, object]:
     """Return an encoder of steps that avoids format version 9, for records with reversals or for those without."""
 
-    def choose_version(version: int, rows: bytes) -> int:
-        return FORMAT_VERSION if version == BUCKET_RULES and for_reversals == _has_reversal(as_words(rows)) else version
+    def choose_version(record: StepRecord) -> int:
+        is_single_prepare = has_prepare(record) and record.steps["legs"].max() == 1
+        return FORMAT_VERSION if is_single_prepare and for_reversals == _has_reversal(record.rows) else WITHDRAWAL_RULES
 
-    def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
-        return encode_log_record(kind, rows, version=choose_version(version, rows), **fields)
-
-    return {
-        "engine.core.formats.versions.VERSION_TABLE": _VERSIONS_WITHOUT_LOCKS,
-        f"{_STEP_QUEUE}.encode_log_record": encode,
-    }
+    return log_steps_with(choose_version)
 
 
 def _has_reversal(rows: Words) -> bool:
@@ -68,12 +61,7 @@ async def _claim_nothing(_: object, transfers: Words, *__: object, **___: object
     return np.arange(len(transfers)), BatchResults(len(transfers))
 
 
-_NO_WITHDRAWALS: Final = {
-    "engine.core.formats.versions.VERSION_TABLE": [
-        (ADJUSTMENT_RULES if version == WITHDRAWAL_RULES else version, features)
-        for version, features in _VERSIONS_WITHOUT_LOCKS
-    ]
-}
+_NO_WITHDRAWALS: Final = log_steps_with(lambda _: ADJUSTMENT_RULES)
 
 PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "full-reversal-sees-one-bucket": _log_steps_without_bucket_rules(for_reversals=True),

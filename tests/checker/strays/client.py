@@ -9,8 +9,8 @@ from unittest import mock
 import grpc
 
 from engine.rpc.faults import Logged, fault_from_rpc_error, mark_status_unknown
-from engine.rpc.groups.group_client import ROUTER_CALLER, SEARCHES_ORIGINALS, SPLIT_EPOCH_KEY, epoch_metadata
-from engine.rpc.upgrade_gate.levels import LEVEL_10
+from engine.rpc.groups.group_client import ROUTER_CALLER, SEARCHES_ORIGINALS, epoch_metadata
+from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL
 from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from postingengine.wire import SERVICE
@@ -53,7 +53,7 @@ def send_strays(seed: int) -> Iterator[None]:
         )
 
     def is_pinned(gate: UpgradeGate, level: int) -> bool:
-        return (level >= LEVEL_10 and bool(clients) and clients[0].is_upgrading) or is_pinned_below(gate, level)
+        return (level >= FORMAT_LEVEL and bool(clients) and clients[0].is_upgrading) or is_pinned_below(gate, level)
 
     with mock.patch.object(Cluster, "call", call), mock.patch.object(UpgradeGate, "is_pinned_below", is_pinned):
         yield
@@ -104,7 +104,7 @@ class StrayClient:
 
     async def _read(self, rpc: str, request: Any, kind: Any) -> Any:
         """Return a node's response if it has no fault and no further page, because nodes have their own page tokens."""
-        if getattr(request, "page_token", "") or getattr(self.cluster, "deposed", None) or self.is_upgrading:
+        if getattr(request, "page_token", "") or getattr(self.cluster, "deposed", None):
             return None
         try:
             response = kind.FromString(await self._call_node(rpc, request, ()))
@@ -137,9 +137,9 @@ class StrayClient:
             rng.choice((0, 1, 1, 2, 2, 9)),
             all(TRANSFER_FLAG_LINKED in leg.flags for leg in legs[:-1]),
         )
-        choices = [(), (("at-leader", str(epoch)),), ((SPLIT_EPOCH_KEY, "7"), SEARCHES_ORIGINALS)]
-        if legs and is_one_chain and not self.is_upgrading:
-            choices += [(ROUTER_CALLER, *epoch_metadata(epoch), SEARCHES_ORIGINALS, (SPLIT_EPOCH_KEY, "7"))] * 2
+        choices = [(), (("at-leader", str(epoch)),), (SEARCHES_ORIGINALS,)]
+        if legs and is_one_chain:
+            choices += [(ROUTER_CALLER, *epoch_metadata(epoch), SEARCHES_ORIGINALS)] * 2
         return rng.choice(choices)
 
     async def _call_node(self, rpc: str, request: Any, metadata: tuple[tuple[str, str], ...]) -> bytes:

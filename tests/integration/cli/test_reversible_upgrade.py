@@ -87,14 +87,14 @@ def test_upgrade_can_be_made_reversible_only_while_every_group_still_writes_old_
 @pytest.mark.parametrize(
     ("description", "problem"),
     [
-        (describe([OLD], [OLD, {"version": "0.2.0", "format_level": 8}]), "of group 1 (version 0.2.0) is too old"),
+        (describe([OLD], [OLD, {"version": "0.2.0", "format_level": 9}]), "of group 1 (version 0.2.0) is too old"),
         (describe([{"version": "0.1.0"}]), "(version 0.1.0) is too old"),
-        (describe([OLD], [OLD], pinned=[1], level=8), "keeps the cluster at format level 8"),
+        (describe([OLD], [OLD], pinned=[1], level=9), "keeps the cluster at format level 9"),
     ],
 )
 def test_cluster_before_the_previous_release_is_refused_with_both_ways_out(description, problem):
     (refusal,) = check_upgrade(description, "2").refused
-    assert all(text in refusal for text in (problem, "version 0.2.0 and format level 9", "or stop all"))
+    assert all(text in refusal for text in (problem, "0.3.0 first", "or stop all"))
     with pytest.raises(EngineStopped, match=re.escape(refusal)):
         choose_pin_level(serve(description))
 

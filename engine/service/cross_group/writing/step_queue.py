@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from engine import failpoints
 from engine.core.bounds import LOG_RECORD_CALLERS_MAX, SHARED_RECORD_BYTES_MAX
-from engine.core.checks.feature_scan import StepScan, scan_steps
+from engine.core.checks.step_scan import StepScan, scan_steps
 from engine.core.cross_group.kernel.open_transactions import TENTATIVE_BIT
 from engine.core.cross_group.kernel.step_payload import RUN_WORDS
 from engine.core.cross_group.states import Step
@@ -31,9 +31,9 @@ from engine.core.cross_group.step_record import (
     select_steps,
 )
 from engine.core.cross_group.step_responses import StepResponses, join_step_responses, split_step_responses
-from engine.core.formats import versions
 from engine.core.formats.log_record import (
     CALLER,
+    FAR_TIME_RULES,
     RecordKind,
     encode_log_record,
 )
@@ -125,7 +125,7 @@ class StepSubmission(QueuedRequest):
         """Whether each step takes only `BATCHED_STEP_BYTES` in the log."""
         self.count, self.row_count = len(steps.steps), len(steps.rows)
         self._queued_bytes = steps.steps.nbytes + ROW_BYTES * self.row_count + steps.amounts.nbytes
-        self.starts_transaction = bool(self.scan.features & versions.PREPARE)
+        self.starts_transaction = bool(self.scan.kinds & _ONLY_RESERVE)
         """Whether any step reserves money, and so starts a transaction in this group."""
 
     @property
@@ -141,7 +141,7 @@ class StepSubmission(QueuedRequest):
     @property
     def only_starts_transfers(self) -> bool:
         """Whether every step prepares a single transfer, so that delaying the call delays nothing else."""
-        return self.scan.kinds == _ONLY_RESERVE and not self.scan.features & versions.CHAIN_STEP
+        return self.scan.kinds == _ONLY_RESERVE and not self.scan.has_chain
 
     @cached_property
     def _ends(self) -> npt.NDArray[np.int64]:
@@ -266,19 +266,16 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         scan = first.scan if record is first.record else scan_steps(record)
         if (timestamp_ns := context.clock_ns(scan.remote_ns)) < scan.remote_ns:  # That time is too far ahead.
             timestamp_ns = stamp_after(context.clock_ns, read_remote_times(record))
-        features = scan.features | versions.STEPS | versions.MARKS * bool(first.marks)
-        if scan.features & (versions.NAMED_FENCE | versions.TIMEOUT_START):
-            if _has_far_time(record, scan, timestamp_ns) and context.allows_level_11():
-                features |= versions.FAR_TIME
-            elif scan.features & versions.NAMED_FENCE:
-                record = _remove_fences(record)
+        version = context.choose_version(needs_newest=_has_far_time(record, scan, timestamp_ns))
+        if scan.names_fence and version < FAR_TIME_RULES:
+            record = _remove_fences(record)
         return encode_log_record(
             RecordKind.STEPS,
             np.ascontiguousarray(record.rows).data.cast("B"),
             timestamp_ns=timestamp_ns,
             callers=table.entries,
             extra=encode_steps(StepRecord(record.rows, record.steps, record.sides, record.amounts, compact=True)),
-            version=context.choose_version(features),
+            version=version,
             duplicates=context.duplicates.take(),
             marks=first.marks,
         )
@@ -297,9 +294,9 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
 
 def _has_far_time(record: StepRecord, scan: StepScan, timestamp_ns: int) -> bool:
     """Return whether a record with this timestamp needs the rules for another group's time that is far ahead."""
-    if scan.features & versions.TIMEOUT_START and scan.remote_ns > timestamp_ns:
+    if scan.starts_timeout and scan.remote_ns > timestamp_ns:
         return True
-    if not scan.features & versions.NAMED_FENCE:
+    if not scan.names_fence:
         return False
     attempts_ns = record.steps["attempt"][record.steps["step"] == Step.RESERVE]
     return int(attempts_ns.max()) > timestamp_ns + FENCE_WAIT_NS_MAX

@@ -8,7 +8,7 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from engine.rpc.faults import Reason, fault_from_rpc_error
+from engine.rpc.faults import fault_from_rpc_error
 from engine.rpc.groups.group_client import CALLER_KEY
 from engine.service.reading.list_batches import ListBatchReader
 from engine.storage.views.queries import journal_scan
@@ -122,7 +122,7 @@ async def test_an_invalid_filter_is_rejected(cluster, fields):
     assert fault_from_rpc_error(error.value).field in fields
 
 
-async def test_a_replica_that_ignores_the_filters_causes_a_fault(cluster, monkeypatch):
+async def test_client_reports_servers_that_ignore_the_filters(cluster, monkeypatch):
     parse = ListBatchReader._parse
 
     def parse_as_earlier_release(reader, request, snapshot_ns):
@@ -131,12 +131,6 @@ async def test_a_replica_that_ignores_the_filters_causes_a_fault(cluster, monkey
         return parse(reader, request, snapshot_ns)
 
     monkeypatch.setattr(ListBatchReader, "_parse", parse_as_earlier_release)
-    for fields in ({}, {"return_partial_success": True}, {"account": cluster.ids[-1]}):
-        with pytest.raises(grpc.aio.AioRpcError) as error:
-            await search(cluster, flags=[FORCE], **fields)
-        assert fault_from_rpc_error(error.value).reason == Reason.CALL_UNKNOWN
-        assert "group 1 is served by a replica of an earlier release" in error.value.details()
-    monkeypatch.setattr("router.reading.search.require_audit_filters", lambda *_: None)  # The router is old too.
     monkeypatch.setattr("router.reading.search.is_audit_search", lambda _: False)
     async with AsyncClient(cluster.node.address) as client:
         with pytest.raises(Fault, match="ignores the filters by flag and caller"):

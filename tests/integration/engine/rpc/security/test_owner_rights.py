@@ -16,8 +16,7 @@ from engine.core.roles import Policy, Role, decode_roles
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from engine.rpc.security.certificates import client_name, router_name
 from engine.rpc.security.owner_scope import HIDDEN_CONFLICT, OwnerScope
-from engine.rpc.upgrade_gate.levels import LEVEL_10
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
+from engine.service.api import ledgers
 from postingengine import AsyncClient, Client, NotAllowed
 from postingengine.sending.connection_policy import POSTS_BEFORE_UPGRADE
 from postingengine.v1 import admin_service_pb2 as admin
@@ -307,15 +306,18 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
 
 
 @pytest.mark.long
-async def test_owners_and_their_grants_need_format_level_10_in_every_group_and_survive_a_restart(tmp_path, monkeypatch):
+async def test_grants_for_owners_need_the_support_of_every_group_and_survive_a_restart(tmp_path, monkeypatch):
     config = secured(two_groups(tmp_path), tmp_path)
     credentials, grant = shown_by(config, client_name("shop")).credentials, admin.OwnerGrant(role="read", owner="a")
     change = admin.ChangeRolesRequest(grant=[admin.RoleGrant(role="admin")], grant_for_owners=[grant])
     async with running(config, credentials) as cluster:
         (account,) = cluster.accounts(1)
         with monkeypatch.context() as patches:
-            patches.setattr(UpgradeGate, "is_pinned_below", lambda gate, level: gate._group == 1 and level >= LEVEL_10)
-            assert await describe(cluster.node.make_accounts(account, owner="a")) == ["CALL_UNKNOWN"]
+            # A leader of 0.3.0 responds like this while it does not know the release of a replica.
+            build = ledgers.ChangeLedgersResponse
+            patches.setattr(
+                ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_pinned_accounts": False})
+            )
             assert await describe(cluster.node.admin.ChangeRoles(change)) == "CALL_UNKNOWN"
             assert not (await cluster.node.admin.ChangeRoles(admin.ChangeRolesRequest(grant=change.grant))).owner_grants
         await cluster.node.make_accounts(account, owner="a")

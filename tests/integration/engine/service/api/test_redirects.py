@@ -5,12 +5,10 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import UNAVAILABLE, Logged, Reason, fault_from_rpc_error, fault_from_status
-from engine.rpc.upgrade_gate.levels import LEVEL_10
-from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetTransfersRequest, PostTransfersRequest
 from tests.support.clusters.running_node import transfer
-from tests.support.service.peer_groups import NEVER_MS, accounts_of, log_index, running
+from tests.support.service.peer_groups import NEVER_MS, accounts_of, running
 
 
 async def read_fault(call):
@@ -19,11 +17,7 @@ async def read_fault(call):
     return fault_from_rpc_error(raised.value)
 
 
-@pytest.mark.parametrize("is_upgrading", [False, True])
-async def test_node_posts_a_callers_batch_only_up_to_the_first_transfer_of_another_group(
-    tmp_path, monkeypatch, is_upgrading
-):
-    monkeypatch.setattr(UpgradeGate, "is_pinned_below", lambda _, level: is_upgrading and level >= LEVEL_10)
+async def test_node_posts_a_callers_batch_only_up_to_the_first_transfer_of_another_group(tmp_path):
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         node, far, here = groups.nodes[1], groups.debit, groups.credit
         await node.make_accounts(other := accounts_of(groups.config, 1, 2)[1])
@@ -40,10 +34,6 @@ async def test_node_posts_a_callers_batch_only_up_to_the_first_transfer_of_anoth
         assert all("send it to a router" in fault.message for fault in faults)
         (retry,) = (await node.posting.PostTransfers(PostTransfersRequest(transfers=batch[2:]))).results
         assert (retry.outcome, retry.replayed) == (Outcome.POSTED, False)
-        # Only the kernel's rule needs a log record to redirect a transfer.
-        last_index = await log_index(groups, 1)
-        await read_fault(node.posting.PostTransfers(PostTransfersRequest(transfers=batch[1:2])))
-        assert is_upgrading or await log_index(groups, 1) > last_index
 
 
 async def test_node_does_not_tell_a_caller_that_a_transfer_is_missing(tmp_path):

@@ -20,7 +20,7 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadBucketsResponse,
 )
 from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Reason, fault_from_status
-from engine.rpc.groups.group_client import SEARCHES_ORIGINALS, SPLIT_EPOCH_KEY, epoch_metadata
+from engine.rpc.groups.group_client import SEARCHES_ORIGINALS, epoch_metadata
 from engine.service.split import buckets
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
@@ -29,7 +29,7 @@ from tests.support.service.peer_groups import NEVER_MS, Groups, accounts_of, log
 
 HOME, AWAY = 0, 1
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-BY_DIRECTORY = ((SPLIT_EPOCH_KEY, "7"), SEARCHES_ORIGINALS, *epoch_metadata(1))
+BY_DIRECTORY = (SEARCHES_ORIGINALS, *epoch_metadata(1))
 
 
 async def call(groups: Groups, group: int, method: str, request: Any) -> bytes:

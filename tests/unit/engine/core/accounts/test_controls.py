@@ -10,12 +10,9 @@ from engine.core.accounts.velocity_limits import (
     names_velocity_limits,
     with_limits,
 )
-from engine.core.checks.feature_scan import scan_transfers
-from engine.core.formats.log_record import FORMAT_VERSION, ISOLATION_RULES
 from engine.core.formats.record_objects import Event, pack
 from engine.core.formats.records import Kind, as_words
 from engine.core.formats.texts import TextKind, add_block_reasons, resolve_reference
-from engine.core.formats.versions import choose_version
 
 UPDATE = Event(b"u" * 16, Kind.UPDATE_ACCOUNT, b"a" * 16, ledger=1, timeout_or_version=1)
 
@@ -33,11 +30,9 @@ def test_controls_and_velocity_limits_survive_sharing_one_command() -> None:
         assert decode_zone_number(command) == zone
 
 
-def test_only_a_command_with_controls_needs_the_new_record_version() -> None:
+def test_command_with_only_controls_names_no_velocity_limits() -> None:
     with_largest_limits = as_words(pack(with_limits(UPDATE, [10**14 - 1] * 6, 63)))
     with_block = as_words(pack(with_controls(UPDATE, ControlChanges(blocks=(True, None)))))
-    assert choose_version(scan_transfers(with_largest_limits)) == FORMAT_VERSION
-    assert choose_version(scan_transfers(with_block)) == ISOLATION_RULES
     assert (names_velocity_limits(with_largest_limits), names_velocity_limits(with_block)) == (True, False)
 
 

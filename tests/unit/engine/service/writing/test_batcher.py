@@ -6,7 +6,7 @@ import pytest
 
 from engine.core.apply.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
-from engine.core.formats.log_record import CALL_ORDER_RULES, FORMAT_VERSION, IN_ORDER, TENTATIVE, TENTATIVE_RULES
+from engine.core.formats.log_record import IN_ORDER, ROUTE_RULES, TENTATIVE
 from engine.core.formats.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
@@ -526,7 +526,7 @@ async def test_log_record_flags_only_callers_that_asked_for_their_refusals_not_t
     tasks = [bench.post(rows(2), ME), bench.post(rows(1, first=3), Caller("router", 1, is_tentative=True))]
     await bench.settle()
     record = bench.log.commit_next()[1]
-    assert (record.version, record.ordered_ranges.tolist()) == (TENTATIVE_RULES, [[2, 1, IN_ORDER | TENTATIVE]])
+    assert (record.version, record.ordered_ranges.tolist()) == (ROUTE_RULES, [[2, 1, IN_ORDER | TENTATIVE]])
     assert [caller.is_tentative for caller in record.callers] == [False, True]
     for task in tasks:
         task.cancel()
@@ -540,7 +540,7 @@ async def test_batch_that_must_apply_in_order_gets_one_unsplit_log_record_of_its
     await bench.settle()
     records = [bench.log.commit_next()[1] for _ in range(2)]
     told = [(one.version, len(one.rows), one.ordered_ranges[:, :2].tolist()) for one in records]
-    assert told == [(FORMAT_VERSION, 3, []), (CALL_ORDER_RULES, 8190, [[0, 8190]])]
+    assert told == [(ROUTE_RULES, 3, []), (ROUTE_RULES, 8190, [[0, 8190]])]
     for task in tasks:
         task.cancel()
 

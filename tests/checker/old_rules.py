@@ -1,0 +1,25 @@
+"""Makes leaders log ordinary steps with the rules of an earlier format version, which lack later fixes."""
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+
+from engine.core.cross_group.states import Step
+from engine.core.cross_group.step_record import StepRecord, decode_steps
+from engine.core.formats.log_record import RecordKind, encode_log_record
+
+
+def log_steps_with(choose_version: Callable[[StepRecord], int | None]) -> Mapping[str, object]:
+    """Return a planted fault that gives each record of steps the chosen version, or else the usual one."""
+
+    def encode(kind: RecordKind, rows: bytes, *, version: int, **fields: Any) -> bytes:
+        version = choose_version(decode_steps(rows, fields["extra"])) or version
+        return encode_log_record(kind, rows, version=version, **fields)
+
+    return {"engine.service.cross_group.writing.step_queue.encode_log_record": encode}
+
+
+def has_prepare(record: StepRecord) -> bool:
+    """Return whether a record has a RESERVE step."""
+    return bool(np.any(record.steps["step"] == Step.RESERVE))
