@@ -322,9 +322,11 @@ class LedgerState:
         self._foreign_count_cache: tuple[ReshardView, int] | None = None
         self.settings: Settings | None = None
         self._cutover_positions: tuple[int, ...] = ()
+        """The journal position at which this group logged each resharding cutover."""
         self.ids_always_unique = True
         """Whether the cluster has had `unique_ids` for as long as it has had several groups. Any thread may read it."""
-        """The journal position at which this group logged each resharding cutover."""
+        self.was_restored = False
+        """True if a restore or a promotion may have lost id claims. Any thread may read it."""
         self.cursors: tuple[SubscriptionCursor, ...] = ()
         """The cursors of the named subscriptions, sorted by name."""
         self.pending_cutover: PendingCutover | None = None
@@ -684,6 +686,7 @@ class LedgerState:
         if has_new_cutover:  # The pins go first, because they are right for the old slots too.
             self.pinned_accounts = PinnedAccounts.from_cutovers(settings.cuts)
         self.ids_always_unique &= not allows_reused_ids(settings)
+        self.was_restored |= self.settings is not None and self.settings.cluster_id != settings.cluster_id
         self.settings, self._slot_owners = settings, owners
         self._cutover_positions = extend_cutover_positions(
             self._cutover_positions, settings, settings.changes[-1] if settings.changes else 0

@@ -67,9 +67,6 @@ from engine.service.cold.mover import HistoryMover, build_history_mover
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.recovery.refusals import RefusalReporter
 from engine.service.cross_group.recovery.worker import RecoverableTransaction, RecoveryWorker, build_page_readers
-from engine.service.cross_group.reused_ids.announcer import IdAnnouncer
-from engine.service.cross_group.reused_ids.checker import IdChecker
-from engine.service.cross_group.reused_ids.fingerprint_store import FingerprintStore
 from engine.service.cross_group.reused_ids.worker import ReusedIdDetector, RpcGroupLookup
 from engine.service.group_log import LOG_FOLDER, make_log
 from engine.service.health.balance_monitor import BalanceErrorMonitor
@@ -412,7 +409,7 @@ async def _serve(
     )
     groups = RpcGroupLookup(replica, statements, group_clients, folder.path)
     background_tasks: tuple[BackgroundTask, ...] = (
-        *_make_reused_id_tasks(replica, groups, folder.path),
+        _make_reused_id_detector(replica, groups),
         RefusalReporter(replica, groups, worker.drive_now),
         DiskScrubber(replica, feed, folder.path / LOG_FOLDER),
         ReadinessReporter(replica, server),
@@ -562,21 +559,11 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
     return worker
 
 
-def _make_reused_id_tasks(replica: Replica, groups: RpcGroupLookup, folder: Path) -> Sequence[BackgroundTask]:
-    """Build the background tasks that detect ids under which two groups posted different transfers."""
+def _make_reused_id_detector(replica: Replica, groups: RpcGroupLookup) -> ReusedIdDetector:
+    """Build the background task that detects ids under which two groups posted different transfers."""
+    replica.reused_ids.adopt(groups.load())
     group, findings = replica.identity.group, replica.reused_ids
-    is_leader, get_other_groups = lambda: replica.is_leader, lambda: replica.identity.other_groups
-    findings.report = groups.load()
-    replica.id_checker = IdChecker(
-        FingerprintStore(folder),
-        groups.fetch_leader_fingerprints,
-        should_copy=lambda: not replica.is_leader and bool(groups.list_checkers()),
-    )
-    announcer = IdAnnouncer(group, groups, findings, is_leader=is_leader)
-    detector = ReusedIdDetector(
-        group, get_other_groups, groups, findings, is_leader=is_leader, get_announced_end=announcer.get_announced_end
-    )
-    return announcer, detector, replica.id_checker
+    return ReusedIdDetector(group, replica.list_searched_groups, groups, findings, is_leader=lambda: replica.is_leader)
 
 
 def _make_servers(

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -20,7 +20,6 @@ from engine.service.annotations.annotation_log import AnnotationLog
 from engine.service.annotations.copier import AnnotationCopier
 from engine.service.cross_group.clock_exchange import ClockExchange
 from engine.service.cross_group.recovery.deadlocks import DeadlockPreventer
-from engine.service.cross_group.reused_ids.checker import IdChecker
 from engine.service.cross_group.reused_ids.findings import ReusedIdFindings
 from engine.service.cross_group.writing.in_doubt import InDoubtResolver, InDoubtStepCache
 from engine.service.cross_group.writing.prepare_gate import PrepareGate
@@ -95,8 +94,6 @@ class Replica(ReplicaCore):
         machine.on_rows.append(self.hot_accounts.record_rows)
         self.repeats = RetryLog(machine.store.folder.parent)
         machine.on_retries.append(self.repeats.append)
-        self.id_checker: IdChecker | None = None
-        """Checks the ids that groups announce to this group. It is set by the process that owns the data folder."""
         self.reused_ids = ReusedIdFindings()
         self.activity = Activity()
         self.clock_exchange = ClockExchange(self, self.activity)
@@ -240,6 +237,11 @@ class Replica(ReplicaCore):
         """Start serving after this new group has taken over its accounts."""
         self.cross_group_pause.notify_accounts_arrived()
         self.update_write_refusal()
+
+    def list_searched_groups(self) -> Sequence[int]:
+        """Return the groups to search for reused ids, which are none if claims have always prevented a reuse."""
+        state = self.machine.ledger_state
+        return () if state.ids_always_unique and not state.was_restored else self.identity.other_groups
 
     def _role_changed(self, role: Role, term: int) -> None:
         LOG.info("this replica is now %s", role.value, extra={"term": term})

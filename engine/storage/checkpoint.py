@@ -39,7 +39,7 @@ from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import JournalHead
 from engine.storage.read_ahead import ValuePrefetcher
 from engine.storage.store import Store
-from engine.storage.sums.settings_changes import find_cutover_positions, were_ids_always_unique
+from engine.storage.sums.settings_changes import find_cutover_positions, was_restored, were_ids_always_unique
 
 # A consistent copy of the ledger state, made incrementally while records continue to be applied.
 #
@@ -312,6 +312,7 @@ class Checkpoints:
         )
         ledger_state.zones = manifest.zones
         ledger_state.ids_always_unique = were_ids_always_unique(self._store.journal, manifest.settings)
+        ledger_state.was_restored = was_restored(self._store.journal, manifest.settings)
         return ledger_state
 
     def check_all_balances(self, ledger_state: LedgerState) -> None:

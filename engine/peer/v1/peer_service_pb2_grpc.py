@@ -165,15 +165,14 @@ class PeerServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AnnounceIds(self, request, context):
-        """Adds fingerprints of the sender's posted ids to the receiver's store, and returns those that it may have had
-        already. A retry is safe, but reports every fingerprint as repeated.
+        """Only release 0.3.0 and earlier call this. It is refused with CALL_UNKNOWN, and the sender then uses FindIds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadFingerprints(self, request, context):
-        """Reads the next part of the leader's fingerprint store. Followers call this, so that a new leader has the store.
+        """Only release 0.3.0 and earlier call this. It is refused with CALL_UNKNOWN.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

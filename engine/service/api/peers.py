@@ -35,7 +35,7 @@ from engine.peer.v1.peer_service_pb2 import (
     SumAccountsRequest,
     SumAccountsResponse,
 )
-from engine.rpc.faults import CallFailed
+from engine.rpc.faults import CallFailed, Reason, refused
 from engine.rpc.grpc.server import Context, deadline_s
 from engine.rpc.messages.batch import clamp_attempt
 from engine.rpc.messages.texts import read_texts
@@ -47,7 +47,6 @@ from engine.service.api.callers import (
 from engine.service.api.ledgers import change_ledgers
 from engine.service.cross_group.api.id_claims import log_claims
 from engine.service.cross_group.api.step_requests import StepRequestHandler
-from engine.service.cross_group.reused_ids.checker import IdChecker
 from engine.service.cross_group.reused_ids.worker import find_ids
 from engine.service.reading.account_sums import AccountSumReader
 from engine.service.replica import Replica
@@ -61,8 +60,6 @@ _Request: TypeAlias = (
     | MergeBucketsRequest
     | FindIdsRequest
     | ReadReusedIdsRequest
-    | AnnounceIdsRequest
-    | ReadFingerprintsRequest
     | ReadSnapshotRequest
     | KeepTextsRequest
     | LogAnnotationsRequest
@@ -72,6 +69,7 @@ _Request: TypeAlias = (
     | ExchangeClocksRequest
 )
 
+_NO_FINGERPRINTS: Final = refused(Reason.CALL_UNKNOWN, "this release keeps no fingerprints of ids: use FindIds")
 RAW_PEER_METHODS: Final = frozenset({"Step"})
 
 
@@ -141,15 +139,13 @@ class PeerServicer:
             raise CallFailed(self._replica.not_leader_fault())
         return self._replica.reused_ids.report
 
-    async def AnnounceIds(self, request: AnnounceIdsRequest, _: Context) -> AnnounceIdsResponse:  # noqa: N802
-        """Store fingerprints of the ids that another group posted, and report those that may be repeated."""
-        self._require_same_cluster(request)
-        return await self._require_id_checker().add(request)
+    async def AnnounceIds(self, _: AnnounceIdsRequest, __: Context) -> AnnounceIdsResponse:  # noqa: N802
+        """Refuse a call of release 0.3.0, whose leader then looks up its ids with `FindIds`."""
+        raise CallFailed(_NO_FINGERPRINTS)
 
-    async def ReadFingerprints(self, request: ReadFingerprintsRequest, _: Context) -> ReadFingerprintsResponse:  # noqa: N802
-        """Return the next part of the leader's fingerprint store to a follower."""
-        self._require_same_cluster(request)
-        return await self._require_id_checker().read(request)
+    async def ReadFingerprints(self, _: ReadFingerprintsRequest, __: Context) -> ReadFingerprintsResponse:  # noqa: N802
+        """Refuse a call of release 0.3.0, whose follower then copies nothing."""
+        raise CallFailed(_NO_FINGERPRINTS)
 
     async def ClaimIds(self, request: ClaimIdsRequest, context: Context) -> ClaimIdsResponse:  # noqa: N802
         """Log id claims, and report those whose id belongs to a different transfer."""
@@ -181,11 +177,6 @@ class PeerServicer:
         if self._exporter is None:
             return ReadSnapshotResponse(refusal="the replica has no snapshots")
         return await self._exporter.read(request)
-
-    def _require_id_checker(self) -> IdChecker:
-        if not self._replica.is_leader or self._replica.id_checker is None:
-            raise CallFailed(self._replica.not_leader_fault())
-        return self._replica.id_checker
 
     def _require_same_cluster(self, request: _Request) -> None:
         require_same_group(request.cluster_id, request.group, self._replica)

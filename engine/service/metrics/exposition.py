@@ -415,7 +415,7 @@ class NodeMetrics:
         )
         help_text = "Age of the oldest reused id that an operator has not resolved; 0 if there is none."
         yield gauge("oldest_exception_seconds", help_text, _age_s(oldest_ns))
-        lag = findings.lag(next_position, self._replica.identity.other_groups)
+        lag = findings.lag(next_position, self._replica.list_searched_groups())
         yield gauge("reused_ids_lag_rows", "Journal rows whose ids are not yet compared with other groups.", lag)
 
 

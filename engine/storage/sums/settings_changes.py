@@ -82,6 +82,13 @@ def were_ids_always_unique(journal: Journal, settings: Settings | None) -> bool:
     return False
 
 
+def was_restored(journal: Journal, settings: Settings | None) -> bool:
+    """Return whether a cluster with id claims began under another cluster id, as a restored or promoted one does."""
+    if settings is None or not (settings.unique_ids and settings.changes) or len(settings.slots) == 1:
+        return False
+    return any(first.cluster_id != settings.cluster_id for _, first in replay_settings(journal, (0,)))
+
+
 def _apply_settings_block(block: Block, before: Settings | None) -> Settings:
     """Return the settings after a block that changed them."""
     if before is None or read_record_kind(block.preamble) != RecordKind.CHANGE:

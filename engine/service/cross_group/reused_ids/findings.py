@@ -7,16 +7,13 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from engine.core.outcomes import took_effect
-from engine.peer.v1.peer_service_pb2 import BlockBoundary, ComparedIds, ReadReusedIdsResponse
-from engine.rpc.messages.message_codec import ID_BYTES
+from engine.peer.v1.peer_service_pb2 import ComparedIds, ReadReusedIdsResponse
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, TransferKind
 
 LISTED_PAIRS_MAX: Final = 256
 """Maximum number of listed pairs of transfers that share an id. Further pairs are only counted."""
-SUSPECTED_IDS_MAX: Final = 1024
-"""Maximum number of ids that wait for a lookup in one group. Further suspects are recorded as a journal range."""
 
 RELEASE: Final = TransferKind.TRANSFER_KIND_RELEASE
 _RELEASED_OR_EXPIRED: Final = (ReservationState.RESERVATION_STATE_RELEASED, ReservationState.RESERVATION_STATE_EXPIRED)
@@ -31,15 +28,6 @@ class ComparisonCursor(NamedTuple):
     position: int = 0
     log_index: int = 0
 
-    @classmethod
-    def decode(cls, boundary: BlockBoundary) -> "ComparisonCursor":
-        """Convert a protobuf message to a cursor."""
-        return cls(boundary.position, boundary.log_index)
-
-    def encode(self) -> BlockBoundary:
-        """Convert this cursor to a protobuf message."""
-        return BlockBoundary(position=self.position, log_index=self.log_index)
-
 
 class ReusedIdFindings:
     """The pairs of different transfers that were found to share an id, and the progress of the search in each other
@@ -51,8 +39,19 @@ class ReusedIdFindings:
         """The reused ids and the search progress, as the protobuf message that is sent to followers and saved in the
         data folder.
         """
-        self._added_range_starts: dict[int, ComparisonCursor] = {}
-        """For each group, the earliest start of the suspected ranges that were added since `begin_suspected_range`."""
+
+    def adopt(self, report: ReadReusedIdsResponse) -> None:
+        """Replace the findings with a saved report, or with the leader's.
+
+        Release 0.3.0 advanced its cursors past journal ranges that still needed lookups, so the search resumes there.
+        """
+        self.report = report
+        for other, suspected in report.suspected.items():
+            if suspected.start.position < suspected.end.position:
+                start = ComparisonCursor(suspected.start.position, suspected.start.log_index)
+                self.advance(other, min(start, self.get_cursor(other)))
+        report.ClearField("suspected")
+        report.ClearField("announced")
 
     def get_cursor(self, other: int) -> ComparisonCursor:
         """Return how far this group's journal has been searched for ids that the group `other` also used."""
@@ -71,51 +70,6 @@ class ReusedIdFindings:
         new_progress = ComparedIds(group=other, position=cursor.position, log_index=cursor.log_index)
         del self.report.compared[:]
         self.report.compared.extend(sorted((*other_progress, new_progress), key=lambda progress: progress.group))
-
-    def add_suspects(self, other: int, ids: bytes, start: ComparisonCursor, end: ComparisonCursor) -> None:
-        """Record that `ids`, 16 bytes each, must be looked up in the group `other`.
-
-        If they do not fit in the list, the whole journal range from `start` to `end` that holds them is recorded.
-        """
-        suspected = self.report.suspected[other]
-        if len(suspected.ids) + len(ids) <= SUSPECTED_IDS_MAX * ID_BYTES:
-            suspected.ids += ids
-            return
-        self._added_range_starts[other] = min(start, self._added_range_starts.get(other, start))
-        if (earlier_start := self._get_suspected_range_start(other)) is not None:
-            start, end = min(start, earlier_start), max(end, ComparisonCursor.decode(suspected.end))
-        suspected.start.CopyFrom(start.encode())
-        suspected.end.CopyFrom(end.encode())
-
-    def get_suspects(self, other: int) -> bytes:
-        """Return the listed ids, 16 bytes each, that must be looked up in the group `other`."""
-        return self.report.suspected[other].ids if other in self.report.suspected else b""
-
-    def remove_suspects(self, other: int, ids: bytes) -> None:
-        """Remove the ids that `get_suspects` returned, after they were looked up. Ids that were added since remain."""
-        self.report.suspected[other].ids = self.get_suspects(other).removeprefix(ids)
-
-    def begin_suspected_range(self, other: int) -> ComparisonCursor | None:
-        """Return the start of the journal range whose ids must all be looked up in the group `other`, if any."""
-        self._added_range_starts.pop(other, None)
-        return self._get_suspected_range_start(other)
-
-    def advance_suspected_range(self, other: int, cursor: ComparisonCursor, *, is_last: bool) -> None:
-        """Record that the range from `begin_suspected_range` was looked up as far as `cursor`.
-
-        `is_last` says that the journal ends there. Suspects that were added in the meantime stay in the range, because
-        the other group may have posted them after the lookup.
-        """
-        suspected = self.report.suspected[other]
-        if is_last:
-            cursor = ComparisonCursor.decode(suspected.end)
-        suspected.start.CopyFrom(min(cursor, self._added_range_starts.get(other, cursor)).encode())
-
-    def _get_suspected_range_start(self, other: int) -> ComparisonCursor | None:
-        suspected = self.report.suspected.get(other)
-        if suspected is None or suspected.start.position >= suspected.end.position:
-            return None
-        return ComparisonCursor.decode(suspected.start)
 
     def add_pairs(self, pairs: Iterable[ReusedId]) -> list[ReusedId]:
         """Record pairs of transfers that share an id.
@@ -146,9 +100,7 @@ class ReusedIdFindings:
         """Return how many journal rows have yet to be checked for reused ids, for the group in `others` that is
         furthest behind.
         """
-        cursors = [self.get_cursor(other) for other in others]
-        cursors += [start for start in map(self._get_suspected_range_start, others) if start is not None]
-        return max((max(0, next_position - cursor.position) for cursor in cursors), default=0)
+        return max((max(0, next_position - self.get_cursor(other).position) for other in others), default=0)
 
 
 def is_in_effect(stored: StoredTransfer) -> bool:

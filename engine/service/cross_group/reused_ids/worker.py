@@ -1,4 +1,4 @@
-"""Looks up suspected ids in the other groups, and records the ids under which they posted a different transfer.
+"""Looks up posted ids in the other groups, and records the ids under which they posted a different transfer.
 
 The package docstring explains the protocol. Lookups are rate-limited, because they use the groups' apply threads.
 """
@@ -6,8 +6,8 @@ The package docstring explains the protocol. Lookups are rate-limited, because t
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
@@ -20,29 +20,22 @@ from engine.core.formats.records import Words
 from engine.core.reshard_history import find_shared_journal_end
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import (
-    AnnounceIdsRequest,
-    AnnounceIdsResponse,
     FindIdsRequest,
     FindIdsResponse,
-    ReadFingerprintsRequest,
-    ReadFingerprintsResponse,
     ReadReusedIdsRequest,
     ReadReusedIdsResponse,
 )
 from engine.rpc.faults import CallFailed, Reason, invalid
 from engine.rpc.groups.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.messages.message_codec import ID_BYTES
-from engine.rpc.tcp_transport.frames import ANNOUNCE_IDS, READ_FINGERPRINTS
 from engine.service.activity import compute_aligned_delay_s
 from engine.service.background_tasks import PerGroupTasks
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.reused_ids.findings import ComparisonCursor, ReusedIdFindings, is_in_effect
 from engine.service.cross_group.reused_ids.posted_ids import (
     LOOKUP_IDS_MAX,
-    FingerprintBatch,
     PostedIdBatch,
     read_batch,
-    read_fingerprints,
 )
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.reading.statements import StatementReader
@@ -113,14 +106,9 @@ class ReusedIdDetector:
         findings: ReusedIdFindings,
         *,
         is_leader: Callable[[], bool],
-        get_announced_end: Callable[[int], ComparisonCursor | None],
         every_s: float = POLL_INTERVAL_S,
     ) -> None:
-        """Set up the detector. It updates `findings` in place, and `others` returns the numbers of the other groups.
-
-        `get_announced_end` is `IdAnnouncer.get_announced_end`.
-        """
-        self._get_announced_end = get_announced_end
+        """Set up the detector. It updates `findings` in place, and `others` returns the groups to search."""
         self._group, self._others, self._groups, self._findings = group, others, groups, findings
         self._is_leader, self._every_s = is_leader, every_s
         self._retry_at_s: dict[int, float] = {}
@@ -174,7 +162,7 @@ class ReusedIdDetector:
             LOG.debug("could not fetch reused ids from the leader: %s", error)
             return
         if not self._is_leader():  # This replica may have been elected during the call.
-            self._findings.report = report
+            self._findings.adopt(report)
 
     async def _run(self) -> None:
         while True:
@@ -196,7 +184,7 @@ class ReusedIdDetector:
         if is_refresh_due:
             self._next_refresh_s, self._groups_to_recheck = now_s + REFRESH_INTERVAL_S, set(self._others())
         has_more = leads and await self.compare()
-        if is_refresh_due and not leads:
+        if is_refresh_due and not leads and self._others():
             await self._turns.stop()  # otherwise their findings could be overwritten while their cursors advance
             await self.copy_leader_findings()
         if is_refresh_due or self._findings.report.found != found_before:
@@ -217,48 +205,24 @@ class ReusedIdDetector:
         try:
             if other in self._groups_to_recheck:
                 await self._recheck_pairs(other)
-            if suspects := self._findings.get_suspects(other):
-                await self._look_up_ids(other, np.frombuffer(suspects, np.uint64).reshape(-1, 2))
-                self._findings.remove_suspects(other, suspects)
-            has_more = await self._compare_suspected_range(other)
-            return await self._compare_new_rows(other) or has_more
+            return await self._compare_new_rows(other)
         except CallFailed as error:  # the group is unavailable or runs an earlier release; retry later
             LOG.debug("could not look up ids in group %d: %s", other, error)
             self._retry_at_s[other] = asyncio.get_running_loop().time() + REFRESH_INTERVAL_S
             return False
 
-    async def _compare_suspected_range(self, other: int) -> bool:
-        """Look up the next batch of the range that had too many suspects to list. Return whether there was one."""
-        start = self._findings.begin_suspected_range(other)
-        if start is None or (batch := await self._look_up_batch(other, start)) is None:
-            return False
-        self._findings.advance_suspected_range(other, batch.cursor, is_last=batch.is_last)
-        return True
-
     async def _compare_new_rows(self, other: int) -> bool:
-        """Advance the comparison with the group `other`, and return whether more rows are waiting.
-
-        Announced rows need no lookup. The ids are looked up directly only while the checking groups cannot cover them.
-        """
+        """Look up the ids of the journal's next batch in the group `other`, and return whether more are waiting."""
         start = self._findings.get_cursor(other)
-        if (announced_end := self._get_announced_end(other)) is not None:
-            cursor, has_more = start if self._findings.get_suspects(other) else announced_end, False
-        elif (batch := await self._look_up_batch(other, start)) is not None:
-            cursor, has_more = batch.cursor, not batch.is_last
-        else:
-            return False
-        if cursor != start:
-            self._findings.advance(other, cursor)
-        return has_more
-
-    async def _look_up_batch(self, other: int, start: ComparisonCursor) -> PostedIdBatch | None:
-        """Look up all ids of the journal's next batch in another group. Returns None while the store is replaced."""
         async with _throttled():
             batch = await self._groups.read_batch(other, start)
-        if batch is not None:
-            for start_index in range(0, len(batch.ids), LOOKUP_IDS_MAX):
-                await self._look_up_ids(other, batch.ids[start_index : start_index + LOOKUP_IDS_MAX])
-        return batch
+        if batch is None:
+            return False
+        for start_index in range(0, len(batch.ids), LOOKUP_IDS_MAX):
+            await self._look_up_ids(other, batch.ids[start_index : start_index + LOOKUP_IDS_MAX])
+        if batch.cursor != start:
+            self._findings.advance(other, batch.cursor)
+        return not batch.is_last
 
     async def _look_up_ids(self, other: int, ids: Words) -> None:
         """Look up ids in another group, and record those that it posted differently. Usually it has none of them."""
@@ -320,8 +284,8 @@ FINDINGS_FILE: Final = "reused-ids"
 
 If it is removed, the whole journal is searched again.
 """
-ANNOUNCE_TIMEOUT_S: Final = 10.0
-"""How long a checking group may take to respond before the ids are looked up directly."""
+OBSOLETE_FILES: Final = ("id-fingerprints", "id-fingerprints-manifest")
+"""The derived files in which release 0.3.0 kept hashes of ids. That release fills them again after a rollback."""
 PEER_SERVICE: Final = "/engine.peer.v1.PeerService/"
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
 
@@ -329,7 +293,7 @@ M = TypeVar("M", bound=Message)
 
 
 class RpcGroupLookup:
-    """Implements `GroupLookup` and `AnnouncementTransport` with the local store and RPC calls to group leaders."""
+    """Implements `GroupLookup` with the local store and RPC calls to group leaders."""
 
     def __init__(
         self, replica: Replica, statements: StatementReader, group_clients: PeerGroupClients, folder: Path
@@ -341,8 +305,11 @@ class RpcGroupLookup:
     def load(self) -> ReadReusedIdsResponse:
         """Load the reused ids and the search progress from the data folder.
 
-        Both are empty if the file is missing or corrupt.
+        Both are empty if the file is missing or corrupt. This also deletes `OBSOLETE_FILES`.
         """
+        for name in OBSOLETE_FILES:
+            with suppress(OSError):
+                self._file.with_name(name).unlink()
         try:
             return ReadReusedIdsResponse.FromString(self._file.read_bytes())
         except (FileNotFoundError, DecodeError):
@@ -356,39 +323,6 @@ class RpcGroupLookup:
         """Read the next batch of ids from the journal in a worker thread."""
         batch_reader = partial(read_batch, other=other, after=after, since=self.first_compared_position(other))
         return await asyncio.to_thread(self._statements.read_store, batch_reader)
-
-    async def read_fingerprints(self, starts: Collection[ComparisonCursor]) -> dict[ComparisonCursor, FingerprintBatch]:
-        """Read one batch of fingerprints after each cursor in a worker thread."""
-        ledger_state = self._replica.machine.ledger_state
-        if ledger_state.settings is None:
-            return {}
-        reader = partial(
-            read_fingerprints, settings=ledger_state.settings, starts=starts, since=ledger_state.first_own_position
-        )
-        return await asyncio.to_thread(self._statements.read_store, reader) or {}
-
-    def list_checkers(self) -> list[int]:
-        """Return the groups that own slots, or no groups if this cluster has a single group."""
-        settings = self._replica.machine.ledger_state.settings
-        if settings is None or not self._replica.identity.other_groups:
-            return []
-        return sorted({slot_range.group for slot_range in settings.slots if slot_range.first <= slot_range.last})
-
-    def get_next_position(self) -> int:
-        """Return the position of the journal's next row."""
-        return self._replica.machine.ledger_state.next_position
-
-    async def announce(self, checker: int, request: AnnounceIdsRequest) -> AnnounceIdsResponse:
-        """Send fingerprints to the leader of the group `checker`, or add them locally for this group."""
-        if checker == self._group and self._replica.id_checker is not None:
-            return await self._replica.id_checker.add(request)
-        request.cluster_id, request.group = self._cluster_id, checker
-        return await self._call_leader(checker, ANNOUNCE_IDS, request, AnnounceIdsResponse, ANNOUNCE_TIMEOUT_S)
-
-    async def fetch_leader_fingerprints(self, request: ReadFingerprintsRequest) -> ReadFingerprintsResponse:
-        """Fetch the next part of the fingerprint store of this group's leader."""
-        request.cluster_id, request.group = self._cluster_id, self._group
-        return await self._call_leader(self._group, READ_FINGERPRINTS, request, ReadFingerprintsResponse)
 
     def first_compared_position(self, other: int) -> int:
         """Return the first journal position to compare with the group `other`.
@@ -421,17 +355,10 @@ class RpcGroupLookup:
         request = ReadReusedIdsRequest(cluster_id=self._cluster_id, group=self._group)
         return await self._call_leader(self._group, PEER_SERVICE + "ReadReusedIds", request, ReadReusedIdsResponse)
 
-    async def _call_leader(
-        self,
-        group: int,
-        method: str,
-        request: Message,
-        response_type: type[M],
-        timeout_s: float = ADAPTIVE_TIMEOUT_S_MAX,
-    ) -> M:
+    async def _call_leader(self, group: int, method: str, request: Message, response_type: type[M]) -> M:
         client = self._group_clients.client(group)
         return response_type.FromString(
-            await client.call(method, request.SerializeToString(), time.monotonic() + timeout_s)
+            await client.call(method, request.SerializeToString(), time.monotonic() + ADAPTIVE_TIMEOUT_S_MAX)
         )
 
 

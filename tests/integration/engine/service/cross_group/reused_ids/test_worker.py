@@ -15,16 +15,21 @@ import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine
-from engine.config import ClusterConfig, initial_settings
+from engine.config import ClusterConfig
 from engine.core.formats.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.peer.v1.peer_service_pb2 import ReadReusedIdsRequest, ReadReusedIdsResponse
+from engine.peer.v1.peer_service_pb2 import (
+    AnnounceIdsRequest,
+    ReadFingerprintsRequest,
+    ReadReusedIdsRequest,
+    ReadReusedIdsResponse,
+)
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.rpc.messages.message_codec import ids_to_words
 from engine.service.cross_group.reused_ids import posted_ids, worker
 from engine.service.cross_group.reused_ids.findings import LISTED_PAIRS_MAX, ComparisonCursor, ReusedIdFindings
-from engine.service.cross_group.reused_ids.posted_ids import PostedIdBatch, read_batch, read_fingerprints
+from engine.service.cross_group.reused_ids.posted_ids import PostedIdBatch, read_batch
 from engine.service.cross_group.reused_ids.worker import FINDINGS_FILE, ReusedIdDetector
 from engine.storage.store import Store
 from postingengine import AsyncClient, Client
@@ -176,9 +181,6 @@ async def test_cross_group_transfer_is_not_reported_as_a_reused_id(
         assert whole.is_last
         decided_here = ids_of(read_batch(store, 9, ComparisonCursor()).ids)
         assert decided_here == [one.id for one in (alone, to_0, held, *linked)]
-        (announced,) = read_fingerprints(store, initial_settings(config), [ComparisonCursor()]).values()
-        assert ids_of(announced.posted.ids) == decided_here
-        assert (announced.end, announced.is_last) == (whole.cursor, True)
         monkeypatch.setattr(posted_ids, "BLOCKS_PER_READ_MAX", 1)
         assert part_by_part(store, 0) == decided_here, "nothing is missed, and nothing read twice"
         later = [part_by_part(store, since) for since in range(1, whole.cursor.position)]
@@ -201,6 +203,18 @@ def part_by_part(store: Store, since: int) -> list[bytes]:
 
 def ids_of(words: Words) -> list[bytes]:
     return [one.tobytes() for one in words]
+
+
+async def test_node_deletes_the_fingerprints_of_an_earlier_release_and_refuses_their_calls(tmp_path: Path) -> None:
+    config, leftover = two_groups(tmp_path), tmp_path / "data" / "id-fingerprints"
+    async with running(config):
+        leftover.write_bytes(bytes(8))
+    async with running(config), grpc.aio.insecure_channel(config.groups[0].replicas[0].grpc) as channel:
+        stub: Any = PeerServiceStub(channel)
+        for call in (stub.AnnounceIds(AnnounceIdsRequest()), stub.ReadFingerprints(ReadFingerprintsRequest())):
+            with pytest.raises(grpc.aio.AioRpcError, match="keeps no fingerprints"):
+                await call
+        assert not leftover.exists()
 
 
 # -- the worker, with groups that are told what to say
@@ -251,7 +265,6 @@ def working(told: Told, findings: ReusedIdFindings, *, leads: bool = True) -> Re
         told,
         findings,
         is_leader=lambda: leads,
-        get_announced_end=lambda _: None,
         every_s=0.01,
     )
 

@@ -1,27 +1,14 @@
-"""Tests that suspects which arrive during a lookup are not dropped when that lookup ends."""
+"""Tests that the findings of release 0.3.0 lose no pending lookup."""
 
-from engine.service.cross_group.reused_ids.findings import SUSPECTED_IDS_MAX, ComparisonCursor, ReusedIdFindings
-
-TOO_MANY_IDS = bytes(16 * (SUSPECTED_IDS_MAX + 1))
-START, MIDDLE, END = (ComparisonCursor(position, position) for position in (10, 20, 30))
+from engine.peer.v1.peer_service_pb2 import BlockBoundary, ComparedIds, ReadReusedIdsResponse, SuspectedIds
+from engine.service.cross_group.reused_ids.findings import ComparisonCursor, ReusedIdFindings
 
 
-def test_suspected_duplicate_id_added_during_a_lookup_stays_queued_after_that_lookup() -> None:
+def test_search_resumes_at_a_range_that_an_earlier_release_had_not_looked_up() -> None:
+    start, end = BlockBoundary(position=10, log_index=4), BlockBoundary(position=20, log_index=8)
+    suspected = {1: SuspectedIds(start=start, end=end), 2: SuspectedIds(start=end, end=end)}
+    compared = [ComparedIds(group=group, position=30, log_index=9) for group in (1, 2)]
     findings = ReusedIdFindings()
-    findings.add_suspects(1, b"a" * 16, START, END)
-    looked_up = findings.get_suspects(1)
-    findings.add_suspects(1, b"b" * 16, START, END)
-    findings.remove_suspects(1, looked_up)
-    assert findings.get_suspects(1) == b"b" * 16
-
-
-def test_journal_range_flagged_again_during_its_duplicate_id_check_is_checked_again() -> None:
-    findings = ReusedIdFindings()
-    findings.advance(1, END)
-    findings.add_suspects(1, TOO_MANY_IDS, START, END)
-    assert (findings.begin_suspected_range(1), findings.lag(END.position, [1])) == (START, 20)
-    findings.add_suspects(1, TOO_MANY_IDS, MIDDLE, END)
-    findings.advance_suspected_range(1, END, is_last=True)
-    assert findings.begin_suspected_range(1) == MIDDLE
-    findings.advance_suspected_range(1, END, is_last=False)
-    assert (findings.begin_suspected_range(1), findings.lag(END.position, [1])) == (None, 0)
+    findings.adopt(ReadReusedIdsResponse(compared=compared, suspected=suspected))
+    assert [findings.get_cursor(group) for group in (1, 2)] == [ComparisonCursor(10, 4), ComparisonCursor(30, 9)]
+    assert (findings.lag(30, [1, 2]), len(findings.report.suspected)) == (20, 0)
