@@ -519,6 +519,8 @@ def leg_outcomes(own: PlannedTransaction, logged: TransactionState) -> tuple[Out
     legs = list_caller_legs(logged.transaction)
     if took_effect(logged):
         return (Outcome.POSTED,) * len(legs)
+    if logged.reason == Outcome.CHAIN_FAILED:  # No leg was refused, so these were the unused ids of a longer chain.
+        return (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN,) * len(legs)
     reasons = [Outcome.CHAIN_FAILED] * len(legs)
     reasons[bisect_left(legs, logged.leg)] = Outcome(logged.reason)
     return tuple(reasons)
