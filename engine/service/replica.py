@@ -249,7 +249,6 @@ class Replica(ReplicaCore):
             self.leader_changes += 1
             self.role_since_s = asyncio.get_running_loop().time()
         self._role = role
-        self.batcher.implicit_claims.reset()
         self.activity.record()
         self.clock_exchange.stop()
         if role is Role.LEADER:

@@ -31,7 +31,7 @@ from engine.service.cold.fetching import FetchingApplier
 from engine.service.cold.thawing import INLINE_ROWS_MAX, ThawingBatcher
 from engine.service.consistent_reads import ConsistentReader
 from engine.service.cross_group.writing.cross_group_pause import CrossGroupPause
-from engine.service.cross_group.writing.implicit_claims import ImplicitClaims
+from engine.service.cross_group.writing.own_ids import require_own_ids
 from engine.service.cross_group.writing.run_queue import RunSubmission
 from engine.service.cross_group.writing.step_queue import StepSubmission
 from engine.service.health.health_monitors import ClockMonitor
@@ -134,7 +134,7 @@ class ReplicaCore:
                 lambda: machine.ledger_state,
                 lambda rows: applier.run(partial(mask_known_ids, machine, rows), is_short=len(rows) <= INLINE_ROWS_MAX),
             ),
-            implicit_claims=ImplicitClaims(lambda: machine.ledger_state, self._read_claim_floor),
+            require_own_ids=lambda request: require_own_ids(request, machine.ledger_state),
             clock_ns=self.clock.stamp_ns,
             loop=self._loop,
             address_of=self.members.address_of,
@@ -152,11 +152,6 @@ class ReplicaCore:
         applier.set_single_result_receiver(batcher.deliver_single_result)
         batcher.set_preloader(applier.prepare)
         return batcher, applier
-
-    async def _read_claim_floor(self, range_number: int) -> int:
-        """Return a range's greatest id after an empty request has followed all earlier claims through the log."""
-        await self.batcher.log_claims(b"", Caller("", 1))
-        return await self.applier.run(partial(self.machine.find_greatest_id, range_number), is_short=True)
 
     @property
     def is_leader(self) -> bool:

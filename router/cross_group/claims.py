@@ -305,13 +305,23 @@ async def find_decided_rows(context: BatchContext, rows: RowIndexes) -> RowIndex
     return np.concatenate(decided_rows)
 
 
+class ClaimReview(NamedTuple):
+    """The result of comparing chains that have lost claims with the transfers that groups store, by batch index."""
+
+    logged_rows: list[int]
+    """The transfers whose whole chain is logged."""
+    conflicts: dict[int, Outcome]
+    """The conflict of each other lost row whose id belongs to a logged transfer."""
+    unused_legs: list[int]
+    """The conflicting rows that are themselves on record, as unused ids of a chain that had a conflict."""
+
+
 async def review_lost_claims(
     transfers: Words, lost_rows: Sequence[int], groups: Sequence[int], lanes: Lanes, origin: Origin
-) -> tuple[list[int], dict[int, Outcome]]:
+) -> ClaimReview:
     """Compare chains, shape (n, 16), whose `lost_rows` have lost their claims, with the transfers that `groups` store.
 
-    Returns the indexes of the transfers whose whole chain is logged, and the conflict of each other lost row whose id
-    belongs to a logged transfer. Raises `CallFailed`.
+    Raises `CallFailed`.
     """
     starts, logged_rows = chain_starts(transfers).tolist(), list[int]()
     look_up = partial(look_up_ids, transfers, lanes, origin)
@@ -324,7 +334,29 @@ async def review_lost_claims(
         if any(state is None or read_caller_rows(state.transaction) == chain for state in states_by_row.get(start, ())):
             logged_rows += range(start, end)
     conflicting_rows = (states_by_row.keys() & lost_rows).difference(logged_rows)
-    return logged_rows, {row: _name_conflict(transfers[row].tobytes(), states_by_row[row]) for row in conflicting_rows}
+    conflicts = {row: _name_conflict(transfers[row].tobytes(), states_by_row[row]) for row in conflicting_rows}
+    unused_legs = [
+        row
+        for row, conflict in conflicts.items()
+        if conflict is Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+        and all(state is not None and state.reason == Outcome.CHAIN_FAILED for state in states_by_row[row])
+    ]
+    return ClaimReview(logged_rows, conflicts, unused_legs)
+
+
+async def name_reused_legs(context: BatchContext, rows: range) -> dict[int, Outcome]:
+    """Return the conflict of each later leg of a chain whose id the chain's groups have for another transfer.
+
+    A group that validates a chain stops at the first such leg, and compares no fields. Raises `CallFailed`.
+    """
+    chain, groups = context.transfers[rows.start : rows.stop], set(context.sides[rows].reshape(-1).tolist())
+    groups_by_leg = dict.fromkeys(range(1, len(chain)), groups)
+    states_by_leg = await look_up_ids(chain, context.network.lanes, _build_query_origin(context), groups_by_leg)
+    return {
+        rows[leg]: _name_conflict(chain[leg].tobytes(), others)
+        for leg, states in states_by_leg.items()
+        if (others := [state for state in states if state and not _is_attempt_of(chain, leg, state)])
+    }
 
 
 def _name_conflict(transfer: bytes, states: Sequence[TransactionState | None]) -> Outcome:

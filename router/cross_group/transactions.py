@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
+from engine.core.apply.batch_io import NO_POSITION
 from engine.core.cross_group.excerpts import SHORT_CHAIN_LEGS_MAX
 from engine.core.cross_group.move_legs import read_caller_rows
 from engine.core.cross_group.plan import (
@@ -27,7 +28,7 @@ from engine.core.cross_group.plan import (
 )
 from engine.core.cross_group.states import TransactionState
 from engine.core.cross_group.step_record import Sides
-from engine.core.outcomes import is_conflict
+from engine.core.outcomes import Outcome, is_conflict
 from engine.rpc.cross_group.transaction import (
     BucketUnderfunded,
     Ending,
@@ -37,6 +38,7 @@ from engine.rpc.cross_group.transaction import (
     TransactionDriver,
 )
 from engine.rpc.faults import MONEY_MAY_HAVE_MOVED, CallFailed, Fault, outcome_unknown
+from router.cross_group.claims import name_reused_legs
 from router.cross_group.planner import TransactionPlanner
 from router.cross_group.planning import PlanningSession, build_driver, may_have_run_on_buckets, plan_from_rows
 from router.cross_group.refusals import is_conflicting_chain, refuse_conflicting_chain
@@ -233,9 +235,21 @@ class TransactionPoster:
     ) -> None:
         if is_conflicting_chain(own, decision):
             self._spawn(transaction, self._refuse_chain(transaction, own, decision))
+        elif decision.leg and decision.reason == Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN and own.leg_count > 1:
+            self._spawn(transaction, self._report_reused_legs(transaction, own, decision, is_replay=is_replay))
         else:
             self._results.store_decision(transaction.rows.start, own, decision, is_replay=is_replay)
             self._end(transaction)
+
+    async def _report_reused_legs(
+        self, transaction: _Transaction, own: PlannedTransaction, decision: TransactionState, *, is_replay: bool
+    ) -> None:
+        self._results.recorded.update(transaction.rows)
+        conflicts = await name_reused_legs(self._context, transaction.rows)
+        self._results.store_decision(transaction.rows.start, own, decision, is_replay=is_replay)
+        for row, conflict in conflicts.items():
+            self._results.results[row] = NO_POSITION, 0, conflict, 0, decision.transaction.coordinator
+        self._end(transaction)
 
     async def _refuse_chain(self, transaction: _Transaction, own: PlannedTransaction, owner: TransactionState) -> None:
         self._results.recorded.update(transaction.rows)  # Other groups may have prepared and released the chain.

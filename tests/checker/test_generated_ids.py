@@ -1,4 +1,4 @@
-"""Runs the checker with generated ids, which groups claim implicitly, and with reuses of those ids."""
+"""Runs the checker with time-ordered, keyed and named ids, which groups check alone, and with reuses of those ids."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.long
 
-FINDING_SEEDS = {"claim-ignores-stored-transfers": 23, "leader-ignores-explicit-claims": 16}
+FINDING_SEEDS = {"claim-ignores-stored-transfers": 16, "transfer-ignores-claims": 10}
 """For each planted fault, the first seed to try."""
 
 

@@ -137,10 +137,11 @@ def test_transfer_predating_global_id_uniqueness_still_replays_after_its_id_is_r
 def test_id_conflict_with_a_transfer_predating_global_uniqueness_names_the_differing_field() -> None:
     async def scenario(cluster: SplitCluster) -> list[str]:
         turn_on_setting(cluster)
-        reuses = ["post ann cy 1 id=t", "post ann bob 1 id=t", "post ann amy 1 id=u + post cy shop 2 id=t"]
+        reuses = ["post ann cy 1 id=ben", "post ann bob 1 id=ben", "post ann amy 1 id=u + post cy shop 2 id=ben"]
         return await send_in_turn(cluster, reuses)
 
-    responses = run_scenario(HOMES, f"{ACCOUNTS}\npost cy shop 1 id=t", scenario)
+    # Like the account of that name, the id belongs to group 1, so each reuse must claim it.
+    responses = run_scenario(HOMES, f"{ACCOUNTS}\npost cy shop 1 id=ben", scenario)
     assert responses == [OTHER_PAYER, OTHER_PAYER, "CHAIN_FAILED, ID_REUSED_WITH_DIFFERENT_AMOUNT"]
 
 

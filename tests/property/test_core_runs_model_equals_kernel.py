@@ -21,7 +21,7 @@ SETTLEMENT_SKIPS = (SkipReason.NOT_OPEN, SkipReason.NOT_FROM_RUN, SkipReason.OTH
 RUN_RESULTS = (
     *("accepted", "FORCE", "LATE", "LIMIT_EXEMPT", "BUCKET"),
     *("DAY_CLOSED", "ACCOUNT_ID_RESERVED", "ACCOUNT_IN_ANOTHER_GROUP"),
-    *(reason.name for reason in SkipReason if reason not in SETTLEMENT_SKIPS),
+    *(reason.name for reason in SkipReason if reason not in (*SETTLEMENT_SKIPS, SkipReason.ID_CLAIMED)),
 )
 ACCOUNT_REFUSALS = (
     *(f"ACCOUNT_{reason}" for reason in ("UNKNOWN", "OF_ANOTHER_LEDGER", "FROZEN", "CLOSED", "OVERFLOW")),

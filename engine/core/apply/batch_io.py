@@ -34,7 +34,7 @@ class PreloadedRows(NamedTuple):
     id_row: npt.NDArray[np.int64]
     """For each of the batch's `n` records, the index into `rows` of the first journal row with the same id.
 
-    The value is -1 if the id is new. Shape (n,).
+    The value is -1 if the id is new, or `ID_CLAIMED` if only a claim keeps the record from using it. Shape (n,).
     """
     original_row: npt.NDArray[np.int64]
     """For each of the batch's `n` records, the index into `rows` of the transfer that it commits, releases or reverses.

@@ -8,12 +8,13 @@ accounts have no group in common.
 Steps
 -----
 1. An id hashes to a slot, as an account id does. The group that owns the slot is the id's *claim group*.
-2. Before a router posts a transfer, it sends a *claim* to that group: the id and a digest of the transfer's chain.
-3. The group logs the claim. The first claim of an id in the log holds the id permanently.
-4. The router posts a chain only if its own claims hold all of its ids. Otherwise it reports a conflict.
-
-A transfer with a time-ordered id needs no claim if its claim group is the first group to store it
-(`engine.service.cross_group.writing.implicit_claims`).
+2. If the claim group is the first group to store a transfer, the transfer's row takes the id, and its sender claims
+   nothing. The log record has the caller flag `UNCLAIMED` for such rows. While the group applies the record, it looks
+   for claims on their ids. A transfer that meets one stores nothing, and goes on with step 3.
+3. For any other transfer, a router first sends a *claim* to the claim group: the id and a digest of the transfer's
+   chain. The first claim of an id in the log is permanent. The response says whether the group has a row with the id.
+4. The router posts a chain only if its own claims hold all of its ids, and no such row belongs to another transfer.
+   Otherwise it reports a conflict.
 
 Invariant
 ---------
@@ -89,8 +90,6 @@ _CONFLICTS: Final = np.array([*FIELD_CONFLICTS, Outcome.ID_REUSED_WITH_DIFFERENT
 _SEEDS: Final = (np.uint64(0x243F6A8885A308D3), np.uint64(0x13198A2E03707344))
 _ZERO: Final = np.uint64(0)
 _FIELD_HASH_SHIFT: Final = np.uint64(48)
-_TIME_ORDERED_MASK: Final = np.uint64(0xF0 << 48 | 0xFC)
-_TIME_ORDERED: Final = np.uint64(0x70 << 48)
 
 
 class ClaimResults(NamedTuple):
@@ -99,7 +98,7 @@ class ClaimResults(NamedTuple):
     conflicts: npt.NDArray[np.uint8]
     """For each claim, 0 if it holds its id, and otherwise the `Outcome` that names the conflict. Shape (n,)."""
     stored_indexes: npt.NDArray[np.int64]
-    """The indexes of the claims under whose time-ordered ids the group may have stored a transfer."""
+    """The indexes of the claims under whose ids the group may have stored a transfer."""
     is_first: npt.NDArray[np.bool_]
     """Whether each claim is the first of its id. Shape (n,)."""
 
@@ -128,12 +127,6 @@ def build_claims(transfers: Words) -> Words:
     claims = np.zeros((len(transfers), CLAIM_WORDS), np.uint64)
     _fill_claims(np.require(transfers, requirements=("C", "A")), claims)
     return claims
-
-
-def mask_time_ordered(rows: Words) -> npt.NDArray[np.bool_]:
-    """Return which transfers or claims have a version 7 UUID from before the year 2109 as their id."""
-    is_time_ordered: npt.NDArray[np.bool_] = rows[:, 0] & _TIME_ORDERED_MASK == _TIME_ORDERED
-    return is_time_ordered
 
 
 def add_coordinator_hints(claims: Words, coordinators: npt.NDArray[np.uint16]) -> Words:

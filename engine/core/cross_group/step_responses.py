@@ -317,8 +317,8 @@ def _list_reservation_entries(logged: TransactionState) -> list[tuple[int, ...]]
 
 
 def doubts_plan(responses: npt.NDArray[np.void] | np.void) -> npt.NDArray[np.bool_]:
-    """Return which responses, of dtype `STEP_RESPONSE`, say that their chain's plan may be out of date."""
+    """Return which responses, of dtype `STEP_RESPONSE`, say that their plan or their route may be out of date."""
     is_doubted: npt.NDArray[np.bool_] = (responses["flags"] & IN_DOUBT != 0) & (
-        responses["reason"] == Outcome.CHAIN_ABORTED
+        (responses["reason"] == Outcome.CHAIN_ABORTED) | (responses["reason"] == Outcome.ACCOUNT_IS_SPLIT)
     )
     return is_doubted

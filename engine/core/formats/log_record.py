@@ -81,9 +81,11 @@ write version 21 or 22 for all transfers, account commands and ordinary steps. U
     A cutover that pins split accounts has this version too (`engine.core.pinned_accounts`). So do all
     records of ordinary steps, because controls wait for prepared legs
     (`engine.core.cross_group.kernel.prepared_legs`). ANNOTATIONS records have this version in every group.
-22. Used only for steps that carry a time far ahead of the record's. A RESERVE can name a fence, and its prepare then
+22. Used for steps that carry a time far ahead of the record's. A RESERVE can name a fence, and its prepare then
     counts as later than that fence (`engine.core.cross_group.withdrawal`). If the time of a decision is later than its
-    row, the timeouts of its reservations count from the prepare.
+    row, the timeouts of its reservations count from the prepare. Records with `UNCLAIMED` transfers have this
+    version too, unless they hold only runs. Such a transfer stores nothing under an id that has a claim
+    (`engine.core.cross_group.id_claims`).
 """
 
 import struct
@@ -118,6 +120,7 @@ WITHDRAWAL_RULES: Final = 17
 CONTROL_RULES: Final = 18
 ISOLATION_RULES: Final = 19
 ROUTE_RULES: Final = 21
+ID_CHECK_RULES: Final = 22
 FAR_TIME_RULES: Final = 22
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
 CLAIMS_VERSION: Final = 13
@@ -162,6 +165,8 @@ TENTATIVE: Final = 2
 """The caller flag, from version 11 on, for transfers that must not be refused. It requires `IN_ORDER`."""
 UNROUTED: Final = 4
 """The caller flag, from version 21 on, for rows whose sender cannot follow a redirect. It requires `IN_ORDER`."""
+UNCLAIMED: Final = 8
+"""The caller flag, from version 22 on and in runs, for transfers that must not take an id that has a claim."""
 NO_ORDERED_RANGES: Final[Words] = np.empty((0, 3), np.uint64)
 
 if HEADER.size != HEADER_BYTES:
@@ -217,6 +222,8 @@ class Caller(NamedTuple):
     """Whether a transfer that would be refused is left without an outcome. It requires `is_in_order`."""
     is_unrouted: bool = False
     """Whether the transfers after a redirected transfer are left without outcomes too. It requires `is_in_order`."""
+    has_unclaimed_ids: bool = False
+    """Whether a transfer is left without an outcome if its id has a claim (`engine.core.cross_group.id_claims`)."""
 
 
 class DuplicateCount(NamedTuple):
@@ -281,10 +288,10 @@ def encode_log_record(
     """
     row_pieces = (rows,) if isinstance(rows, (bytes, bytearray, memoryview)) else rows
     table, names = bytearray(), bytearray()
-    for first_row, count, identity, first_seen_ns, attempt, is_in_order, is_tentative, is_unrouted in callers:
+    for first_row, count, identity, first_seen_ns, attempt, in_order, tentative, unrouted, unclaimed in callers:
         name = identity.encode()
         names += name
-        flags = IN_ORDER * is_in_order | TENTATIVE * is_tentative | UNROUTED * is_unrouted
+        flags = IN_ORDER * in_order | TENTATIVE * tentative | UNROUTED * unrouted | UNCLAIMED * unclaimed
         table += CALLER.pack(first_row, count, min(attempt, 0xFFFF), len(name), flags, first_seen_ns)
     padding = -(len(table) + len(names)) % 8
     header = HEADER.pack(
@@ -310,10 +317,16 @@ def encode_log_record(
 
 
 def encode_single_transfer(
-    row: bytes, identity: str, attempt: int, time_ns: int, duplicates: bytes, version: int = FORMAT_VERSION
+    row: bytes,
+    identity: str,
+    attempt: int,
+    time_ns: int,
+    duplicates: bytes,
+    version: int = FORMAT_VERSION,
+    flags: int = 0,
 ) -> bytes:
     """Return the same bytes as `encode_log_record`, for an EVENTS record of one transfer that is first seen now."""
-    head, middle, caller, name = _encode_fixed_fields(version, _EVENTS, 0, identity, attempt)
+    head, middle, caller, name = _encode_fixed_fields(version, _EVENTS, 0, identity, attempt, flags)
     time_bytes = _pack_word(time_ns)
     body = b"".join((head, time_bytes, middle, duplicates, caller, time_bytes, name, row))
     return _pack_word(xxhash.xxh3_64_intdigest(body)) + body
@@ -336,7 +349,7 @@ def encode_single_step(
 
 @lru_cache(CACHED_CALLERS_MAX)
 def _encode_fixed_fields(
-    version: int, kind: int, extra_bytes: int, identity: str, attempt: int
+    version: int, kind: int, extra_bytes: int, identity: str, attempt: int, flags: int = 0
 ) -> tuple[bytes, bytes, bytes, bytes]:
     """Encode the parts that all of one caller's records with a single row have in common.
 
@@ -346,7 +359,7 @@ def _encode_fixed_fields(
     name = identity.encode()
     padding = -len(name) % 8
     header = HEADER.pack(0, version, kind, 1, 0, 1, len(name), padding, extra_bytes, 0, NO_DUPLICATES)
-    entry = CALLER.pack(0, 1, min(attempt, 0xFFFF), len(name), 0, 0)
+    entry = CALLER.pack(0, 1, min(attempt, 0xFFFF), len(name), flags, 0)
     return header[8:16], header[24 : -len(NO_DUPLICATES)], entry[:-8], name + bytes(padding)
 
 
@@ -413,11 +426,16 @@ def read_parts(preamble: bytes | memoryview) -> tuple[int, int, int]:
 
 
 def list_ordered_ranges(preamble: bytes) -> list[tuple[int, int, int]]:
-    """Return the first row, the row count and the flags of each caller that has flags."""
+    """Return the first row, the row count and the flags of each caller whose rows must stay in order."""
+    return list_flagged_ranges(preamble, IN_ORDER)
+
+
+def list_flagged_ranges(preamble: bytes, flag: int) -> list[tuple[int, int, int]]:
+    """Return the first row, the row count and the flags of each caller that has `flag`."""
     table = preamble[HEADER_BYTES : HEADER_BYTES + HEADER.unpack_from(preamble)[5] * CALLER.size]
     if not table[_FLAGS_OFFSET :: CALLER.size].strip(b"\0"):
         return []
-    return [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags]
+    return [(first_row, count, flags) for first_row, count, _, _, flags, _ in CALLER.iter_unpack(table) if flags & flag]
 
 
 def read_encoded_marks(preamble: bytes) -> bytes:
@@ -463,6 +481,7 @@ def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:
                 bool(flags & IN_ORDER),
                 bool(flags & TENTATIVE),
                 bool(flags & UNROUTED),
+                bool(flags & UNCLAIMED),
             )
         )
         name_offset += name_bytes

@@ -33,6 +33,7 @@ from engine.core.kernel.chain import (
     find_chain_end,
     find_remote_coordinator,
     look_up_chain_ids,
+    meets_claim,
     respond_to_known_ids,
 )
 from engine.core.kernel.constants import (
@@ -47,7 +48,7 @@ from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CREATED,
 )
 from engine.core.kernel.controls import SETS_LIMITS_BIT
-from engine.core.kernel.routes import ON_ROUTE, find_redirect, write_redirects
+from engine.core.kernel.routes import OFF_ROUTE, ON_ROUTE, find_redirect, write_redirects
 from engine.core.kernel.stored_records import (
     extract_flag_bits,
     extract_kind,
@@ -254,6 +255,8 @@ def apply_batch(tables: LedgerTables, work: WorkArrays) -> I64:
                 redirect = find_remote_coordinator(tables, work, record_index, end, has_known_id)
         if checks_routes and kind != KIND_BUCKET:
             redirect = find_redirect(tables, work, record_index, end, has_known_id)
+        if meets_claim(work, record_index, end):
+            redirect = OFF_ROUTE
         if redirect != ON_ROUTE:
             end = write_redirects(tables, work, record_index, end, redirect)
             lookup_end = max(lookup_end, end)

@@ -315,6 +315,8 @@ class StepArrays(NamedTuple):
     """
 
 
+ID_CLAIMED: Final = np.int64(-2)
+"""The `id_row` of an unclaimed transfer whose id has a claim, but no journal row."""
 ACCOUNT_NOT_FOUND: Final = np.int64(-1)
 """The lookup result for an account that belongs to this group but does not exist."""
 ACCOUNT_REMOTE: Final = np.int64(-2)

@@ -26,6 +26,7 @@ from engine.core.kernel.arrays import (
     FIRST_POSITION,
     GROUP,
     HAS_ORIGINS,
+    ID_CLAIMED,
     INCONSISTENT,
     NOW,
     RULES_VERSION,
@@ -174,6 +175,18 @@ def look_up_chain_ids(work: WorkArrays, start: I64, end: I64) -> bool:
         work.stored_indices[record_index] = stored_index
         has_known_id |= stored_index >= 0
     return has_known_id
+
+
+@helper
+def meets_claim(work: WorkArrays, start: I64, end: I64) -> bool:
+    """Return whether one of the transfers start..end-1 would take a claimed id, although its sender has no claim."""
+    batch, is_claimed = work.batch, False
+    for record_index in range(start, end):
+        if work.id_row[record_index] == ID_CLAIMED:
+            is_claimed |= (
+                find_in_batch(work, work.hashes[record_index], batch[record_index, ID], batch[record_index, ID + 1]) < 0
+            )
+    return is_claimed
 
 
 @helper

@@ -97,6 +97,8 @@ class Model(RouteRules):
         """Whether the current range of the batch reports a transfer as in doubt instead of refusing it."""
         self.claims: dict[bytes, bytes] = {}
         """The first claim of each id (`engine.core.cross_group.id_claims`)."""
+        self.unclaimed_rows: Collection[int] = ()
+        """The indexes of the next log record's rows whose senders have not claimed their ids."""
 
     # ---- One log record ----
 
@@ -141,7 +143,8 @@ class Model(RouteRules):
             own_range = next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None)
             self._waiting_events = waiting_by_range.get(own_range, [])
             self._is_tentative = self.rules >= TENTATIVE_RULES and any(len(results) in rows for rows in tentative)
-            if len(results) in ended_range:
+            unused_ids = (event.id for event in events if self._find_holder(event.id) is None)
+            if len(results) in ended_range or self.meets_claim(len(results), unused_ids):
                 results += self._build_off_route_results(events)
             else:
                 results += self._store_as_failed(events) if chain_index in refused_chains else self._apply_chain(events)
@@ -285,6 +288,13 @@ class Model(RouteRules):
             return [ModelResult(NO_POSITION, 0, 0, ResultFlag.DECIDED_ELSEWHERE, group)] * len(events)
         return self._apply_own_chain(events)
 
+    def meets_claim(self, row: int, unused_ids: Iterable[bytes]) -> bool:
+        """Return whether the chain at a row is unclaimed, and would take an id that has a claim."""
+        return row in self.unclaimed_rows and any(unused_id in self.claims for unused_id in unused_ids)
+
+    def _find_holder(self, transfer_id: bytes) -> StoredRecord | None:
+        return self.bound_ids.get(transfer_id) or self.history.get(transfer_id)
+
     def find_remote_coordinator(self, events: list[Event]) -> int | None:
         """Return the group that coordinates a chain. Always None here; `StepModel` overrides it."""
         return None
@@ -297,7 +307,7 @@ class Model(RouteRules):
             return [self._apply_create_account(events[0])]
         if events[0].kind == Kind.BUCKET:
             return [self._apply_bucket(events[0])]
-        stored_records = [self.bound_ids.get(event.id) or self.history.get(event.id) for event in events]
+        stored_records = [self._find_holder(event.id) for event in events]
         if any(stored_records):
             return self._respond_to_known_ids(events, stored_records)
         if self._waiting_events and any(

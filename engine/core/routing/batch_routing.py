@@ -11,7 +11,7 @@ from numba import types
 
 from engine.core.compiler.jit import REQUEST_ROWS_TYPE, cached_jit, helper
 from engine.core.cross_group.step_fields import read_kind_and_flags
-from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, LAST_WORD, LINKED_BIT, Flag, Kind, Words
+from engine.core.formats.records import AMOUNT, CREDIT, DEBIT, ID, LAST_WORD, LINKED_BIT, Flag, Kind, Words
 from engine.core.placement import hash_id, slot_from_hash
 
 # The traits of a batch, which are bits.
@@ -107,6 +107,39 @@ def _locate_transfers(
             traits |= HAS_INTERNAL_ACCOUNT * (low == _INTERNAL_ID)
             homes[row_index, side] = group_of_slot[slot_from_hash(hash_id(low, high, seed), low, high, seed, version)]
     return traits
+
+
+@cached_jit(
+    (REQUEST_ROWS_TYPE, _SIDES_TYPE, _SLOT_GROUPS_TYPE, types.uint64, types.uint64, types.boolean[::1]), nogil=True
+)
+def mark_needed_claims(
+    rows: Words,
+    sides: npt.NDArray[np.uint16],
+    group_of_slot: npt.NDArray[np.uint16],
+    seed: np.uint64,
+    version: np.uint64,
+    needs_claim: npt.NDArray[np.bool_],
+) -> int:
+    """Set `needs_claim` for each leg of the chains whose ids need claims, and return the number of those legs.
+
+    A chain needs none if all its ids belong to the group of its first debit, and its only other group is that of its
+    last credit, which decides. `sides` has the groups that run each transfer, shape (n, 2).
+    """
+    start = count = 0
+    while start < len(rows):
+        end = find_chain_end(rows, start)
+        first_group, coordinator, is_needed = sides[start, 0], sides[end - 1, 1], False
+        for leg in range(start, end):
+            low, high = rows[leg, ID], rows[leg, ID + 1]
+            is_needed |= (
+                group_of_slot[slot_from_hash(hash_id(low, high, seed), low, high, seed, version)] != first_group
+            )
+            for side in range(2):
+                is_needed |= sides[leg, side] != first_group and sides[leg, side] != coordinator
+        for leg in range(start, end):
+            needs_claim[leg] = is_needed
+        start, count = end, count + (end - start) * is_needed
+    return count
 
 
 def locate_transfers(

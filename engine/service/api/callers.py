@@ -32,7 +32,7 @@ from engine.rpc.reads.home_records import needs_other_groups
 from engine.rpc.security.callers import get_caller_identity
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.tcp_transport.server import TransportCallContext
-from engine.rpc.upgrade_gate.levels import LEVEL_10
+from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, RouteCheck
 from postingengine.read_frames import READ_PATHS
@@ -167,8 +167,8 @@ def get_chain_routing(replica: Replica) -> ChainRouting:
     return replica.settings().chain_routing if replica.recalls.buckets.has_buckets else ChainRouting.OFF
 
 
-def needs_implicit_claims(sender: RequestMetadata, replica: Replica) -> bool:
-    """Return whether this group must claim the ids of a sender's transfers. Raises `CallFailed` if it cannot yet.
+def must_check_ids(sender: RequestMetadata, replica: Replica) -> bool:
+    """Return whether this group must check that a sender's ids have no claims. Raises `CallFailed` if it cannot yet.
 
     A cluster's only group needs no claims, because it sees every id, and every later group copies its journal.
     """
@@ -177,7 +177,7 @@ def needs_implicit_claims(sender: RequestMetadata, replica: Replica) -> bool:
         return False
     if owns_all_slots(settings, replica.identity.group):
         return False
-    if not (settings.unique_ids and replica.gate.allows(LEVEL_10)):  # A later leader must know of such claims.
+    if not (settings.unique_ids and replica.gate.allows(LEVEL_11)):  # Every replica must apply the check.
         raise CallFailed(IDS_NOT_CLAIMED)
     return True
 

@@ -24,7 +24,7 @@ from engine.service.api.callers import (
     RequestMetadata,
     bind_to_placement,
     check_router,
-    needs_implicit_claims,
+    must_check_ids,
     parse_request_metadata,
     peer_address,
     truncate_identity,
@@ -91,7 +91,7 @@ def build_caller(
         is_merged=is_merged,
         resends_waiting=is_merged or sender.resends_waiting,
         is_tentative=TENTATIVE_POST in router_metadata,
-        claims_implicitly=needs_implicit_claims(sender, replica),
+        has_unclaimed_ids=must_check_ids(sender, replica),
     )
     return bind_to_placement(caller, replica)
 

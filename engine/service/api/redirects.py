@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 
 from engine.core.outcomes import ResultFlag
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, with_item_index
+from engine.rpc.faults import FAILED_PRECONDITION, IDS_NOT_CLAIMED, CallFailed, Fault, Reason, with_item_index
 from engine.rpc.messages.responses import BatchResponse, empty_results
 from engine.service.api.callers import build_router_fault
 from engine.service.replica import Replica
@@ -22,14 +22,16 @@ _BUCKET_MISSING: Final = Fault(
 def report_redirects(replica: Replica, response: BatchResponse, caller: Caller) -> BatchResponse:
     """Replace the redirects that a sender cannot follow with faults. Raises `CallFailed` if nothing else is left.
 
-    A router has checked its placement by its epoch, so only a missing bucket or rank can put it off the route. Any
-    other sender must repeat the request through a router.
+    A router has checked its placement by its epoch, so only a claim or a missing bucket or rank can put it off the
+    route. It claims the ids first, and then learns of a missing bucket. Any other sender must repeat the request
+    through a router.
     """
     flags = ResultFlag.OFF_ROUTE.value if caller.is_router else _ANY_REDIRECT
     if not len(items := np.flatnonzero(response.results["flags"] & flags)):
         return response
     # Clients leave a direct connection only for this reason.
-    fault = _BUCKET_MISSING if caller.is_router else build_router_fault(replica, Reason.PLACEMENT_STALE)
+    router_fault = IDS_NOT_CLAIMED if caller.has_unclaimed_ids else _BUCKET_MISSING
+    fault = router_fault if caller.is_router else build_router_fault(replica, Reason.PLACEMENT_STALE)
     if not caller.is_router and len(items) == len(response.results):
         raise CallFailed(fault)
     results = response.results.copy()

@@ -93,8 +93,8 @@ class Caller(msgspec.Struct, frozen=True):
     route_check: RouteCheck = RouteCheck.NONE
     is_router: bool = True
     """Whether the sender routes by a placement and can follow a redirect. It affects no safety check in the kernel."""
-    claims_implicitly: bool = False
-    """Whether the ids still need claims (`engine.service.cross_group.writing.implicit_claims`)."""
+    has_unclaimed_ids: bool = False
+    """Whether no router has claimed the ids, so that this group checks them (`engine.core.cross_group.id_claims`)."""
 
     @property
     def is_recovery_worker(self) -> bool:
@@ -124,6 +124,7 @@ class CallerTable:
 
     def __init__(self) -> None:
         self.entries: list[RecordCaller] = []
+        self.has_unclaimed_ids = False
         self._row_count = 0
 
     def add(
@@ -132,9 +133,13 @@ class CallerTable:
         """Attribute the record's next rows to the identities of `ranges`, as returned by `Caller.list_ranges`."""
         options = first_seen_ns, caller.attempt, is_in_order, is_in_order and caller.is_tentative
         is_unrouted = is_in_order and not caller.is_router and caller.route_check is RouteCheck.IN_KERNEL
+        self.has_unclaimed_ids |= caller.has_unclaimed_ids
         for identity, row_count in ranges:
             if row_count:
-                self.entries.append(RecordCaller(self._row_count, row_count, identity, *options, is_unrouted))
+                entry = RecordCaller(
+                    self._row_count, row_count, identity, *options, is_unrouted, caller.has_unclaimed_ids
+                )
+                self.entries.append(entry)
                 self._row_count += row_count
 
 

@@ -22,7 +22,7 @@ from engine.core.apply.batch import (
 from engine.core.apply.batch_io import BatchResult
 from engine.core.code_sets import is_one_of
 from engine.core.cross_group.apply_steps import StagedSteps, apply_staged_steps, find_retried_positions
-from engine.core.cross_group.id_claims import ClaimResults, decode_claims, mask_time_ordered
+from engine.core.cross_group.id_claims import ClaimResults, decode_claims
 from engine.core.cross_group.runs.apply import StagedRuns, apply_staged_runs
 from engine.core.cross_group.runs.results import CombinedResults, RunResults
 from engine.core.cross_group.states import State, Step
@@ -118,9 +118,8 @@ class RecordApplier:
         self.pending_block = PendingBlock(
             log_index, term, record.preamble, record.extra, advance_time(self._ledger_state, record.timestamp_ns)
         )
-        indexes = (mask_time_ordered(claims) & responds).nonzero()[0]
-        if len(indexes):  # The result may differ between replicas, because it depends on hashes. It is never stored.
-            indexes = indexes[self._ids.find_ids(copy_word_pairs(claims[indexes], 0)).key_indexes]
+        # The matches may differ between replicas, because they depend on hashes. They are never stored.
+        indexes = self._ids.find_ids(copy_word_pairs(claims if responds else claims[:0], 0)).key_indexes
         return ClaimResults(conflicts, indexes, is_first)
 
     def _apply_annotations(self, log_index: int, term: int, record: LogRecord) -> AnnotationResults:

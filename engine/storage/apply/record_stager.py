@@ -66,6 +66,7 @@ from engine.core.kernel.arrays import DEADLINE_COUNT, GROUP, LAST_TIMESTAMP, Wor
 from engine.core.split.apply_marks import attach_marks
 from engine.core.split.marks import MARK_BYTES
 from engine.storage.apply.batch_loader import BatchLoader
+from engine.storage.apply.claimed_ids import find_claimed_rows, mark_claimed_rows
 from engine.storage.apply.journal_writer import HashedIds
 from engine.storage.apply.open_originals import preload_local_originals, preload_step_originals
 from engine.storage.apply.reused_arrays import SMALL_ROWS_MAX, ReusedArrays, StepViews
@@ -83,6 +84,7 @@ from engine.storage.apply.stored_state import StoredState
 from engine.storage.cross_group.settled_rows import copy_cached_ranges, copy_ranges
 from engine.storage.ids.index import BatchLookup
 from engine.storage.journal.block import BlockBuffer, allocate_block_buffer
+from engine.storage.journal.compact_block import Indexes
 
 _EVENTS, _STEPS = RecordKind.EVENTS, RecordKind.STEPS
 _INDEPENDENT_KINDS: Final = 1 << Kind.POST.value | 1 << Kind.RESERVE.value
@@ -107,6 +109,8 @@ class StagedRecord(msgspec.Struct, gc=False):
     """A log record with the kernel's input for each of its parts. Staging another record overwrites the arrays."""
 
     record: LogRecord
+    claimed_rows: Indexes
+    """The indexes of the record's unclaimed rows whose ids have claims. Such a record needs step 3."""
     row_count: int = 0
     """The number of journal rows that the record produces if every transfer is stored and no reservation expires."""
     transfers: StagedBatch | None = None
@@ -141,7 +145,7 @@ class RecordStager:
     def stage(self, data: bytes | memoryview) -> StagedRecord:
         """Do steps 1 and 2 for the next record. Raises `LogRecordDamaged` or `StepsDecodeError`."""
         record = decode_log_record(data)
-        staged = StagedRecord(record, len(record.rows))
+        staged = StagedRecord(record, find_claimed_rows(self._index, record.preamble, record.rows), len(record.rows))
         if record.kind is _EVENTS:
             self._allocate_buffer(staged)
             staged.hashed_ids = self._stage_transfers(staged, record.rows, self._is_small(staged) and not record.extra)
@@ -160,13 +164,15 @@ class RecordStager:
         loader, record, lookup = self._loader, staged.record, None
         find = self._index.find_and_register if is_committed else self._index.find
         marks = read_encoded_marks(record.preamble) if record.version >= MARK_RULES else b""
+        claimed_rows = staged.claimed_rows
         if (transfers := staged.transfers) is not None:
-            lookup = find(transfers.work.batch)
-            work = replace_preloaded_rows(transfers.work, loader.load_for_events(transfers.work.batch, lookup))
+            lookup = find(batch := transfers.work.batch)
+            stored_rows = mark_claimed_rows(loader.load_for_events(batch, lookup), claimed_rows)
+            work = replace_preloaded_rows(transfers.work, stored_rows)
             staged.transfers = attach_marks(self._ledger_state, StagedBatch(work, *transfers[1:]), marks)
         if (steps := staged.steps) is not None:
             stored_rows, lookup = loader.load_steps(steps.steps, may_register=is_committed)
-            work = replace_preloaded_rows(steps.work, stored_rows)
+            work = replace_preloaded_rows(steps.work, mark_claimed_rows(stored_rows, claimed_rows))
             steps = StagedSteps(steps.steps, work, stage_amounts(steps.steps, work, steps.arrays), steps.payload)
             staged.steps = attach_marks(self._ledger_state, steps, marks)
         if (runs := staged.runs) is not None:
@@ -175,7 +181,8 @@ class RecordStager:
                 copy_ranges(self._journal, list_settled_ranges(request.settlements), batch[len(request.rows) :])
                 is_settled = np.arange(len(batch)) >= len(request.rows)
             local_lookup, lookup = lookup, find(batch, is_settled)
-            stored_rows = loader.load_from_lookup(batch, lookup, request)
+            first_row = len(record.rows) - len(request.rows)
+            stored_rows = mark_claimed_rows(loader.load_from_lookup(batch, lookup, request), claimed_rows, first_row)
             if transfers is not None and local_lookup is not None:
                 keys = np.concatenate((local_lookup.keys, lookup.keys))
                 lookup = lookup._replace(
@@ -190,14 +197,14 @@ class RecordStager:
         _remember_prepared_rows(work, stored_count, self._step_arrays.returned, self._prepared)
 
     def _is_small(self, staged: StagedRecord) -> bool:
-        """Return whether step 2 may be tried. It knows neither marks nor the effects of an expiry."""
+        """Return whether step 2 may be tried. It knows neither marks, claims nor the effects of an expiry."""
         record, counters = staged.record, self._ledger_state.counter_words
         may_have_marks = len(record.preamble) > MARK_BYTES
         if not 0 < staged.row_count <= SMALL_ROWS_MAX or (may_have_marks and read_encoded_marks(record.preamble)):
             return False
         time_ns = max(record.timestamp_ns, counters[LAST_TIMESTAMP] + 1)
         is_due = counters[DEADLINE_COUNT] and self._ledger_state.tables.deadlines.item(0) <= time_ns
-        return not is_due and short_path.is_taken()
+        return not (is_due or len(staged.claimed_rows)) and short_path.is_taken()
 
     def _allocate_buffer(self, staged: StagedRecord) -> None:
         if staged.row_count > SMALL_ROWS_MAX:

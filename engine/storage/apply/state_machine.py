@@ -218,10 +218,6 @@ class StateMachine:
             if self._writer.unsaved_bytes > UNSAVED_BYTES_MAX:
                 self.save()
 
-    def find_greatest_id(self, range_number: int) -> int:
-        """See `IdempotencyIndex.find_greatest_id`."""
-        return self._ids.find_greatest_id(range_number)
-
     def read_stored_responses(self, steps: StepRecord) -> StepResponses:
         """Respond to two-phase commit steps with the stored state of their transactions, without writing to the log."""
         responses = self.responder.respond_by_id(steps)

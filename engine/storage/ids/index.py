@@ -157,6 +157,9 @@ class IdempotencyIndex:
         limits, self._mask_stored = limits or IdIndexLimits(), mask_stored
         self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max)
         self._seed = np.uint64(self.stored_runs.seed)
+        self._claim_seed = self._seed ^ np.uint64(1)
+        self.has_claims = bool(self.stored_runs.runs[EntryFamily.CLAIMS])
+        """Whether any id has been claimed in this journal."""
         self._filter, self._ranges = RecentIdFilter(limits.filter_keys), IdRanges(self._seed, self._find_old_ranges)
         self._segment_keys, self._segment_keys_max = 0, limits.filter_keys
         self._first_segment_generation = self.stored_runs.generation
@@ -271,9 +274,11 @@ class IdempotencyIndex:
     def find_claims(self, ids: Words) -> tuple[npt.NDArray[np.int64], Words]:
         """Return the indexes of those `ids`, shape (n, 2), that were claimed, and their claims, shape (m, 7)."""
         keys = np.empty(len(ids), np.uint64)
-        fingerprint_ids(ids, self._seed ^ np.uint64(1), keys)
+        fingerprint_ids(ids, self._claim_seed, keys)
         hits = self._filter.probe(keys, should_insert=False)
         indexes, entries = self._search(EntryFamily.CLAIMS, ids, keys, hits)
+        if not len(indexes):
+            return indexes, entries[:, 1:]
         is_same_id = (entries[:, 1:3] == ids[indexes]).all(axis=1)
         return indexes[is_same_id], entries[is_same_id, 1:]
 
@@ -290,11 +295,11 @@ class IdempotencyIndex:
 
         Adding the same claims again changes nothing.
         """
-        memtable = self._memtables[EntryFamily.CLAIMS]
+        memtable, self.has_claims = self._memtables[EntryFamily.CLAIMS], True
         if memtable.count and memtable.count + len(claims) > self._entries_max:
             self._flush_memtables(self._end_position)
         keys = np.empty(len(claims), np.uint64)
-        fingerprint_ids(copy_word_pairs(claims, 0), self._seed ^ np.uint64(1), keys)
+        fingerprint_ids(copy_word_pairs(claims, 0), self._claim_seed, keys)
         entries, hits = (
             np.ascontiguousarray(np.column_stack((keys, claims))),
             self._filter.probe(keys, should_insert=True),
@@ -304,14 +309,6 @@ class IdempotencyIndex:
         memtable.insert(new_entries, len(new_entries))
         self._ranges.record(new_entries, _ENTRY_ID_WORD)
         return decision
-
-    def find_greatest_id(self, range_number: int) -> int:
-        """Return an upper bound of all indexed and claimed ids that start with a 32-bit number, as a big-endian int."""
-        stored = self._collect_matches(
-            EntryFamily.RANGES, self._ranges.compute_key(range_number), _repeat_scope(_ANY_SCOPE, 1)
-        )
-        ids = (*stored.entries[:, 1:3].tolist(), *self._ranges.list_current_ids())
-        return max((high << 64 | low for high, low in ids if high >> 32 == range_number), default=0)
 
     def flush(self) -> None:
         """Queue the memtables as runs, so that `covered_position` reaches the journal's end after the next saves."""

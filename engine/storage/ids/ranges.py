@@ -129,16 +129,6 @@ class IdRanges:
         self._count = 0
         return table.drain()
 
-    def compute_key(self, range_number: int) -> npt.NDArray[np.uint64]:
-        """Return the key of a range's `RANGES` entries, shape (1,)."""
-        keys = np.empty(1, np.uint64)
-        _compute_keys(np.array([range_number], np.uint64), self._seed, keys)
-        return keys
-
-    def list_current_ids(self) -> list[list[int]]:
-        """Return the high and low word of the greatest id of each entry of the current generation."""
-        return self._entries[: self._count, 1:3].tolist()  # type: ignore[no-any-return]
-
     def forget_ceilings(self) -> None:
         """Empty the cache. Call this whenever more generations become old."""
         self._cache.fill(0)

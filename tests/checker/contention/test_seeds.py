@@ -37,7 +37,7 @@ def test_contending_callers_get_prompt_responses_that_fit_one_serial_order(seed:
     ("mode", "seed"),
     [
         pytest.param("generated-contention", 50002, id="a refusal is booked long after its reason has ended"),
-        pytest.param("generated-direct-contention", 50003, id="a direct attempt loses its implicit claim"),
+        pytest.param("generated-direct-contention", 50003, id="a direct attempt meets a claim"),
     ],
 )
 def test_checker_accepts_an_unusual_but_valid_history(mode: str, seed: int) -> None:

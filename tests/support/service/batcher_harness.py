@@ -10,7 +10,7 @@ from engine.config import LimitsConfig
 from engine.core.formats.records import Words
 from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped
-from engine.service.cross_group.writing.implicit_claims import ImplicitClaims
+from engine.service.cross_group.writing.own_ids import require_own_ids
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.table_budget import TableBudget
 from engine.service.writing.table_limits import choose_table_limits
@@ -42,7 +42,7 @@ class BatcherBench:
             self.log,
             LimitsConfig(**limits),
             table_budget=TableBudget(choose_table_limits(LimitsConfig(**limits), 1 << 40), lambda: state, self.look_up),
-            implicit_claims=ImplicitClaims(lambda: state, lambda _: asyncio.sleep(0, 0)),
+            require_own_ids=lambda request: require_own_ids(request, state),
             clock_ns=lambda brought_ns=0: max(NOW_NS, brought_ns),
             loop=self.loop,
             address_of=lambda replica: f"{replica}:1",

@@ -14,6 +14,7 @@ import numpy as np
 
 from engine.core.accounts.velocity_limits import with_limits
 from engine.core.cross_group.driver import DriverContext, next_steps
+from engine.core.cross_group.id_claims import ClaimResults
 from engine.core.cross_group.plan import (
     LegGroups,
     OriginalPlacement,
@@ -66,7 +67,7 @@ def plain_answer(answer: Any) -> Any:
     """Convert a record's results to plain values that can be compared with `==`."""
     if isinstance(answer, StepResponses):
         return (answer.entries.tobytes(), answer.amounts.tobytes(), answer.reservations.tobytes(), answer.transactions)
-    if isinstance(answer, CombinedResults):
+    if isinstance(answer, CombinedResults | ClaimResults):
         return tuple(map(plain_answer, answer))
     if isinstance(answer, RunResults):
         return (answer.first_position, answer.first_timestamp_ns, answer.skipped.tolist())

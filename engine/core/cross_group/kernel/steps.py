@@ -6,7 +6,8 @@ a stored row of the transaction. As in `engine.core.kernel.apply`, the batch is 
 
 The response IN_DOUBT with the reason ACCOUNT_IS_SPLIT means that the step was routed by an outdated map of split
 accounts (`_has_outdated_route`). It uses that flag because routers of earlier releases retry such a step, and their
-callers then get a retryable fault until the map is refreshed.
+callers then get a retryable fault until the map is refreshed. An unclaimed step whose id has a claim gets the same
+response, because every router then claims the ids and starts again (`engine.core.cross_group.id_claims`).
 """
 
 from typing import Final
@@ -117,7 +118,7 @@ from engine.core.kernel.arrays import (
     StepArrays,
     WorkArrays,
 )
-from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
+from engine.core.kernel.chain import add_reversed, meets_claim, save_commit_origin, save_reversal_origin
 from engine.core.kernel.check_amount import BALANCING, check_bucket_covers
 from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
@@ -1094,7 +1095,14 @@ def _look_up_step(tables: LedgerTables, work: WorkArrays, steps: StepArrays, ste
 
 @helper
 def _apply_step(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64) -> I64:
-    step = read_step_kind(steps.steps, step_index)
+    step, first_record = read_step_kind(steps.steps, step_index), read_first_record(steps.steps, step_index)
+    if (
+        (_is_validating_step(step) or step == STEP_ABORT)
+        and meets_claim(work, first_record, first_record + read_record_count(steps.steps, step_index))
+        and find_stored_by_id(work, first_record) < 0
+    ):
+        write_provisional_response(steps, step_index, OUTCOME_ACCOUNT_IS_SPLIT, np.int64(0), True)
+        return row_index
     if _is_validating_step(step):
         return _apply_first_step(tables, work, steps, step_index, step, row_index)
     if _is_decision_step(step):
@@ -1103,7 +1111,7 @@ def _apply_step(tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_
         return _apply_abort(tables, work, steps, step_index, row_index)
     if step == STEP_EXPIRE:
         return apply_remote_expiry(tables, work, steps, step_index, row_index)
-    write_ignored_response(work, steps, step_index, find_stored_by_id(work, read_first_record(steps.steps, step_index)))
+    write_ignored_response(work, steps, step_index, find_stored_by_id(work, first_record))
     return row_index
 
 

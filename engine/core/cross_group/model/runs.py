@@ -38,6 +38,7 @@ class SkipReason(Enum):
     """Why a transfer of a run or a position of a settlement left no journal row, other than a refusal."""
 
     ID_STORED = "the id is stored"
+    ID_CLAIMED = "the id has a claim, and the sender has not claimed it"
     ID_REPEATED = "the id occurred earlier in the record"
     NO_TRANSIT_ACCOUNT = "the group has no transit account for the other group and the ledger"
     INTERNAL_ACCOUNT = "the transfer moves money between the share accounts of two buckets"
@@ -84,7 +85,10 @@ class RunModel(StepModel):
             times_ns.append(time_ns)
 
         for step, transaction, time_ns in _list_run_transfers(request):
-            skip_reasons.append(self._check_run_transfer(_build_step(step, transaction, time_ns), earlier_ids))
+            skip_reason = self._check_run_transfer(_build_step(step, transaction, time_ns), earlier_ids)
+            if skip_reason is None and self.meets_claim(len(skip_reasons), [transaction.transaction_id]):
+                skip_reason = SkipReason.ID_CLAIMED
+            skip_reasons.append(skip_reason)
             earlier_ids.add(transaction.transaction_id)
             if skip_reasons[-1] is None:
                 apply_step(step, transaction, time_ns)

@@ -168,6 +168,9 @@ class ModelStepResult(NamedTuple):
     timestamp_ns: int
 
 
+_CLAIM_MET: Final = ReportedState(None, IN_DOUBT, reason=Outcome.ACCOUNT_IS_SPLIT)
+
+
 class StepModel(VariableLegRules, Model):
     """The reference model of one group, extended to apply the two-phase commit steps of cross-group transactions."""
 
@@ -199,9 +202,10 @@ class StepModel(VariableLegRules, Model):
         """Apply steps after the rows that the current log record has so far, and finish that record."""
         earlier_count, responses, positions, changed_flags = len(self._rows), [], [], []
         self._row_amounts = []
-        for decoded_step in decode_model_steps(record, self.rules):
+        first_rows = record.steps["first_row"].tolist()
+        for first_row, decoded_step in zip(first_rows, decode_model_steps(record, self.rules), strict=True):
             row_count = len(self._rows)
-            response = self._apply_step(decoded_step)
+            response = _CLAIM_MET if self._step_meets_claim(first_row, decoded_step) else self._apply_step(decoded_step)
             changed_flags.append(len(self._rows) > row_count)
             positions.append(response if isinstance(response, int) else NO_POSITION)
             responses.append(_to_step_response(response))
@@ -255,6 +259,17 @@ class StepModel(VariableLegRules, Model):
         journal_rows = as_words(b"".join(self._rows[expired_count:]))
         amounts = overlay_refused_bounds(amounts, changed_record._replace(rows=journal_rows))
         return encode_steps(changed_record._replace(amounts=overlay_resolved_legs(amounts, changed_record.amounts)))
+
+    def _step_meets_claim(self, first_row: int, decoded_step: DecodedStep) -> bool:
+        """Return whether an unclaimed step would be its transaction's first in this group, and take a claimed id."""
+        ids = [leg.event.id for leg in decoded_step.legs]
+        unused_ids = (leg_id for leg_id in ids if self._find_id_holder(decoded_step, leg_id) is None)
+        return (
+            decoded_step.step in (Step.RESERVE, Step.DECIDE, Step.ABORT)
+            and self.meets_claim(first_row, unused_ids)
+            and self._find_fence(decoded_step) is None
+            and self._find_id_holder(decoded_step, ids[0]) is None
+        )
 
     def _apply_step(self, decoded_step: DecodedStep) -> TransactionState | int | ReportedState:
         """Apply one two-phase commit step, and return its transaction's new state.

@@ -123,7 +123,7 @@ def _store_row(work: WorkArrays, record_index: I64, row_index: I64, step: U64, o
 
 @helper
 def _skip_known_ids(tables: LedgerTables, work: WorkArrays, row_count: I64, is_skipped: Mask) -> None:
-    """Skip each transfer whose id is stored, or occurs earlier among the first `row_count` rows of the batch.
+    """Skip each transfer whose id is stored or claimed, or occurs earlier among the first `row_count` rows.
 
     A repeated id is skipped even if its first occurrence is skipped too. Otherwise the later transfer would take the id
     from an earlier one that is about to be refused.
@@ -143,7 +143,7 @@ def _skip_known_ids(tables: LedgerTables, work: WorkArrays, row_count: I64, is_s
             slot = (slot + ONE) & mask
         if not is_repeated:
             slots[slot] = np.uint32(record_index + 1)
-        is_skipped[record_index] = is_repeated or work.id_row[record_index] >= 0
+        is_skipped[record_index] = is_repeated or work.id_row[record_index] != -1
 
 
 @helper

@@ -266,7 +266,9 @@ class StepQueue(RequestQueue[StepSubmission, _StepRun]):
         scan = first.scan if record is first.record else scan_steps(record)
         if (timestamp_ns := context.clock_ns(scan.remote_ns)) < scan.remote_ns:  # That time is too far ahead.
             timestamp_ns = stamp_after(context.clock_ns, read_remote_times(record))
-        version = context.choose_version(needs_newest=_has_far_time(record, scan, timestamp_ns))
+        version = context.choose_version(
+            needs_newest=_has_far_time(record, scan, timestamp_ns), has_unclaimed_ids=table.has_unclaimed_ids
+        )
         if scan.names_fence and version < FAR_TIME_RULES:
             record = _remove_fences(record)
         return encode_log_record(
