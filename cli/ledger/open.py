@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from cli.ledger.transfers import fetch_transfers, transfer_to_json
+from engine.core.cross_group.suspended_deadlines import SUSPENDED_DEADLINE_NS
 from engine.core.formats.records import AMOUNT_ALL
 from operations.common.cluster_reader import (
     DECISIONS,
@@ -138,6 +139,8 @@ def _format_reservation_row(cluster: ClusterReader, reservation: MergedReservati
 
 
 def _format_expiry(reservation: OpenReservation) -> str:
+    if reservation.deadline == SUSPENDED_DEADLINE_NS:
+        return f"by the time of group {reservation.decider}"
     if is_past_deadline(reservation):
         return (
             f"{format_timestamp(reservation.deadline)}: over, once group {reservation.decider} has told "

@@ -77,7 +77,8 @@ from engine.core.cross_group.kernel.in_doubt import rebuild_in_doubt
 from engine.core.cross_group.kernel.open_transactions import FIELD_HASH
 from engine.core.cross_group.kernel.open_transactions import POSITION as PREPARED_POSITION
 from engine.core.cross_group.states import TransactionState
-from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, OPEN, RECORD_WORDS, Words
+from engine.core.cross_group.suspended_deadlines import SUSPENDED_DEADLINE_NS, SuspendDeadlines
+from engine.core.formats.records import ACCOUNT_DTYPE, FLAGS_WORD, ID, LEDGER, OPEN, RECORD_WORDS, Words
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
     ACCOUNT_REMOTE,
@@ -108,7 +109,7 @@ from engine.core.kernel.arrays import (
     LedgerTables,
     U64Array,
 )
-from engine.core.kernel.reservations import rebuild_deadline_heaps
+from engine.core.kernel.reservations import DEADLINE, rebuild_deadline_heaps
 from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
 from engine.core.pinned_accounts import NO_PINNED_ACCOUNTS, PinnedAccounts, find_sorted_ids
 from engine.core.placement import compute_account_slots
@@ -659,6 +660,16 @@ class LedgerState:
         if not self.tables.counters[DEADLINE_COUNT]:
             return None
         return int(self.tables.deadlines[0, 0])
+
+    def suspend_deadlines(self, change: SuspendDeadlines) -> None:
+        """Suspend the deadlines of reservations that other groups coordinate. Their heap entries become stale."""
+        rows = self.find_reservations(np.frombuffer(bytearray(change.ids), np.uint64).reshape(-1, 2))
+        rows, reservations = rows[rows >= 0], self.tables.reservations
+        coordinators_plus_one, deadlines_ns = reservations[rows, LEDGER] >> 32 & 0xFFFF, reservations[rows, DEADLINE]
+        is_remote = (coordinators_plus_one != 0) & (coordinators_plus_one != self.group + 1)
+        rows = rows[is_remote & (deadlines_ns != 0) & (deadlines_ns <= change.due_ns)]
+        reservations[rows, DEADLINE] = SUSPENDED_DEADLINE_NS
+        self.tables.dirty_reservations[rows // CHUNK_ROWS] = 1
 
     def has_overdue_remote_reservation(self, time_ns: int) -> bool:
         """Return whether a reservation that another group coordinates may be past its deadline at `time_ns`."""

@@ -16,6 +16,7 @@ import msgspec
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.accounts.metadata import SetAccountMetadata
 from engine.core.business_days import CloseDay, CloseDays, DayEnds, SetCalendar, apply_days_change, describe_days
+from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
 from engine.core.settings import (
     KEYED_HASH_VERSION,
@@ -202,6 +203,7 @@ SettingsChange: TypeAlias = (
     | LimitZone
     | AdvanceChainRouting
     | RequireUniqueIds
+    | SuspendDeadlines
 )
 
 
@@ -228,7 +230,7 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
 
     Changes to state outside the settings, such as subscription cursors, also return None.
     """
-    if isinstance(change, SaveCursor | DeleteCursor | AwaitCutover | SetAccountMetadata | DayEnds | LimitZone):
+    if isinstance(change, CursorChange | AwaitCutover | SetAccountMetadata | DayEnds | LimitZone | SuspendDeadlines):
         # The ledger state keeps these values outside the settings, and the store keeps account metadata.
         return None
     if isinstance(change, BecomeCluster):

@@ -64,6 +64,7 @@ from engine.service.api.single_posts import SinglePostHandler
 from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.backups.standby import ArchiveFollower, ArchiveLog
 from engine.service.cold.mover import HistoryMover, build_history_mover
+from engine.service.cross_group.recovery.deadlines import DeadlineSuspender
 from engine.service.cross_group.recovery.group_clients import PeerGroupClients
 from engine.service.cross_group.recovery.refusals import RefusalReporter
 from engine.service.cross_group.recovery.worker import RecoverableTransaction, RecoveryWorker, build_page_readers
@@ -547,6 +548,7 @@ def _make_recovery_worker(replica: Replica, group_clients: PeerGroupClients) -> 
         deadlocks=replica.deadlocks,
         is_missing_cutover=replica.cross_group_pause.is_missing_cutover,
         sleep=IdleSleep(replica.activity, is_idle),
+        record_open=DeadlineSuspender(replica).record_open,
     )
 
     def drive_on(transactions: list[Found]) -> None:

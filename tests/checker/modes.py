@@ -136,6 +136,7 @@ MODES.update(
 PLANTED_FAULTS: Final = {
     **array_faults.PLANTED_FAULTS,
     **clock_faults.PLANTED_FAULTS,
+    **clock_faults.APART_FAULTS,
     **control_faults.PLANTED_FAULTS,
     **capacity_faults.PLANTED_FAULTS,
     **contention_faults.PLANTED_FAULTS,

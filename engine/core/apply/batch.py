@@ -18,6 +18,7 @@ from engine.core.business_days import DayEnds
 from engine.core.checks.invariants import require_invariant
 from engine.core.compiler.direct_calls import skip_type_checks
 from engine.core.cross_group.step_record import Sides
+from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.formats.log_record import FORMAT_VERSION, IN_DOUBT_RULES, NO_ORDERED_RANGES
 from engine.core.formats.records import (
     LAST_WORD,
@@ -216,6 +217,8 @@ def apply_change(ledger_state: LedgerState, change: SettingsChange, timestamp_ns
         ledger_state.realign_velocity_periods(time_ns)
     if isinstance(change, LimitZone):
         ledger_state.adopt_zone(change)
+    if isinstance(change, SuspendDeadlines):
+        ledger_state.suspend_deadlines(change)
     settings = None if ledger_state.settings is None else apply_settings_change(ledger_state.settings, change, time_ns)
     if isinstance(change, MoveSlots) and settings is not None:
         if not can_apply_cutover(ledger_state, change.cut):

@@ -52,5 +52,16 @@ def list_expiry_steps(
     ]
 
 
+def list_open_reservation_ids(reported: TransactionState) -> list[bytes]:
+    """Return the ids of the reservations that a coordinator's response shows as open."""
+    if reported.state is not State.HELD:
+        return []
+    return [
+        _read_id(reported.transaction, leg)
+        for leg, reservation in zip(reported.transaction.reservation_legs, reported.reservations, strict=True)
+        if reservation.state is State.HELD
+    ]
+
+
 def _read_id(chain: PlannedTransaction, leg: int) -> bytes:
     return chain.rows[leg * RECORD_BYTES : leg * RECORD_BYTES + _ID_BYTES]

@@ -85,7 +85,8 @@ write version 21 or 22 for all transfers, account commands and ordinary steps. U
     counts as later than that fence (`engine.core.cross_group.withdrawal`). If the time of a decision is later than its
     row, the timeouts of its reservations count from the prepare. Records with `UNCLAIMED` transfers have this
     version too, unless they hold only runs. Such a transfer stores nothing under an id that has a claim
-    (`engine.core.cross_group.id_claims`).
+    (`engine.core.cross_group.id_claims`). So has a CHANGE that suspends deadlines
+    (`engine.core.cross_group.suspended_deadlines`).
 """
 
 import struct

@@ -16,6 +16,7 @@ from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
 from engine.core.cross_group.bounded_legs import is_variable
 from engine.core.cross_group.id_claims import CLAIM_BYTES, FIELD_CONFLICTS
+from engine.core.cross_group.suspended_deadlines import SUSPENDED_DEADLINE_NS, SuspendDeadlines
 from engine.core.formats.log_record import BUCKET_RULES, IN_DOUBT_RULES, ROUTE_RULES, TENTATIVE_RULES
 from engine.core.formats.record_objects import Event, pack, unpack
 from engine.core.formats.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
@@ -177,6 +178,11 @@ class Model(RouteRules):
             self.realign_velocity_periods()
         if isinstance(change, LimitZone):
             self.zones = with_zone(self.zones, change)
+        if isinstance(change, SuspendDeadlines):
+            ids = change.split_ids()
+            for record in self.remote_reservations:
+                if record.event.id in ids and record.is_open and 0 < (record.deadline or 0) <= change.due_ns:
+                    record.adjusted_deadline = SUSPENDED_DEADLINE_NS
         settings = None if self.settings is None else apply_settings_change(self.settings, change, self.time)
         if isinstance(change, MoveSlots) and settings is not None:
             if not self.can_apply_cutover(change.cut):

@@ -8,6 +8,7 @@ import numpy as np
 
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.business_days import encode_days
+from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
 from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
@@ -164,6 +165,9 @@ def _parse_change(change: bytes) -> SettingsChange | None:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, str(error), field="change")) from error
     if isinstance(decoded_change, LimitZone):
         message = "a time zone cannot be added directly: name the zone in an account's limits_time_zone"
+        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
+    if isinstance(decoded_change, SuspendDeadlines):
+        message = "the deadline of a reservation cannot be suspended directly: adjust the reservation's timeout"
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
     if isinstance(decoded_change, BecomeCluster):
         message = "the id of a running cluster cannot be changed: only a restore or a promotion assigns a new id"

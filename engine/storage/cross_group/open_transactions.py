@@ -4,7 +4,7 @@ That work is the prepared transactions that await their coordinator's decision, 
 must end.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from engine.core.cross_group.excerpts import is_long_held_chain
 from engine.core.cross_group.kernel.open_transactions import ABORT_AT, ACCOUNTS, PLAN, PREPARED_AT
 from engine.core.cross_group.kernel.open_transactions import POSITION as PREPARED_POSITION
 from engine.core.cross_group.states import TransactionState
+from engine.core.cross_group.suspended_deadlines import SUSPENDED_DEADLINE_NS
 from engine.core.formats.log_record import PEAK_NEED_RULES
 from engine.core.formats.records import CREDIT, DEBIT, ID, LEDGER, OPEN, Words
 from engine.core.formats.words import LOW_16_MASK, LOW_32_MASK, SHIFT_32
@@ -29,6 +30,8 @@ from engine.storage.journal.journal import Journal
 
 CACHED_STATES_MAX: Final = 1 << 14
 """Maximum number of transaction states in each cache, which takes about 25 MB."""
+SCANNED_RESERVATIONS_MAX: Final = 1 << 17
+"""Maximum number of rows that one call of `find_unpredictable` examines."""
 
 
 class OpenTransaction(NamedTuple):
@@ -295,6 +298,28 @@ def find_overdue_on(ledger_state: LedgerState, accounts: npt.NDArray[np.int64], 
     return _build_reservation_references(ledger_state, rows[is_on_accounts])
 
 
+def find_unpredictable(
+    ledger_state: LedgerState, first_row: int, count: int, now_ns: int, apart_until_ns: Mapping[int, int]
+) -> tuple[OpenReferences, int]:
+    """Find up to `count` reservations that their coordinators may have expired although they are not overdue here.
+
+    Such a reservation has a suspended deadline, or was open while its coordinator's time was apart, which
+    `apart_until_ns` says by group. In that case it must have used half of its timeout, because no time runs slower than
+    at half speed. Returns references in journal order, and the row of the table at which to continue, or 0 at its end.
+    """
+    row_count = int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])
+    end = min(first_row + SCANNED_RESERVATIONS_MAX, row_count)
+    table = ledger_state.tables.reservations[first_row:end]
+    deadlines_ns, opened_ns = table[:, DEADLINE], table[:, RESERVED_AT]
+    is_selected = deadlines_ns == SUSPENDED_DEADLINE_NS
+    for group in apart_until_ns.keys() - {ledger_state.group}:
+        is_apart = (table[:, LEDGER] >> SHIFT_32 & LOW_16_MASK == group + 1) & (opened_ns <= apart_until_ns[group])
+        is_selected |= is_apart & (deadlines_ns > now_ns) & (deadlines_ns // 2 + opened_ns // 2 <= now_ns)
+    rows = first_row + np.flatnonzero(is_selected & (table[:, OPEN] != 0))
+    next_row = int(rows[count]) if len(rows) > count else end if end < row_count else 0
+    return _sort_by_position(_build_reservation_references(ledger_state, rows[:count])), next_row
+
+
 def mask_reserved_accounts(
     ledger_state: LedgerState, accounts: npt.NDArray[np.int64], reservations: OpenReferences
 ) -> npt.NDArray[np.bool_]:
@@ -362,6 +387,15 @@ def check_still_open(ledger_state: LedgerState, references: OpenReferences) -> n
         current_words[:, 1].astype(np.int64) == references[:, 1]
     )
     return is_open
+
+
+def check_still_awaited(ledger_state: LedgerState, references: OpenReferences) -> npt.NDArray[np.bool_]:
+    """Return which of the `references` are still open, and are not reservations with a suspended deadline."""
+    is_awaited = check_still_open(ledger_state, references)
+    if len(indexes := np.flatnonzero(is_awaited & (references[:, 0] < 0))):
+        deadlines_ns = ledger_state.tables.reservations[-1 - references[indexes, 0], DEADLINE]
+        is_awaited[indexes] = deadlines_ns != SUSPENDED_DEADLINE_NS
+    return is_awaited
 
 
 def describe_oldest_open(

@@ -18,3 +18,9 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "wall-clock-steps-come-without-notice": {f"{_SHARED_TIME}.steer": _follow_wall_clock},
 }
 """The replacements that revert each fix, by the dotted name of their target."""
+APART_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
+    "participant-keeps-an-early-deadline": {
+        "engine.service.cross_group.recovery.deadlines.DeadlineSuspender.record_open": lambda *_: None
+    },
+}
+"""The same for the faults that only the `apart-` modes find."""

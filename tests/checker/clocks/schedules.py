@@ -7,7 +7,7 @@ from typing import Final
 
 from chaos.generator.operations import Wait
 from engine.service.writing.shared_time import NOTICE_NS
-from tests.checker.scenario import Clock, Operation, Scenario, Start
+from tests.checker.scenario import Clock, Operation, Scenario, Start, parse_script
 
 ERRORS_S: Final = (0.005, 0.05, 0.5, 4.0, 25.0)
 """The sizes of the errors at the start. The groups can still share their time if two clocks err in opposite ways."""
@@ -42,5 +42,27 @@ def generate_apart_scenario(generate: Callable[[int], Scenario], seed: int) -> S
     leads_s = [*rng.sample(LEADS_S, 2), *rng.choices(LEADS_S, k=scenario.groups)][: scenario.groups]
     for source in scenario.layout().grows:  # A new group continues the journal of its source, and so has its time.
         leads_s.append(leads_s[source])
+    jump: tuple[Operation, ...] = ()
+    if scenario.groups > 1 and rng.random() < 0.5:
+        participant, coordinator = rng.sample(range(scenario.groups), 2)
+        jump = _draw_participant_jump(rng, participant, coordinator, leads_s[participant])
+        leads_s[participant] -= DAY_S
     clocks = (Operation(Clock(group, float(lead_s))) for group, lead_s in enumerate(leads_s))
-    return replace(scenario, operations=(*clocks, *scenario.operations))
+    return replace(scenario, operations=(*clocks, *jump, *scenario.operations))
+
+
+def _draw_participant_jump(
+    rng: random.Random, participant: int, coordinator: int, lead_s: int
+) -> tuple[Operation, ...]:
+    """Return operations in which a participant's time jumps by a day, past the deadline of an open reservation."""
+    lines = [
+        f"account jumper home={participant} limit=debits",
+        f"account landlord home={coordinator}",
+        "post landlord jumper 100 id=jump-funds",
+        "reserve jumper landlord 60 id=jump-hold timeout=1000",
+        *["adjust jumper landlord 70 id=jump-more of=jump-hold timeout=2000"] * rng.randrange(2),
+        f"clock {participant} {lead_s}",
+        *rng.sample(["read jumper", "post jumper landlord 50 id=jump-excess"], 2),
+        "commit jumper landlord 60 id=jump-capture of=jump-hold",
+    ]
+    return parse_script("\n".join(lines)).operations

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.checker.__main__ import main
-from tests.checker.clocks.planted_faults import PLANTED_FAULTS
+from tests.checker.clocks.planted_faults import APART_FAULTS, PLANTED_FAULTS
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds
@@ -48,6 +48,19 @@ def test_seeds_find_a_fault_of_the_shared_time_only_if_it_is_planted(name: str) 
         with plant(name):
             history = mode.check(mode.generate(seed), seed)
         if "out of order" in str(history.violation) or "no serial order" in str(history.violation):
+            assert mode.check(history.scenario, seed).violation is None
+            return
+    pytest.fail(f"no seed finds {name}")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", APART_FAULTS)
+def test_seeds_find_a_fault_between_groups_that_are_apart_only_if_it_is_planted(name: str) -> None:
+    mode = MODES["apart-contention"]
+    for seed in range(1, TRIED_SEEDS_MAX):
+        with plant(name):
+            history = mode.check(mode.generate(seed), seed)
+        if history.violation is not None:
             assert mode.check(history.scenario, seed).violation is None
             return
     pytest.fail(f"no seed finds {name}")

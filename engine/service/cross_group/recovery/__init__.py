@@ -9,6 +9,7 @@ stays reserved until the participant learns the coordinator's decision. The reco
 3. Steps travel in one lane per group, so that an unavailable group delays only its own transactions (`step_sender`).
 4. Refusals that never reached their coordinator are delivered separately (`refusals`).
 5. Of transactions that wait for each other, the younger steps back and runs again (`deadlocks`).
+6. Reservations whose coordinator has another deadline than this group are polled (`deadlines`).
 
 The invariant is that only the coordinator's log decides a transaction, and every step is idempotent. A worker can
 therefore run concurrently with a router or another worker. It needs no durable state of its own: after a crash, the

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.cross_group.chain_expiries import build_reservation_query, list_expiry_steps
+from engine.core.cross_group.chain_expiries import build_reservation_query, list_expiry_steps, list_open_reservation_ids
 from engine.core.cross_group.driver import DriverContext, next_steps
 from engine.core.cross_group.plan import contains_original
 from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
@@ -28,6 +28,7 @@ from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import MILLISECOND_NS
 from engine.service.cold.open_references import run_on_readable
+from engine.service.cross_group.recovery.deadlines import PollRotation
 from engine.service.cross_group.recovery.deadlocks import (
     BlockerReport,
     DeadlockPreventer,
@@ -194,13 +195,15 @@ class RecoveryWorker:
         deadlocks: DeadlockPreventer | None = None,
         is_missing_cutover: Callable[[], bool] = lambda: False,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        record_open: Callable[[int, list[bytes], int, int], None] = lambda *_: None,
     ) -> None:
         """Set up the worker for `group`.
 
         Each of `pages` reads one kind of open transaction. `is_missing_cutover` reports whether accounts have moved in
-        a cutover that this group has not logged yet. `sleep` waits between two scans.
+        a cutover that this group has not logged yet. `sleep` waits between two scans. `record_open` is
+        `DeadlineSuspender.record_open`.
         """
-        self._is_missing_cutover, self._sleep = is_missing_cutover, sleep
+        self._is_missing_cutover, self._sleep, self._record_open = is_missing_cutover, sleep, record_open
         self._group, self._pages, self._sender = group, pages, sender
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
         self._deadlocks = deadlocks or DeadlockPreventer(clock_ns, PrepareGate(clock_ns))
@@ -418,6 +421,9 @@ class RecoveryWorker:
         if attempt.waits_for and len(self.waits_for) < ACTIVE_TRANSACTIONS_MAX:
             self.waits_for[chain_id] = frozenset(attempt.waits_for)
         self.completed_attempts += not attempt.waits_for
+        opened, coordinator = attempt.opened, attempt.opened.logged.transaction.coordinator
+        if opened.logged.state is State.HELD and (reported := attempt.states.get(coordinator)) is not None:
+            self._record_open(coordinator, list_open_reservation_ids(reported), opened.deadline_ns, attempt.begun_ns)
         self._attempt_ended.set()
 
 
@@ -552,6 +558,7 @@ class OpenTransactionPager:
         self._grace = GracePeriod(replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS)
         self._next_reservation_scan_ns = self._next_transaction_scan_ns = 0
         self._waiting = self._overdue = _NO_TRANSACTIONS
+        self._rotation = PollRotation(replica)
 
     async def read_transactions(
         self, after: int, count: int, unresponsive: Set[int]
@@ -581,6 +588,16 @@ class OpenTransactionPager:
                     await self._replica.applier.run(lambda: machine.open_queries.find_overdue(now_ns)), unresponsive
                 )
         return await self._load_page(self._overdue, after, count, unresponsive)
+
+    async def read_polled_reservations(
+        self, after: int, count: int, unresponsive: Set[int]
+    ) -> Sequence[RecoverableTransaction]:
+        """Read the transactions of the reservations that are next in the `PollRotation`, and present them as due."""
+        if after != FIRST_PAGE_CURSOR:
+            return []
+        references = _limit_to_probes(await self._rotation.select_page(), unresponsive)
+        transactions = await self._load_page(references, after, count, unresponsive)
+        return [transaction._replace(deadline_ns=self._replica.now_ns()) for transaction in transactions]
 
     def _list_past_grace(self) -> OpenReferences:
         """List the open transactions that are old enough for the recovery worker to take them over from their routers.
@@ -643,10 +660,10 @@ def _limit_to_probes(open_references: OpenReferences, unresponsive: Set[int]) ->
     return open_references
 
 
-def build_page_readers(replica: Replica) -> tuple[ReadPage, ReadPage]:
-    """Return a replica's page readers for open transactions and for overdue reservations."""
+def build_page_readers(replica: Replica) -> tuple[ReadPage, ...]:
+    """Return a replica's page readers for open transactions, and for overdue and polled reservations."""
     pages = OpenTransactionPager(replica)
-    return pages.read_transactions, pages.read_overdue_reservations
+    return pages.read_transactions, pages.read_overdue_reservations, pages.read_polled_reservations
 
 
 def _describe_open(machine: StateMachine, references: OpenReferences) -> list[OpenTransaction]:
