@@ -2,8 +2,8 @@
 
 Switching threads would take longer than the work itself. A record's data is preloaded during replication. The previous
 record is packed at that time too, because a caller often posts again immediately and would otherwise wait for the
-packing. A record in reused arrays is packed straight after its response, because that takes less time than the round
-trip.
+packing. A record that needs no journal read is packed straight after its response, because that takes less time than
+the round trip.
 """
 
 import asyncio
@@ -98,7 +98,7 @@ class InlineApplier:
         self._note_slowness(time.perf_counter() - started_s)
 
     def apply_single(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
-        """Apply a small record in reused arrays, respond and pack it. Return whether it did."""
+        """Apply a small record that needs no journal read, respond and pack it. Return whether it did."""
         if self._unpacked is not None:
             self.pack()
         if self._backoff_records or not self._is_idle() or not self._turn_lock.acquire(blocking=False):
