@@ -102,7 +102,6 @@ nav:
       - reference/benchmarks.md
       - reference/measurements.md
       - reference/chaos.md
-      - reference/older-releases.md
   - Internals:
       - internals/terms.md
       - internals/invariants.md

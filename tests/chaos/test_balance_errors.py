@@ -16,6 +16,7 @@ from engine.rpc.process.new_groups import RELOAD_SIGNAL
 from engine.storage.balance_errors import BALANCE_ERRORS_FILE
 from tests.chaos.mixed_cluster import MixedCluster
 from tests.chaos.planted import TRIGGER_FILE
+from tests.support.manual.runbook import advised
 from tests.support.processes.caller import Caller
 from tests.support.processes.cluster import START_S_MAX, run
 
@@ -28,7 +29,7 @@ def wait_until(is_met: Callable[[], object], cluster: MixedCluster) -> None:
 
 
 def describe(cluster: MixedCluster) -> "subprocess.CompletedProcess[str]":
-    return run("describe", "--server", cluster.router, "--json")
+    return run(*advised("BalanceError"), "--server", cluster.router, "--json")
 
 
 async def start_and_post(cluster: MixedCluster) -> Caller:

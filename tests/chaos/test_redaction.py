@@ -51,7 +51,7 @@ METHODS: Final = {
 }
 WRITE_RPCS: Final = {
     *("CreateAccounts", "UpdateAccounts", "PostTransfers", "StreamTransfers", "AnnotateTransfers", "KeepPlace"),
-    *("SplitAccount", "MergeAccount", "RouteChains", "TransferLeadership", "ChangeReplicas", "AddLedger"),
+    *("SplitAccount", "MergeAccount", "RouteChains", "TransferLeadership", "AcceptTime", "ChangeReplicas", "AddLedger"),
     *("RenameLedger", "ChangeRoles", "CloseDay", "ChangeCalendar", "MarkTime", "NoteBackup"),
 }
 BACKUP_RPC: Final = "ReadJournal"

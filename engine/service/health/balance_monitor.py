@@ -44,6 +44,6 @@ class BalanceErrorMonitor:
                 return ""
             return (
                 f"its accounts did not balance, and were rebuilt from its journal ({errors[-1]}): stop the replica, "
-                f"run `posting-engine verify` on its folder, and delete {self._folder / BALANCE_ERRORS_FILE}"
+                f"run `posting-engine verify FOLDER`, and delete {self._folder / BALANCE_ERRORS_FILE}"
             )
         return self._replica.balance_error
