@@ -18,7 +18,7 @@ from typing import Final
 
 from engine.core.settings import KEYED_HASH_VERSION, UNKEYED_HASH_VERSION, Settings
 from engine.rpc.tcp_transport.frames import Metadata
-from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY, ROUTES_KEY
+from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY, ROUTES_KEY, TURNS_KEY
 
 HEADER_BYTES_MAX: Final = 6000
 """Larger routes are not advertised, because gRPC clients may reject a response with more than 8 KiB of headers."""
@@ -44,5 +44,5 @@ def build_routes_metadata(
     header = " ".join(fields)
     if len(header) > HEADER_BYTES_MAX or not header.isascii():
         return ()
-    routes = CLAIM_ROUTES_KEY if claims_ids else ROUTES_KEY, header
-    return (routes, (PLACEMENT_KEYS_KEY, "1")) if has_keys else (routes,)
+    metadata = (CLAIM_ROUTES_KEY if claims_ids else ROUTES_KEY, header), (TURNS_KEY, "1")
+    return (*metadata, (PLACEMENT_KEYS_KEY, "1")) if has_keys else metadata

@@ -16,6 +16,8 @@ from google.protobuf.duration_pb2 import Duration
 from google.rpc.error_details_pb2 import ErrorInfo, RetryInfo
 from google.rpc.status_pb2 import Status
 
+from postingengine.wire import NEEDS_CLAIMS
+
 DOMAIN: Final = "postingengine"
 DETAILS_KEY: Final = "grpc-status-details-bin"
 PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"
@@ -273,10 +275,8 @@ def stale_placement(message: str) -> Fault:
     return Fault(ABORTED, Reason.PLACEMENT_STALE, message, retry_after_ms=0)
 
 
-_NEEDS_CLAIMS: Final = "this cluster has `unique_ids`, "
-"""The start of the message of `IDS_NOT_CLAIMED` in every release."""
 IDS_NOT_CLAIMED: Final = stale_placement(
-    _NEEDS_CLAIMS + "and this group cannot check these ids alone; send the transfers to a router"
+    NEEDS_CLAIMS + "and this group cannot check these ids alone; send the transfers to a router"
 )
 
 
@@ -285,7 +285,7 @@ def needs_explicit_claims(fault: Fault) -> bool:
 
     Resending the same request is useless, because a group rejects it until a router has claimed its ids.
     """
-    return fault.message.startswith(_NEEDS_CLAIMS)
+    return fault.message.startswith(NEEDS_CLAIMS)
 
 
 MONEY_MAY_HAVE_MOVED: Final = "the money may have moved: retry with the same ids"

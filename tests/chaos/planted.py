@@ -88,7 +88,7 @@ def single_post_logged_late() -> AbstractContextManager[Any]:
             post_single(batcher, submission, texts)
             return
         late_submission = copy.copy(submission)
-        late_submission._reply = lambda _: None
+        late_submission._respond = lambda _: None
         asyncio.get_running_loop().call_later(LOGGING_DELAY_S, post_single, batcher, late_submission, texts)
         submission.packed_results, submission.missing, submission.log_index = bytearray(result.tobytes()), [], 1
         submission.on_end(None)

@@ -29,6 +29,8 @@ _ROW_END: Final = _ROW_START + RECORD_BYTES
 _SHARED_FIELD: Final = bytes((_SHARED_TAG, 1))
 FIRST_ATTEMPT: Final = bytes((_ATTEMPT_TAG, 1))
 """The fields after the records of a request that has no texts and is not a retry."""
+SHARED_FIRST_ATTEMPT: Final = FIRST_ATTEMPT + _SHARED_FIELD
+"""The same fields in a request that several callers share."""
 _ANNOUNCEMENT_LENGTH_BYTES_MAX: Final = 2
 """An announcement has at most 16 KiB, so its length is a varint of at most this many bytes."""
 

@@ -72,6 +72,11 @@ def caller_identity(context: Context) -> str:
     return parse_request_metadata(context).identity or peer_address(context)
 
 
+def name_sender(sender: RequestMetadata, context: Context) -> str:
+    """Return the name by which turns await a sender: the caller that a router has named, or else the connection."""
+    return context.peer() if sender.epoch is None else sender.identity
+
+
 def is_forwarded(sender: RequestMetadata, context: Context) -> bool:
     """Return whether a router of any release sent the request on behalf of its own caller."""
     identity = get_caller_identity(context)

@@ -40,6 +40,7 @@ from engine.service.api.callers import (
     bind_to_placement,
     caller_identity,
     is_forwarded,
+    name_sender,
     parse_request_metadata,
     require_placement,
 )
@@ -235,7 +236,9 @@ class PostingServicer:
             limits.post_deadline_ms_default / 1000,
             limits.read_deadline_ms_default / 1000,
         )
-        self.read_queues["GetTransferBalances"] = ReadQueue(self._serve_receipts, LOOKUPS, self._read_timeout_s)
+        self.read_queues["GetTransferBalances"] = ReadQueue(
+            self._serve_receipts, LOOKUPS, self._read_timeout_s, turns=replica.batcher.turns
+        )
 
     def PostTransfers(self, data: bytes, context: Context) -> Awaitable[bytes]:  # noqa: N802 - the contract's name
         """Post one batch of transfers. The request and response are serialized protobuf messages."""
@@ -308,7 +311,12 @@ class PostingServicer:
         self, data: bytes, context: Context, deadline: float, priority: Priority | None, count: CountResults | None
     ) -> bytes:
         request = read_post_request(self._replica, data, context, priority)
-        response = await serve_post(self._replica, request, deadline, count)
+        turns, sender = self._replica.batcher.turns, name_sender(request.sender, context)
+        arrived_s = turns.begin_post(sender)
+        try:
+            response = await serve_post(self._replica, request, deadline, count)
+        finally:
+            turns.end_post(sender, arrived_s)
         # A router reads the balances itself, because only the router can check its caller's roles.
         if request.batch.with_balances and not is_forwarded(request.sender, context):
             return await add_balances(data, response, self._read, partial(denied_read, context), deadline)

@@ -28,7 +28,7 @@ def build_read_queues(replica: Replica, statements: StatementReader) -> dict[str
     timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
 
     def queue(handler: BatchHandler, limits: QueueLimits) -> ReadQueue:
-        return ReadQueue(handler, limits, timeout_s, _select_metadata)
+        return ReadQueue(handler, limits, timeout_s, _select_metadata, turns=replica.batcher.turns)
 
     def read_history(request: GetTransferHistoryRequest, context: Context) -> Awaitable[Message]:
         return get_history(replica, statements, request, deadline_s(context, timeout_s))

@@ -32,7 +32,8 @@ def report_redirects(replica: Replica, response: BatchResponse, caller: Caller) 
     # Clients leave a direct connection only for this reason.
     router_fault = IDS_NOT_CLAIMED if caller.has_unclaimed_ids else _BUCKET_MISSING
     fault = router_fault if caller.is_router else build_router_fault(replica, Reason.PLACEMENT_STALE)
-    if not caller.is_router and len(items) == len(response.results):
+    is_misrouted = not caller.is_shared or (response.results["flags"] & ResultFlag.OFF_ROUTE.value).any()
+    if not caller.is_router and is_misrouted and len(items) == len(response.results):
         raise CallFailed(fault)
     results = response.results.copy()
     results[items] = empty_results(1)

@@ -101,6 +101,11 @@ class Caller(msgspec.Struct, frozen=True):
         """Whether the caller retries steps of open transactions, as a recovery worker always does."""
         return self.epoch is None and self.attempt > 1
 
+    @property
+    def prefers_router(self) -> bool:
+        """Whether the batch is a client's first attempt for several callers, which must not wait for other groups."""
+        return self.is_shared and not self.is_router and self.attempt == 1
+
     def select_rows(self, is_selected: npt.NDArray[np.bool_]) -> "Caller":
         """Return the caller of the rows that a mask selects."""
         if len(self.row_identities) != len(is_selected):

@@ -80,6 +80,9 @@ _CREDIT_SIDE_OUTCOMES: Final = (
     Outcome.CREDIT_MONTH_MAX_EXCEEDED,
 )
 _BALANCE_LIMIT_OUTCOMES: Final = (Outcome.CREDIT_LIMIT_EXCEEDED, Outcome.INSUFFICIENT_FUNDS)
+_HANDED_BACK: Final = unavailable(
+    Reason.ROUTER_REQUIRED, "a transfer of this shared batch must wait for another group: retry it through a router"
+)
 
 
 class InDoubtResolver:
@@ -128,6 +131,8 @@ class InDoubtResolver:
         recalls, use = self._recalls, self._recalls.classify(rows)
         if caller.never_waits and recalls.may_delay(use):
             raise MustWait
+        if caller.prefers_router and (recalls.may_delay(use) or use.needs_mark_rules.any()):
+            raise CallFailed(_HANDED_BACK)
         await recalls.wait_for_buckets(use, deadline_s)
         toggles_freeze = use.toggles_freeze.any()
         is_marked = toggles_freeze or recalls.find_indebted_sides(use).any() or use.needs_mark_rules.any()
@@ -181,6 +186,9 @@ class InDoubtResolver:
         if submission.caller.is_merged or submission.caller.is_tentative:
             return
         if not len(rows := _find_blocked_rows(submission)):
+            return
+        if submission.caller.prefers_router:
+            submission.fail_rows(rows, _HANDED_BACK)
             return
         wait_until_s = deadline_s
         if submission.caller.is_shared:

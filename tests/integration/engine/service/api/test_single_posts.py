@@ -7,12 +7,15 @@ import numpy as np
 
 from engine import short_path
 from engine.core.apply.batch_io import RESULT_DTYPE
+from engine.core.formats.log_record import decode_log_record
 from engine.core.outcomes import Outcome, ResultFlag
+from engine.rpc.faults import CALLER_CANCELLED, Logged, fault_from_status
 from engine.rpc.messages.message_codec import transfers_to_rows
 from engine.rpc.messages.texts import Texts
 from engine.rpc.streams import SHORT_ROWS_MAX
 from engine.service.api.single_posts import SinglePostHandler
 from engine.service.replica import Replica
+from engine.service.writing.submission import ProposalTracker
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.v1.transfer_pb2 import TransferFlag
 from postingengine.wire import packed_request
@@ -70,3 +73,41 @@ async def test_batches_that_span_log_records_get_the_same_responses_through_call
     assert responses[2][0].count(Outcome.CHAIN_FAILED) == 4
     assert [fault.index for fault in responses[3][2]] == [20]
     assert responses[4][3]
+
+
+async def test_batches_of_one_turn_share_a_record_and_keep_their_own_names_deadlines_and_faults(tmp_path, monkeypatch):
+    replicas, start, loop = [], Replica.start, asyncio.get_running_loop()
+    monkeypatch.setattr(Replica, "start", lambda replica: replicas.append(replica) or start(replica))
+    records, propose, numbers = [], ProposalTracker.propose, iter(range(1000, 2000))
+
+    def record_proposal(tracker, proposal, **options):
+        records.append(decode_log_record(proposal.record))
+        propose(tracker, proposal, **options)
+
+    def send(sender, timeout_s=WAIT_S_MAX, amount=1, **last_fields):
+        batch = [transfer(next(numbers), ALICE, BOB, 1), transfer(next(numbers), ALICE, BOB, amount, **last_fields)]
+        request = packed_request(transfers_to_rows(batch, Texts())[0].tobytes(), 1, is_shared=True)
+        context, response = SimpleNamespace(invocation_metadata=tuple, peer=lambda: sender), loop.create_future()
+        call = SinglePostHandler(replicas[0], None).accept(request, context)
+        call.start(loop.time() + timeout_s, response.set_result)
+        return call, response
+
+    async with running_node(cluster(tmp_path)) as node:
+        await node.make_accounts(ALICE, BOB)
+        monkeypatch.setattr(ProposalTracker, "propose", record_proposal)
+        with short_path.using(short_path.ALWAYS):
+            open_chain = send("open", flags=[TransferFlag.TRANSFER_FLAG_LINKED])
+            calls = [send("first"), send("late", timeout_s=-1), send("gone"), send("second")]
+            calls[2][0].cancel()
+            first, late, gone, second = await asyncio.gather(*(response for _, response in calls))
+            assert describe(first)[0] == describe(second)[0] == [Outcome.POSTED] * 2
+            assert [fault_from_status(fault.status).logged for fault in describe(late)[2]] == [Logged.NO] * 2
+            assert gone == CALLER_CANCELLED
+            assert [fault.index for fault in describe(await open_chain[1])[2]] == [1]
+            callers = [[(caller.identity, caller.rows) for caller in record.callers] for record in records]
+            assert [("first", 2), ("second", 2)] in callers
+            assert not {"late", "gone"} & {identity for entries in callers for identity, _ in entries}
+
+            invalid, valid = await asyncio.gather(send("invalid", amount=0)[1], send("valid")[1])
+            assert (describe(invalid)[0], [fault.index for fault in describe(invalid)[2]]) == ([Outcome.POSTED, 0], [1])
+            assert describe(valid)[0] == [Outcome.POSTED] * 2

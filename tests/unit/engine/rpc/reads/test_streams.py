@@ -14,7 +14,7 @@ async def test_unsent_results_of_a_stream_are_bounded_by_bytes(monkeypatch):
     requests, responses = asyncio.Queue(), asyncio.Queue()
     queue = mock.Mock(submit=lambda reads: [read.finish(bytes(RESULTS_BYTES_MAX)) for read in reads])
     server = mock.Mock(methods={0: read_streams.ReadMethod(queue.submit, None, mock.Mock())})
-    stream = read_streams._ReadStream(server, mock.Mock(spec=[], read=requests.get, write=responses.put))
+    stream = read_streams._ReadStream(server, mock.Mock(spec=[], read=requests.get, write=responses.put, peer=str))
     for message in encode_requests(0, 0, [9] * 20, [b""] * 20), encode_requests(0, 20, [9], [b""]), None:
         requests.put_nowait(message)
     await stream.send_results()
