@@ -161,6 +161,13 @@ def stated_amount(record: bytes | bytearray, offset: int = 0) -> int | None:
     return None if kind not in _STATED_KINDS or flags & ~_STATED_FLAGS or amount == AMOUNT_ALL else amount
 
 
+def list_rows_without_outcome(packed: bytes) -> list[int]:
+    """Return the indexes of the packed results that have no outcome."""
+    if 0 not in packed[_OUTCOME_OFFSET :: PACKED_RESULT.size]:
+        return []
+    return [row for row, (_, _, outcome, _, _) in enumerate(PACKED_RESULT.iter_unpack(packed)) if not outcome]
+
+
 def require_answers(packed: bytes, faults: int) -> None:
     """Raise ValueError if an item of a batch response has neither an outcome nor an error, because its caller would
     never get a result.

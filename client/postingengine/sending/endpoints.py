@@ -30,7 +30,6 @@ from postingengine.sending.stream import (
     AttemptFailed,
     PartialResultsCallback,
     PostingStream,
-    SingleResponse,
     create_leader_links,
     find_leader_stream,
     read_headers,
@@ -377,27 +376,6 @@ class Endpoint:
             self.calls -= 1
         self._last_response_s = self._loop.time()
         return response
-
-    def post_single(
-        self, stream: PostingStream, request: bytes, timeout_s: float, on_end: Callable[[SingleResponse], None]
-    ) -> None:
-        """Send one transfer on this endpoint's `stream`, as `PostingStream.post_single` does."""
-        started_s, monitor = self._loop.time(), self._monitor
-
-        def finish(response: SingleResponse) -> None:
-            self.calls -= 1
-            if monitor is not None:
-                monitor.end_call(has_response=not isinstance(response, ErrorStatus))
-            if isinstance(response, ErrorStatus):
-                response = self._handle_failure(response, started_s).status
-            else:
-                self._last_response_s = self._loop.time()
-            on_end(response)
-
-        self.calls += 1
-        if monitor is not None:
-            monitor.begin_call()
-        stream.post_single(request, timeout_s, finish)
 
     @property
     def stream(self) -> PostingStream | None:

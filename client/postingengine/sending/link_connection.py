@@ -125,10 +125,10 @@ class AsyncBinaryConnection(asyncio.BufferedProtocol):
             self._loop.call_soon(self._flush)
         self._unsent += (_LENGTH.pack(len(message)), message)
 
-    def write_at_once(self, message: bytes) -> None:
-        """Send a message that is already a batch. It is dropped if the connection is lost, which `read` reports."""
+    def write_at_once(self, *messages: bytes) -> None:
+        """Send batches with one write. They are dropped if the connection is lost, which `read` reports."""
         if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(_LENGTH.pack(len(message)) + message)
+            self._transport.write(b"".join([_LENGTH.pack(len(message)) + message for message in messages]))
 
     async def read(self) -> bytes | None:
         """Return the next message, or None after the connection has ended."""

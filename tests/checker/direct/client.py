@@ -1,12 +1,14 @@
 """Sends a first attempt directly to a leader if the Python client's own routing rules would."""
 
+import copy
 from typing import Any
 
 import grpc
 
 from engine.rpc.direct_routes import build_routes_metadata
-from engine.rpc.faults import Logged, fault_from_rpc_error
+from engine.rpc.faults import Logged, fault_from_rpc_error, fault_from_status
 from engine.rpc.messages.batch import read_batch
+from postingengine.faults import decode_status
 from postingengine.read_frames import METHOD_NUMBERS
 from postingengine.sending.leader_links import LEADER_RESPONSE_S_MAX
 from postingengine.sending.routes import Routes, list_read_accounts
@@ -18,6 +20,7 @@ from tests.simulation.groups.wire import CLIENTS
 
 REFRESH_CHANCE = 0.2
 """The probability that a request first fetches the routes, so that some requests follow outdated routes."""
+SHARED_CHANCE = 0.7
 
 
 class DirectClient:
@@ -53,11 +56,15 @@ class DirectClient:
             return None
 
     async def _post(self, request: Any, response_type: Any, timeout_s: float) -> Any:
-        routes, data = self._routes, request.SerializeToString()
+        routes, shared_request = self._routes, copy.deepcopy(request)
+        # The asyncio client marks its posts as shared, and the blocking client does not.
+        is_shared = routes.takes_turns and not request.strict_order and self._cluster.rng.random() < SHARED_CHANCE
+        shared_request.shared |= is_shared
+        data = shared_request.SerializeToString()
         is_one_chain = request.transfers and all(TRANSFER_FLAG_LINKED in leg.flags for leg in request.transfers[:-1])
         if request.attempt > 1 or not is_one_chain or request.with_balances or getattr(self._cluster, "deposed", None):
             return None
-        if not (leader := self._find_leader(routes.group_of(read_batch(data).words.tobytes()))):
+        if not (leader := self._find_leader(routes.group_of(read_batch(data).words.tobytes(), is_shared=is_shared))):
             return None
         try:
             data = await self._cluster.wire.call(CLIENTS, leader.address, POST_TRANSFERS, data, timeout_s, ())
@@ -66,7 +73,10 @@ class DirectClient:
                 return None
             raise
         response = response_type.FromString(data)
-        return response if response.results[0].outcome or response.results[0].HasField("fault") else None
+        first = response.results[0]
+        fault = fault_from_status(first.fault) if first.HasField("fault") else None
+        is_handed_back = fault is None or (fault.logged is Logged.NO and decode_status(first.fault).is_transient)
+        return response if first.outcome or not is_handed_back else None
 
     def _fetch_routes(self) -> Routes | None:
         leader = self._find_leader(0)

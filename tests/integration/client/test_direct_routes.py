@@ -127,7 +127,44 @@ async def test_client_posts_single_group_transfers_directly_to_the_groups_leader
         (bank, other, _), (abroad, _, _) = current.accounts
         for credit, flags in ((abroad, Flag.NONE), (other, Flag.BALANCING_DEBIT)):
             result, is_direct = await current.post(bank, credit, flags=flags)
-            assert result.outcome is not Outcome.UNSPECIFIED and not is_direct
+            assert result.outcome is not Outcome.UNSPECIFIED
+            assert is_direct == (credit == other and client_type is AsyncClient)
+
+
+async def test_concurrent_posts_reach_their_leaders_and_only_the_handed_back_ones_use_a_router(tmp_path):
+    async with session(tmp_path, AsyncClient) as current:
+        (bank, other, fees), (abroad, shop_account, _) = current.accounts
+        await current.cluster.split(fees)
+        await current.post(abroad, fees, 100)
+        await current.reach_leaders()
+        before = await current.client.balances([other, shop_account])
+        pairs, count_before = [(bank, other), (abroad, shop_account)] * 10, current.leaders.count
+        posts = [current.client.post(*pair, 1, ledger=1) for pair in pairs]
+        underfunded, *results = await asyncio.gather(current.client.post(fees, bank, 70, ledger=1), *posts)
+        assert [(result.posted, result.group) for result in results] == [(True, 0), (True, 1)] * 10
+        assert underfunded.posted and not underfunded.replayed
+        assert current.leaders.count == count_before + 21 and current.client._loop_state.coalescer.is_empty
+
+        sweep, _ = await current.post(fees, bank, 1000, flags=Flag.BALANCING_DEBIT)
+        assert sweep.moved == 30
+        balances = await current.client.balances([other, shop_account, fees])
+        assert [balance.posted for balance in balances] == [before[0].posted + 10, before[1].posted + 10, 0]
+
+
+@pytest.mark.long
+async def test_direct_reversal_of_a_leg_that_another_group_decided_is_posted_once(tmp_path):
+    async with session(tmp_path, AsyncClient) as current:
+        await current.reach_leaders()
+        (bank, other, _), (abroad, shop_account, _) = current.accounts
+        before = [balance.posted for balance in await current.client.balances([other, shop_account])]
+        legs = [Transfer(bank, other, 5, 1), Transfer(abroad, shop_account, 7, 1)]
+        assert all(result.posted for result in await current.client.post_chain(legs))
+        for leg in legs:
+            reversal = leg.reverse(leg.amount, id=new_id())
+            first, retry = [await current.client.post_transfer(reversal) for _ in range(2)]
+            assert (first.posted, first.replayed, retry.posted, retry.replayed) == (True, False, True, True)
+        assert [balance.posted for balance in await current.client.balances([other, shop_account])] == before
+        assert len(current.client._loop_state.endpoints.current.leaders.links) == GROUPS
 
 
 @pytest.mark.long
@@ -175,7 +212,7 @@ async def test_direct_post_with_a_stale_placement_falls_back_to_the_router_and_p
         await current.reach_leaders()
         (bank, _, card), _ = current.accounts
         with monkeypatch.context() as outdated:  # The client believes that the other group owns these accounts.
-            outdated.setattr(routes.Routes, "group_of", lambda *_: 1)
+            outdated.setattr(routes.Routes, "group_of", lambda *_, **__: 1)
             outdated.setattr(redirects, "build_router_fault", redirect := Mock(wraps=redirects.build_router_fault))
             result, is_direct = await current.post(bank, card, 5, id=new_id())
         assert (result.posted, result.replayed, result.group, is_direct) == (True, False, 0, False)

@@ -1,6 +1,7 @@
 """Tests that single posts go directly to a responsive leader and otherwise fall back to a router."""
 
 import asyncio
+import threading
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -178,7 +179,7 @@ async def test_async_posts_go_directly_to_the_leader_and_are_sent_once(there: Th
     async with AsyncClient(there.served.address) as client:
         await post_until_used(client, "leader")
         leader_stream = client._loop_state.endpoints.current.stream.leaders.links[ONLY_GROUP]
-        requests_before = len(there.fake.attempts)
+        requests_before = len(there.fake.attempts) - leader_stream._batch_number
         await post_at_once(client, 300)
         assert used_by(client) == "leader" and len(there.leader.links) == 1
         assert leader_stream._batch_number == len(there.fake.attempts) - requests_before
@@ -235,23 +236,40 @@ def test_routes_header_is_parsed_for_any_number_of_leaders(count: int) -> None:
     assert tuple(f"{host}:{port}" for host, port in routes.addresses[ONLY_GROUP]) == leaders
 
 
-@pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("way", ["stream", "leader"])
-async def test_client_sends_a_single_post_without_an_asyncio_task_and_batches_concurrent_posts(
-    there: There, way: str, monkeypatch: pytest.MonkeyPatch
+async def test_client_posts_to_a_leader_without_an_asyncio_task_and_batches_concurrent_posts(
+    there: There, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("postingengine.sending.stream.LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
     async with AsyncClient(there.served.address) as client:
         while client._get_loop_state().endpoints.current.stream is None:
             await post_at_once(client, 1)
-        await post_until_used(client, way)
+        await post_until_used(client, "leader")
         coalescer = client._get_loop_state().coalescer
         last_task, requests = coalescer._sender, len(there.fake.attempts)
         hold = await client.reserve(A, B, 5, ledger=1, description="fuel")
         assert (await client.commit(hold.id, A, B, ledger=1)).posted
-        assert coalescer._sender is last_task
-        await post_at_once(client, 50)
-        assert len(there.fake.attempts) == requests + 3
+        await post_at_once(client, 20)
+        assert len(there.fake.attempts) == requests + 3 and coalescer._sender is last_task
+
+
+async def test_posts_that_wait_in_the_lane_of_a_lost_leader_go_through_the_router(there, monkeypatch):
+    monkeypatch.setattr("postingengine.sending.stream.LEADER_RESPONSE_S_MAX", WAIT_S_MAX)
+    monkeypatch.setattr("postingengine.sending.lane.WAIT_S_PER_CALL", WAIT_S_MAX)
+    monkeypatch.setattr("postingengine.sending.lane.WAIT_S_MAX", WAIT_S_MAX)
+    async with AsyncClient(there.served.address) as client, asyncio.timeout(WAIT_S_MAX):
+        await post_until_used(client, "leader")
+        leader_stream = client._loop_state.endpoints.current.stream.leaders.links[ONLY_GROUP]
+        has_arrived = threading.Event()
+        there.fake.gate = lambda: has_arrived.set() or asyncio.Event().wait()
+        sent = asyncio.create_task(post_at_once(client, 8))
+        await asyncio.to_thread(has_arrived.wait, WAIT_S_MAX)
+        waiting = asyncio.create_task(post_at_once(client, 3))
+        while not client._loop_state.coalescer._lane_batches:
+            await asyncio.sleep(0)
+        there.fake.gate = None
+        leader_stream.end("it did not respond in time")
+        await asyncio.gather(sent, waiting)
+        assert sorted(there.fake.attempts[-2:]) == [1, 2] and client._loop_state.coalescer.is_empty
 
 
 async def test_client_fast_path_post_times_out_at_its_deadline_with_an_unknown_outcome(there: There) -> None:
@@ -281,3 +299,12 @@ def test_leader_closes_a_direct_client_connection_after_resharding_without_causi
         post(client)
         until(lambda: not there.leader.links)
         assert set(there.fake.attempts) == {1}
+
+
+async def test_leader_that_cannot_check_ids_yet_keeps_its_connection_but_gets_no_posts_in_its_lane(there):
+    async with AsyncClient(there.served.address) as client:
+        await post_until_used(client, "leader")
+        leader_stream = client._loop_state.endpoints.current.stream.leaders.links[ONLY_GROUP]
+        there.fake.call_faults.append(faults.IDS_NOT_CLAIMED)
+        await post_at_once(client, 3)
+        assert leader_stream.is_ready and leader_stream.lane._refused_until_s and there.fake.attempts[-1] == 2

@@ -2,6 +2,7 @@
 
 import random
 from concurrent.futures import Future
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -123,7 +124,7 @@ def test_client_derives_a_leader_route_from_single_group_headers_only_if_they_ar
     assert (routes and routes.addresses) == addresses
 
 
-def test_with_unique_ids_only_a_generated_id_of_the_accounts_group_goes_to_the_leader() -> None:
+def test_with_unique_ids_only_an_id_of_the_accounts_group_goes_to_the_leader() -> None:
     headers = build_routes_metadata(cluster_settings(), ADDRESSES, claims_ids=True)
     routes = Routes.from_headers(dict(headers))
     assert routes is not None
@@ -133,4 +134,5 @@ def test_with_unique_ids_only_a_generated_id_of_the_accounts_group_goes_to_the_l
     for group, other_group in ((0, 2), (2, 0)):
         ids = routes.generate_id(accounts[group]), routes.generate_id(accounts[other_group]), accounts[group]
         rows = [pack(Kind.POST, transfer_id, accounts[group], accounts[group], 1, 1) for transfer_id in ids]
-        assert list(map(routes.group_of, rows)) == [group, None, None]
+        assert list(map(routes.group_of, rows)) == [group, None, group]
+        assert list(map(replace(routes, takes_turns=False).group_of, rows)) == [group, None, None]
