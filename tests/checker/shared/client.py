@@ -36,7 +36,8 @@ def share_batches(cluster: Cluster) -> Iterator[None]:
     client = _SharingClient(cluster)
 
     def serve(handlers: PostHandlers, request: bytes, context: Any) -> Awaitable[bytes]:
-        return handlers.post(request, request_deadline_s(context, 0), context, client.receivers.get(request))
+        name = next((router.name for router in cluster.routers if router.posting is handlers), "")
+        return handlers.post(request, request_deadline_s(context, 0), context, client.receivers.get((name, request)))
 
     with ExitStack() as patches:
         for target, value in THRESHOLDS.items():
@@ -85,8 +86,8 @@ class _SharingClient:
         self._loop, self._call_router = cluster.loop, cluster.call
         self._queued: dict[tuple[str, int], _SharedBatch] = {}
         self._sent: dict[tuple[str, int], _SharedBatch] = {}
-        self.receivers: dict[bytes, Callable[[bytes], None]] = {}
-        """The receivers of partial responses by request, because the simulated network has no streams."""
+        self.receivers: dict[tuple[str, bytes], Callable[[bytes], None]] = {}
+        """The receivers of partial responses by router and request, because the simulated network has no streams."""
         self.tasks = list[asyncio.Task[None]]()
 
     async def call(self, rpc: str, request: Any, response_type: Any, timeout_s: float, router: str = ROUTER) -> Any:
@@ -109,7 +110,7 @@ class _SharingClient:
         batch = self._sent[router, attempt] = self._queued.pop((router, attempt))
         rows = batch_from_request(PostTransfersRequest(transfers=batch.transfers)).words
         request = PostTransfersRequest(packed=rows.tobytes(), attempt=attempt, shared=True)
-        self.receivers[request.SerializeToString()] = batch.receive_part
+        self.receivers[router, request.SerializeToString()] = batch.receive_part
         try:
             batch.finish(await self._call_router("PostTransfers", request, PostTransfersResponse, timeout_s, router))
         except grpc.aio.AioRpcError as error:
