@@ -50,7 +50,9 @@ class ArrayPoster:
     def __init__(self, calls: Sequence[ArrayCall]) -> None:
         self._calls, self._context = calls, (context := calls[0].context)
         self._lanes, self._ends = context.network.lanes, list(accumulate(len(call.rows) for call in calls))
-        self._transfers, self._sides = _join_rows(calls, "transfers"), _join_rows(calls, "sides")
+        is_one_batch = len(calls) == 1 and len(calls[0].rows) == len(context.transfers)
+        self._transfers = np.ascontiguousarray(context.transfers) if is_one_batch else _join_rows(calls, "transfers")
+        self._sides = _join_rows(calls, "sides")
         self._origin = origin = context.origin
         if len(calls) > 1:
             deadline_s = min(call.context.deadline_s for call in calls)

@@ -11,7 +11,6 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.compiler.jit import CONTIGUOUS_REQUEST_ROWS_TYPE, entry, helper
-from engine.core.cross_group.runs.jit import READ_ONLY_WORDS_TYPE
 from engine.core.cross_group.runs.request import (
     RUN_TIME,
     SETTLEMENT_COUNT,
@@ -113,7 +112,7 @@ def sort_into_requests(
         sorted_rows[_take_next_index(ends, key >> SHIFT_16 & LOW_16_MASK)] = key >> SHIFT_32
 
 
-@entry((READ_ONLY_WORDS_TYPE, _SIDES_TYPE, I64_TYPE, U64_NUMBER, U64_NUMBER, U64_TYPE, WORDS_TYPE, WORDS_TYPE))
+@entry((CONTIGUOUS_REQUEST_ROWS_TYPE, _SIDES_TYPE, I64_TYPE, U64_NUMBER, U64_NUMBER, U64_TYPE, WORDS_TYPE, WORDS_TYPE))
 def pack_runs(
     transfers: Words,
     sides: Sides,
