@@ -25,7 +25,12 @@ from operations.common.account_display import (
     velocity_limits,
 )
 from operations.common.account_names import format_account, format_typed_id, get_typed_name
-from operations.common.account_reads import fetch_account_ledger, read_accounts, require_all_available
+from operations.common.account_reads import (
+    fetch_account_ledger,
+    read_accounts,
+    read_available_buckets,
+    require_all_available,
+)
 from operations.common.cluster_reader import build_cluster_reader
 from operations.common.connection import (
     LimitedListing,
@@ -689,6 +694,10 @@ def update(
     if metadata and clear_metadata:
         raise click.UsageError("Use only one of --metadata and --clear-metadata.")
     (answer,) = read_accounts(server, [account])
+    if answer.HasField("fault") and (frozen or block_debits is not None or block_credits is not None):
+        # The settings of a split account are in its home group. With them, the update reaches that group, whose fault
+        # says how to stop the account during the outage.
+        answer = read_available_buckets(server, account) or answer
     require_all_available(server, [answer], [account])
     state = answer.state
     if redact and not closed and AccountFlag.ACCOUNT_FLAG_CLOSED not in state.account.flags:

@@ -29,6 +29,13 @@ def read_accounts(
     return answers
 
 
+def read_available_buckets(server: Server, account: bytes) -> AccountAnswer | None:
+    """Return a stale read of a split account without its unavailable buckets, or None if no bucket is left out."""
+    request = GetAccountsRequest(ids=[account], consistency=STALE, return_partial_success=True)
+    (answer,) = server.call(server.posting.GetAccounts, request).accounts
+    return answer if answer.missing else None
+
+
 def require_all_available(server: Server, answers: Sequence[AccountAnswer], ids: Sequence[bytes] = ()) -> None:
     """Raise `EngineStopped` if any account could not be read because its group is unavailable.
 

@@ -2,13 +2,17 @@
 
 import json
 import shlex
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
+import pytest
 from click.testing import CliRunner
 
 from cli.main import posting_engine as posting_engine_command
-from postingengine import new_id
+from postingengine import Account, AccountFlag, Client, new_id
 from postingengine.testing import Engine
+from tests.support.processes import cluster as processes
 
 
 def run(engine: Engine, line: str, *, fails: bool = False) -> str:
@@ -67,3 +71,20 @@ def test_accounts_are_listed_by_status_and_balance_and_entries_newest_first(post
     assert [entry["amount"] for entry in read_json(engine, f"statement {ids['ida']} --newest")] == [700, 400]
     (refusal,) = read_json(engine, f"transfers --account {ids['ida']} --only-refusals")
     assert refusal["outcome"] == "DEBITS_BLOCKED"
+
+
+@pytest.mark.long
+def test_freezing_a_split_account_during_an_outage_shows_how_to_stop_it_from_spending(tmp_path: Path) -> None:
+    with closing(processes.Cluster(tmp_path / "cluster", groups=2, replicas=1)) as cluster:
+        cluster.start(*cluster.nodes, *cluster.routers)
+        cluster.until_level()
+        with Client(cluster.router, timeout_s=60) as client:
+            results = client.create_accounts(Account(number, "EUR") for number in range(1, 33)).results()
+            account = next(result.uuid for result in results if result.group == 0)
+            assert processes.run("split", str(account), "--server", cluster.router).returncode == 0
+            cluster.kill(*cluster.replicas_of(1))
+            update = processes.run("accounts", "update", str(account), "--freeze", "--server", cluster.router)
+            assert update.returncode != 0
+            assert "reserve more than it has, with FORCE" in update.stderr
+            cluster.start(*cluster.replicas_of(1))
+            assert AccountFlag.FROZEN not in client.account(account).flags
