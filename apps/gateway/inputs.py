@@ -298,7 +298,15 @@ class NewTransfers(Input):
     always keeps its order."""
 
 
-class NewPayment(TransferInput, kw_only=True):
+class DerivedChainInput(TransferInput, kw_only=True):
+    """A request whose legs the gateway builds."""
+
+    keyed_legs: bool = False
+    """Whether every leg gets the placement key of `id`, such as `key:alice~order-17`, so that the payer's group can
+    check all ids. A retry must repeat this field."""
+
+
+class NewPayment(DerivedChainInput, kw_only=True):
     """A payment or hold that takes its amount from several accounts in order. The other fields apply to every leg."""
 
     offered_flags = _POST_FLAGS
@@ -318,7 +326,7 @@ class NewPayment(TransferInput, kw_only=True):
     """For `reserve`: seconds until the holds expire. 0 means never."""
 
 
-class NewPaymentRelease(TransferInput, kw_only=True):
+class NewPaymentRelease(DerivedChainInput, kw_only=True):
     """A request to end a hold from several accounts. The fields apply to every leg."""
 
 
@@ -338,7 +346,7 @@ class SplitPart(Input):
     """The recipient's weight or percentage, as a decimal string."""
 
 
-class NewSplit(TransferInput, kw_only=True):
+class NewSplit(DerivedChainInput, kw_only=True):
     """A payment that is divided among several accounts. The other fields apply to every part."""
 
     offered_flags = _POST_FLAGS
@@ -357,7 +365,7 @@ class NewSplit(TransferInput, kw_only=True):
     """The account that receives the rest if the percentages add up to less than 100."""
 
 
-class NewRefund(TransferInput, kw_only=True):
+class NewRefund(DerivedChainInput, kw_only=True):
     """A request to reverse every leg of a chain in the same proportion. The other fields apply to every reversal."""
 
     offered_flags = _REVERSAL_FLAGS

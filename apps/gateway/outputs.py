@@ -1,7 +1,7 @@
 """The response bodies of the API. Their docstrings appear in the OpenAPI document.
 
-Every field is always present, and null means that it has no value. Outcomes, flags and event kinds are plain strings,
-because a generated client must not fail on a value that a later version adds.
+A field is present unless it says otherwise, and null means that it has no value. Outcomes, flags and event kinds are
+plain strings, because a generated client must not fail on a value that a later version adds.
 """
 
 from typing import Literal
@@ -232,6 +232,8 @@ class Account(Struct):
     """When the account was created."""
     staleness: Staleness | UnsetType = UNSET
     """Present only if the `consistency` was `stale` or `partial`."""
+    is_unordered: bool | UnsetType = UNSET
+    """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
 
 class AccountRevision(Struct):
@@ -273,6 +275,8 @@ class PastBalance(Struct):
     """Total of all posted credits."""
     dates: list[ResolvedDate] | None
     """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    is_unordered: bool | UnsetType = UNSET
+    """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
 
 class LedgerTotal(Struct):
@@ -716,6 +720,8 @@ class AccountList(Page):
 
     data: list[Account]
     """The accounts."""
+    is_unordered: bool | UnsetType = UNSET
+    """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
 
 class AccountHistory(Page):
@@ -723,6 +729,8 @@ class AccountHistory(Page):
 
     data: list[AccountRevision]
     """The changes, oldest first unless the request has `newest_first`."""
+    is_unordered: bool | UnsetType = UNSET
+    """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
 
 class TransferList(Page):
@@ -732,6 +740,8 @@ class TransferList(Page):
     """The transfers."""
     dates: list[ResolvedDate] | None
     """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    is_unordered: bool | UnsetType = UNSET
+    """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
 
 class EntryList(Page):
@@ -741,6 +751,8 @@ class EntryList(Page):
     """The entries, oldest first unless the request has `newest_first`."""
     dates: list[ResolvedDate] | None
     """With the parameter `calendar`, the start of each date in the request. Otherwise null."""
+    is_unordered: bool | UnsetType = UNSET
+    """Present, and true, only if the groups' times were too far apart for the response to show one point in time."""
 
 
 class LedgerList(Page):

@@ -40,6 +40,7 @@ from postingengine import (
     Transfer,
     as_id,
     commit_legs,
+    key_legs,
     leg_id,
     legs_from_sources,
     read_hold,
@@ -89,6 +90,7 @@ class _Submission(NamedTuple):
     is_new_id: bool
     fields: dict[str, Any]
     """The `Transfer` fields that the options set on every leg."""
+    has_keyed_legs: bool
     with_balances: bool
     as_json: bool
 
@@ -105,6 +107,7 @@ class _Submission(NamedTuple):
     def post(self, transfers: Sequence[Transfer]) -> None:
         """Post the transfers as one chain and print their results. Raises `EngineStopped` unless it took effect."""
         legs = [replace(transfer, **self.fields) for transfer in transfers]
+        legs = key_legs(legs) if self.has_keyed_legs else legs
         if self.is_new_id and not (self.as_json and as_id(legs[0].id) == self.id):
             click.echo(f"id {id_text(self.id)}", err=True)
         results = post_legs(self.server, legs, self.id, with_balances=self.with_balances)
@@ -124,6 +127,7 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
         reference: Reference,
         description: str,
         metadata: dict[str, str],
+        keyed_legs: bool,
         balances: bool,
         as_json: bool,
         **arguments: Any,
@@ -135,14 +139,31 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
             "metadata": metadata,
         }
         given_fields = {name: value for name, value in fields.items() if value}
+        if keyed_legs and transfer_id is None:
+            raise click.UsageError("--keyed-legs requires an --id with a placement key, such as key:alice~order-17")
         chain_id = transfer_id or new_id_bytes()
         try:
-            command(_Submission(server, chain_id, transfer_id is None, given_fields, balances, as_json), **arguments)
+            command(
+                _Submission(server, chain_id, transfer_id is None, given_fields, keyed_legs, balances, as_json),
+                **arguments,
+            )
         except InvalidItem as fault:  # Only the builders of the legs raise it, before anything is sent.
             raise click.UsageError(fault.message) from fault
 
     decorated: Callable[..., None] = with_server(submit)
-    options = (id_option, code_option, reference_option("Your business reference"), description_option)
+    keyed_legs_option = click.option(
+        "--keyed-legs",
+        is_flag=True,
+        help="Give every leg the placement key of --id, so that the payer's group can check all ids. Repeat it in a "
+        "retry.",
+    )
+    options = (
+        id_option,
+        keyed_legs_option,
+        code_option,
+        reference_option("Your business reference"),
+        description_option,
+    )
     for option in reversed((*options, metadata_option, balances_option, json_option)):
         decorated = option(decorated)
     return decorated

@@ -27,7 +27,7 @@ from operations.common.values import id_text
 from operations.options.common import ID, TIME, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import AMOUNT_ALL, Flag, Kind, Transfer
-from postingengine.ids import NO_ID, new_id_bytes
+from postingengine.ids import NO_ID, new_id_without_placement
 
 DEPENDENT_KINDS: Final = {
     "commit": Kind.COMMIT,
@@ -133,7 +133,7 @@ def post(
     """
     ledger = resolve_ledger(server, debit, code_or_number)
     kind, original_id = _select_kind(reserve, followed)
-    id = transfer_id or new_id_bytes()
+    id = transfer_id or new_id_without_placement(debit)
     transfer = Transfer(
         id=id,
         debit=debit,

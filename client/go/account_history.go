@@ -53,6 +53,7 @@ func (c *Client) AccountHistory(ctx context.Context, query AccountHistoryQuery) 
 		if err != nil {
 			return nil, "", err
 		}
+		reportUnordered(ctx, page.ReadAt)
 		revisions, err := decodeAll(ctx, page.Changes, c.decodeRevision)
 		return revisions, page.NextPageToken, err
 	})

@@ -282,6 +282,7 @@ func (c *Client) decodeAccount(ctx context.Context, lookup *pb.AccountAnswer) (*
 	if state == nil {
 		return nil, nil
 	}
+	reportUnordered(ctx, lookup.ReadAt)
 	account, balances := state.GetAccount(), state.GetBalances()
 	ledger, err := c.ledgerByNumber(ctx, account.GetLedger(), false)
 	return &AccountState{

@@ -30,6 +30,7 @@ func (c *Client) GetBalance(ctx context.Context, account ID) (*Balance, error) {
 	if state == nil {
 		return nil, notFound("account", account)
 	}
+	reportUnordered(ctx, lookups[0].ReadAt)
 	ledger, err := c.ledgerByNumber(ctx, state.Account.GetLedger(), false)
 	if err != nil {
 		return nil, err
@@ -81,6 +82,7 @@ func (c *Client) GetBalanceAt(ctx context.Context, query BalanceQuery) (Money, e
 	if err != nil {
 		return Money{}, err
 	}
+	reportUnordered(ctx, response.ReadAt)
 	ledger, err := c.ledgerByNumber(ctx, response.Ledger, false)
 	return ledger.decodeBalance(response.Balance.GetBalance()), err
 }

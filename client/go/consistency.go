@@ -1,6 +1,8 @@
 package postingengine
 
 import (
+	"context"
+
 	pb "postingengine/v1"
 )
 
@@ -22,6 +24,27 @@ func (c *Client) WithConsistency(consistency Consistency) *Client {
 	view := *c
 	view.consistency = consistency
 	return &view
+}
+
+type unorderedListenerKey struct{}
+
+// WithUnorderedListener returns a context whose reads of accounts, balances, pages and totals call listener before they
+// return, if the groups' times were too far apart for the read to show one point in time. One read may call it several
+// times.
+func WithUnorderedListener(ctx context.Context, listener func()) context.Context {
+	return context.WithValue(ctx, unorderedListenerKey{}, listener)
+}
+
+// reportUnordered calls the context's listener if any part of a response is unordered.
+func reportUnordered[Part interface{ GetIsUnordered() bool }](ctx context.Context, parts ...Part) {
+	for _, part := range parts {
+		if part.GetIsUnordered() {
+			if listener, _ := ctx.Value(unorderedListenerKey{}).(func()); listener != nil {
+				listener()
+			}
+			return
+		}
+	}
 }
 
 func (consistency Consistency) encode() *pb.Consistency {

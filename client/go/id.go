@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -49,9 +50,7 @@ func NewID() ID {
 	}
 	newestID.timeMs = nowMs
 	binary.BigEndian.PutUint64(id[:8], uint64(nowMs)<<16)
-	if _, err := rand.Read(id[6:]); err != nil {
-		panic(fmt.Errorf("postingengine: cannot read random bytes for an id: %w", err))
-	}
+	fillRandomly(id[6:])
 	id[6] = id[6]&0x0F | 0x70
 	id[8] = id[8]&0x1F | 0x80 // The bit after the variant stays clear, to leave room for incrementing.
 	return *id
@@ -105,6 +104,7 @@ func IDFromKeyedName(key, name string) (ID, error) {
 }
 
 // LegID returns the id of the leg of an order that label names, such as "fee". Every client derives the same id.
+// It never has a placement key; IDFor keeps the order's key.
 func LegID(order ID, label string) (ID, error) {
 	if order.IsZero() {
 		return ID{}, invalid("order", "order is required, and must not be all zeros")
@@ -113,6 +113,48 @@ func LegID(order ID, label string) (ID, error) {
 		return ID{}, invalid("label", "a label must not be empty, or begin or end with white space; got %q", label)
 	}
 	return IDFromName(order.String() + "/" + label)
+}
+
+// IDFor returns the permanent id that label names within parent, with the placement key of parent. Use
+// IDFor(payer, "order-17") for a payment, and IDFor(payment, "fee") for its further legs. The payer's group can check
+// such ids without another group. It fails if parent has no placement key.
+func IDFor(parent ID, label string) (ID, error) {
+	if !parent.hasPlacementKey() {
+		return ID{}, invalid("id", "the id must have a placement key, as key:KEY~NAME has, to pass it on; got %v", parent)
+	}
+	id, err := LegID(parent, label)
+	if err == nil {
+		copy(id[4:9], parent[4:9])
+	}
+	return id, err
+}
+
+// KeyLegs returns a chain's legs with the placement key of the first id: leg k gets the id IDFor(first id, "k"). Use it
+// on the result of LegsFromSources, NewCommitFrom, NewReleaseFrom or RefundInProportion. A retry must use it too, or it
+// gets a conflict. It fails if there are several legs and the first id has no placement key.
+func KeyLegs(legs []Transfer) (keyed []Transfer, err error) {
+	keyed = append(keyed, legs...)
+	for index := 1; index < len(keyed); index++ {
+		if keyed[index].ID, err = IDFor(keyed[0].ID, strconv.Itoa(index)); err != nil {
+			return nil, err
+		}
+	}
+	return keyed, nil
+}
+
+func (id ID) hasPlacementKey() bool { return string(id[6:9]) == keyMarker }
+
+// newKeyedID returns a random id with the placement key of an account.
+func newKeyedID(account ID) (id ID) {
+	fillRandomly(id[:])
+	copy(id[4:9], account[4:9])
+	return id
+}
+
+func fillRandomly(part []byte) {
+	if _, err := rand.Read(part); err != nil {
+		panic(fmt.Errorf("postingengine: cannot read random bytes for an id: %w", err))
+	}
 }
 
 // isSpace includes the four ASCII separators, because the other clients count them as white space.

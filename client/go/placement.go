@@ -7,6 +7,7 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"log"
 	"math/bits"
 	"strconv"
 	"strings"
@@ -29,22 +30,34 @@ const (
 // groups, it usually saves a round trip. For every leg of a chain, pass the first leg's debit account.
 //
 // Every 30 seconds, one call reads the placement of accounts from a router, and waits for at most three seconds. If that
-// read fails, the call still returns an id, because every id is valid for every transfer.
+// read fails, the id is random and has the placement key of debit. If debit has no key either, the client logs a warning
+// and returns an ordinary id, which is valid for any transfer.
 func (c *Client) NewIDFor(ctx context.Context, debit ID) ID {
+	p := c.loadPlacement(ctx)
+	if p == nil && debit.hasPlacementKey() {
+		return newKeyedID(debit)
+	}
 	id := NewID()
-	if p := c.loadPlacement(ctx); p != nil {
-		for attempt, group := 0, p.locate(debit); attempt < idAttemptsMax && p.locate(id) != group; attempt++ {
-			id = NewID()
-		}
+	if p == nil {
+		c.placement.warning.Do(func() {
+			log.Print("postingengine: NewIDFor returns ordinary ids, which may need another group, until a router reports the placement of accounts")
+		})
+		return id
+	}
+	for attempt, group := 0, p.locate(debit); attempt < idAttemptsMax && p.locate(id) != group; attempt++ {
+		id = NewID()
 	}
 	return id
 }
 
-// placementCache holds the placement, which is nil if it is unknown or the cluster claims no ids.
+// placementCache holds the placement, which is nil if it is unknown. If the cluster claims no ids, it has one group.
 type placementCache struct {
 	sync.Mutex
 	current   *placement
 	expiresAt time.Time
+	// firstRead is closed after the first attempt to read the placement.
+	firstRead chan struct{}
+	warning   sync.Once
 }
 
 func (c *Client) loadPlacement(ctx context.Context) *placement {
@@ -52,7 +65,19 @@ func (c *Client) loadPlacement(ctx context.Context) *placement {
 	cache.Lock()
 	defer cache.Unlock()
 	if ctx.Err() != nil || time.Now().Before(cache.expiresAt) {
+		if firstRead := cache.firstRead; cache.current == nil && firstRead != nil {
+			cache.Unlock()
+			select {
+			case <-firstRead:
+			case <-ctx.Done():
+			}
+			cache.Lock()
+		}
 		return cache.current
+	}
+	if cache.firstRead == nil {
+		cache.firstRead = make(chan struct{})
+		defer close(cache.firstRead)
 	}
 	cache.expiresAt = time.Now().Add(placementAgeMax)
 	cache.Unlock() // Other callers use the old placement instead of waiting.
@@ -84,9 +109,12 @@ type placement struct {
 	groupOfSlot            [1 << slotBits]uint16
 }
 
-// parsePlacement returns nil if the headers announce no placement that this client can use.
+// parsePlacement returns nil if the headers announce a placement that this client cannot use.
 func parsePlacement(headers metadata.MD) *placement {
 	fields := strings.Fields(strings.Join(headers.Get("postingengine-claim-routes"), " "))
+	if len(fields) == 0 {
+		return &placement{}
+	}
 	if len(fields) < 5 || fields[3] != "1" && fields[3] != "2" {
 		return nil
 	}
@@ -114,7 +142,7 @@ func parsePlacement(headers metadata.MD) *placement {
 // locate returns the position of an id's group in the header.
 func (p *placement) locate(id ID) uint16 {
 	low, high, seed := binary.LittleEndian.Uint64(id[:]), binary.LittleEndian.Uint64(id[8:]), p.seed
-	if p.hasKeys && string(id[6:9]) == keyMarker {
+	if p.hasKeys && id.hasPlacementKey() {
 		low, high = low>>32, high&0xFF
 	}
 	if p.usesFirstHash {

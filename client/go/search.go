@@ -125,6 +125,7 @@ func (c *Client) FindTransfers(ctx context.Context, query TransferQuery) *Iterat
 		if err != nil {
 			return nil, "", err
 		}
+		reportUnordered(ctx, page.ReadAt...)
 		transfers, err := decodeAll(ctx, page.Transfers, c.decodeStoredTransfer)
 		return transfers, page.NextPageToken, err
 	})

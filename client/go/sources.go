@@ -12,7 +12,16 @@ import (
 // Each source pays what it has available, and the last source pays the rest. That source can go negative, unless its
 // balance limit refuses the whole payment. The Moved of each result is that source's part, which may be zero. The
 // payment's Debit is ignored. The first leg has the payment's ID.
-func (c *Client) PostFrom(ctx context.Context, sources []ID, payment Transfer) (results []Result, err error) {
+func (c *Client) PostFrom(ctx context.Context, sources []ID, payment Transfer) ([]Result, error) {
+	legs, err := LegsFromSources(sources, payment)
+	if err != nil {
+		return nil, err
+	}
+	return c.PostChain(ctx, legs...)
+}
+
+// LegsFromSources builds the legs of PostFrom, or of ReserveFrom if the payment has KindReserve, but posts nothing.
+func LegsFromSources(sources []ID, payment Transfer) (_ []Transfer, err error) {
 	legs, isSeen := make([]Transfer, len(sources)), map[ID]bool{}
 	for index, source := range sources {
 		legs[index], isSeen[source] = payment, true
@@ -28,7 +37,7 @@ func (c *Client) PostFrom(ctx context.Context, sources []ID, payment Transfer) (
 	if len(sources) == 0 || len(isSeen) < len(sources) {
 		return nil, invalid("sources", "sources must list one or more different accounts; got %v", sources)
 	}
-	return c.PostChain(ctx, legs...)
+	return legs, nil
 }
 
 // ReserveFrom is like PostFrom, but makes one reservation per source. End the hold with CommitFrom or ReleaseFrom.

@@ -81,6 +81,7 @@ func (c *Client) Statement(ctx context.Context, query StatementQuery) *Iterator[
 		if err != nil {
 			return nil, "", err
 		}
+		reportUnordered(ctx, page.ReadAt)
 		entries, err := decodeAll(ctx, page.Entries, c.decodeEntry)
 		return entries, page.NextPageToken, err
 	})

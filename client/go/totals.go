@@ -86,6 +86,7 @@ func (c *Client) Totals(ctx context.Context, query TotalsQuery) (*Totals, error)
 			return optionIgnored("Owners")
 		}
 		if err == nil {
+			reportUnordered(ctx, response)
 			totals, err = decodeTotals(response)
 		}
 		return err

@@ -181,8 +181,9 @@ func (c *Client) requireSingleLeg(ctx context.Context, payment ID) error {
 		for recipient := 0; recipient < shareLabelsMax; recipient++ {
 			labels = append(labels, "share:"+strconv.Itoa(recipient))
 		}
+		keyedID, _ := IDFor(payment, "1")
 		for _, label := range labels {
-			if id, _ := LegID(payment, label); id == legs[index].ID {
+			if id, _ := LegID(payment, label); id == legs[index].ID || keyedID == legs[index].ID {
 				return invalid("followed", "%v has several sources or parts: refund them all with RefundInProportion, "+
 					"or post the NewReversal of one leg", payment)
 			}

@@ -53,7 +53,7 @@ from postingengine.metadata import Metadata
 from postingengine.reading import Consistency
 from postingengine.refunds import refund_in_proportion
 from postingengine.results import BatchResults, Result
-from postingengine.shares import Share, is_second_part, leg_id, split_by_percentages, split_by_shares
+from postingengine.shares import Share, id_for, is_second_part, key_legs, leg_id, split_by_percentages, split_by_shares
 from postingengine.sources import (
     commit_legs,
     has_hold_changed,
@@ -155,8 +155,10 @@ __all__ = [
     "as_id",
     "commit_legs",
     "has_hold_changed",
+    "id_for",
     "id_of_name",
     "is_second_part",
+    "key_legs",
     "leg_id",
     "legs_from_sources",
     "list_all_controls",

@@ -174,6 +174,24 @@ def _derive_keyed_id(name: str, key: str) -> bytes:
     return unmarked[:4] + id_of_name(key).bytes[4:6] + KEY_MARKER + unmarked[9:]
 
 
+def has_placement_key(id: bytes) -> bool:
+    """Return whether the engine places a 16-byte id by its placement key."""
+    return id[6:9] == KEY_MARKER
+
+
+def copy_placement_key(keyed_id: bytes, digest: bytes) -> bytes:
+    """Return 16 hashed or random bytes with the placement key of `keyed_id` in bytes 4 to 8."""
+    return digest[:4] + keyed_id[4:9] + digest[9:]
+
+
+def new_id_without_placement(account: bytes) -> bytes:
+    """Return a random id with an account's placement key, or a time-ordered id if the account has no key.
+
+    A keyed id is not time-ordered, because the bits that its key leaves cannot hold both a time and enough randomness.
+    """
+    return copy_placement_key(account, os.urandom(ID_BYTES)) if has_placement_key(account) else new_id_bytes()
+
+
 def parse_named_id(text: str) -> NameId:
     """Return the id of `name:NAME` or `key:KEY~NAME`. Raises `ValueError` for any other text."""
     if text.startswith(NAME_PREFIX):

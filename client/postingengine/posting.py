@@ -6,7 +6,6 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -14,11 +13,13 @@ from postingengine.account_settings import CONTROL_AMOUNTS
 from postingengine.accounts import Account, AccountUpdate, Limits
 from postingengine.amounts import AMOUNT_ALL, Amount, LedgerName
 from postingengine.faults import Fault, InvalidItem, wrong_type
-from postingengine.ids import NO_ID, Id, IdBytes, as_id, new_id_bytes, new_returned_id
+from postingengine.ids import NO_ID, Id, IdBytes, as_id, has_placement_key, new_id_bytes, new_id_without_placement
 from postingengine.metadata import NO_METADATA
 from postingengine.results import TOOK_EFFECT_MAX, UNREPORTED, Result, as_reserved, stated_amount
+from postingengine.sending.retry import BACKOFF_FIRST_S, BACKOFF_S_MAX
 from postingengine.sending.routes import Routes
-from postingengine.sources import legs_from_sources
+from postingengine.shares import key_legs
+from postingengine.sources import legs_from_sources, new_chain_id
 from postingengine.texts import Reference
 from postingengine.transfers import (
     Flag,
@@ -62,6 +63,10 @@ class Posting(ABC):
         """Post the packed transfers of one chain and return their results."""
 
     @abstractmethod
+    async def _pause(self, pause_s: float, deadline_s: float) -> bool:
+        """Wait for `pause_s` and return True, or return False at once if the deadline would pass meanwhile."""
+
+    @abstractmethod
     async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
         """Give each result that took effect its balances, or else its `balances_fault`."""
 
@@ -69,18 +74,29 @@ class Posting(ABC):
     def _get_routes(self) -> Routes | None:
         """Return the placement that a router has announced, if any."""
 
-    def new_id_for(self, debit: Id) -> IdBytes:
-        """Return a new time-ordered id that is cheap to check for a transfer from the account `debit`.
+    @abstractmethod
+    def _warn_of_unknown_placement(self) -> None:
+        """Log, once per client, that `new_id_for` returns ordinary ids."""
 
-        With `unique_ids` and several groups, such an id usually saves a round trip, because the group that stores the
-        transfer also checks the id. For every leg of a chain, pass the first leg's debit account. The id is valid for
-        any transfer. Methods with an `id` argument use this method by default.
+    def new_id_for(self, debit: Id) -> IdBytes:
+        """Return a new id that the group of the account `debit` can check without another group.
+
+        With `unique_ids` and several groups, such an id saves a round trip, and does not fail with another group. For
+        every leg of a chain, pass the first leg's debit account. Methods with an `id` argument make such ids by
+        default.
+
+        The id is time-ordered if the client knows the placement of accounts, which it learns from its first post or
+        from `load_placement`. Until then, the id is random and has the placement key of `debit`. If `debit` has no key
+        either, the method logs a warning and returns an ordinary id, which is valid for any transfer.
         """
+        if self._get_routes() is None and not has_placement_key(as_id(debit, "debit")):
+            self._warn_of_unknown_placement()
         return IdBytes(self._generate_id(debit))
 
     def _generate_id(self, debit: Id) -> bytes:
-        routes = self._get_routes()
-        return routes.generate_id(as_id(debit, "debit")) if routes is not None and routes.claims_ids else new_id_bytes()
+        if (routes := self._get_routes()) is None:
+            return new_id_without_placement(as_id(debit, "debit"))
+        return routes.generate_id(as_id(debit, "debit")) if routes.claims_ids else new_id_bytes()
 
     async def post(
         self,
@@ -215,7 +231,7 @@ class Posting(ABC):
             amount,
             ledger,
             Kind.RESERVE,
-            self.new_id_for(debit) if id is None else id,
+            self._generate_id(debit) if id is None else id,
             flags,
             NO_ID,
             reference,
@@ -240,6 +256,7 @@ class Posting(ABC):
         description: str = "",
         metadata: Mapping[str, str] = NO_METADATA,
         effective_at: Time = 0,
+        keyed_legs: bool = False,
         balances: bool = False,
         timeout_s: float | None = None,
     ) -> list[Result]:
@@ -249,13 +266,15 @@ class Posting(ABC):
         it has a balance limit. If the rest exceeds that limit, the last result gives the reason and nothing moves.
         `Result.moved` is each source's part, which may be 0. A retry with the same `id` returns the same parts.
 
-        The first leg has `id`, so `chain(id)` finds all legs. The other arguments and the errors are those of `post`.
+        The first leg has `id`, so `chain(id)` finds all legs. With `keyed_legs`, the other legs get the placement key
+        of `id`, as in `key_legs`. The other arguments and the errors are those of `post`.
         """
         self._admit_post(timeout_s)
-        payment_id = new_returned_id() if id is None else id
+        payment_id = new_chain_id(sources, keyed_legs=keyed_legs) if id is None else id
         fields = (NO_ID, credit, amount, ledger, Kind.POST, payment_id, Flag.NONE, NO_ID, reference, code)
         payment = TransferDraft(*fields, 0, effective_at, description, metadata).freeze()
-        return await self.post_chain(legs_from_sources(sources, payment), balances=balances, timeout_s=timeout_s)
+        legs = legs_from_sources(sources, payment)
+        return await self.post_chain(key_legs(legs) if keyed_legs else legs, balances=balances, timeout_s=timeout_s)
 
     async def reserve_from(
         self,
@@ -271,19 +290,22 @@ class Posting(ABC):
         description: str = "",
         metadata: Mapping[str, str] = NO_METADATA,
         effective_at: Time = 0,
+        keyed_legs: bool = False,
         balances: bool = False,
         timeout_s: float | None = None,
     ) -> list[Result]:
         """Reserve `amount` for `credit` from the accounts in `sources`, in order, and return one `Result` per source.
 
         The parts are chosen as in `post_from`, and each is a reservation of its own. Pass the first result's `id` to
-        `commit_from` or `release_from`. The other arguments and the errors are those of `reserve`.
+        `commit_from` or `release_from`. `keyed_legs` is as in `post_from`. The other arguments and the errors are those
+        of `reserve`.
         """
         self._admit_post(timeout_s)
-        hold_id = new_returned_id() if id is None else id
+        hold_id = new_chain_id(sources, keyed_legs=keyed_legs) if id is None else id
         fields = (NO_ID, credit, amount, ledger, Kind.RESERVE, hold_id, Flag.NONE, NO_ID, reference, code)
         payment = TransferDraft(*fields, expires_after_s, effective_at, description, metadata).freeze()
-        return await self.post_chain(legs_from_sources(sources, payment), balances=balances, timeout_s=timeout_s)
+        legs = legs_from_sources(sources, payment)
+        return await self.post_chain(key_legs(legs) if keyed_legs else legs, balances=balances, timeout_s=timeout_s)
 
     async def commit(
         self,
@@ -320,7 +342,7 @@ class Posting(ABC):
             credit,
             amount,
             ledger,
-            self.new_id_for(debit) if id is None else id,
+            self._generate_id(debit) if id is None else id,
             code,
             reference,
             description,
@@ -365,7 +387,7 @@ class Posting(ABC):
             credit,
             new_amount,
             ledger,
-            self.new_id_for(debit) if id is None else id,
+            self._generate_id(debit) if id is None else id,
             code,
             reference,
             description,
@@ -396,7 +418,7 @@ class Posting(ABC):
         key. The other arguments and the errors are those of `post`. A retry with the same `id` returns the original
         outcome.
         """
-        id = self.new_id_for(debit) if id is None else id
+        id = self._generate_id(debit) if id is None else id
         release = follower(
             Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description, metadata=metadata
         )
@@ -407,9 +429,8 @@ class Posting(ABC):
     ) -> None:
         """Fill in the amounts that a chain's response left out, and the balances if they were requested."""
         reported = [result.moved for result in results]
-        if UNREPORTED in reported:  # The outcome is stored, so a retry only fetches the amounts.
-            with suppress(Fault):
-                reported = [result.moved for result in await self._post_records(records, deadline_s)]
+        if UNREPORTED in reported:
+            reported = await self._fetch_amounts(records, reported, deadline_s)
         for record, result, moved in zip(records, results, reported, strict=True):
             if moved is None or moved == UNREPORTED:
                 result.moved = stated_amount(record) if result.posted else 0
@@ -417,6 +438,26 @@ class Posting(ABC):
                 result.moved = moved
         if with_balances:
             await self._add_balances(results, deadline_s)
+
+    async def _fetch_amounts(
+        self, records: Sequence[bytes], amounts: list[int | None], deadline_s: float
+    ) -> list[int | None]:
+        """Repeat a chain that has its outcome until every amount is reported, or until the deadline.
+
+        An overloaded group rejects the lookup of an amount at once, and may reject the next lookup too.
+        """
+        pause_s = BACKOFF_FIRST_S
+        while True:
+            try:
+                results = await self._post_records(records, deadline_s)
+            except Fault as fault:
+                if not fault.retryable:
+                    return amounts
+            else:
+                amounts = [new.moved if old == UNREPORTED else old for old, new in zip(amounts, results, strict=True)]
+            if UNREPORTED not in amounts or not await self._pause(pause_s, deadline_s):
+                return amounts
+            pause_s = min(2 * pause_s, BACKOFF_S_MAX)
 
     async def _resolve_transfers(
         self, transfers: Iterable[Transfer], deadline_s: float

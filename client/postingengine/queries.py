@@ -251,7 +251,11 @@ class Queries(ABC):
             if entries := page.entries[:]:
                 ledger = entries[0].ledger  # All entries are in the account's ledger.
                 scale = (await reads.scales({ledger}, deadline_of()))[ledger]
-                yield Page([entry_of(entry, scale) for entry in entries], page.next_page_token)
+                yield Page(
+                    [entry_of(entry, scale) for entry in entries],
+                    page.next_page_token,
+                    is_unordered=page.read_at.is_unordered,
+                )
 
     statement = flatten_pages(
         statement_pages,
@@ -314,6 +318,7 @@ class Queries(ABC):
             if wanted_pairs:  # An engine without metadata ignores that filter.
                 matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
             transfers = build_lazy_page(matches, decode_read_points(page.read_at))
+            transfers.is_unordered = any(point.is_unordered for point in page.read_at)
             if page.is_audit_search:
                 for transfer, match in zip(transfers, matches, strict=True):
                     transfer.asked_by = match.asked_by
@@ -364,7 +369,8 @@ class Queries(ABC):
             matches = (state for state in states if state is not None and (state.name or not request.name))
             matches = (state for state in matches if contains_pairs(state.metadata, request.metadata))
             matches = (state for state in matches if not request.owners or state.owner in request.owners)
-            yield Page(matches, page.next_page_token)
+            is_unordered = any(item.read_at.is_unordered for item in page.accounts)
+            yield Page(matches, page.next_page_token, is_unordered=is_unordered)
 
     find_accounts = flatten_pages(
         account_pages,
@@ -406,7 +412,7 @@ class Queries(ABC):
         )
         pages = reads.pages(wire.LIST_ACCOUNT_CHANGES, request, ListAccountChangesResponse, deadline_of, cursor)
         async for page in pages:
-            yield Page(map(decode_revision, page.changes), page.next_page_token)
+            yield Page(map(decode_revision, page.changes), page.next_page_token, is_unordered=page.read_at.is_unordered)
 
     account_history = flatten_pages(
         account_history_pages,

@@ -27,7 +27,7 @@ from typing import Final
 
 from postingengine.amounts import AMOUNT_ALL
 from postingengine.faults import NotAllowed, NotFound, invalid
-from postingengine.ids import Id, as_id, new_returned_id
+from postingengine.ids import Id, as_id, new_id_without_placement, new_returned_id
 from postingengine.shares import leg_id
 from postingengine.statements import ReservationState, StoredTransfer
 from postingengine.transfers import Flag, Kind, Transfer
@@ -44,8 +44,7 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
 
     The legs copy all fields of `payment` except its debit account. Raises `InvalidItem`.
     """
-    if isinstance(sources, str | bytes) or not isinstance(sources, Sequence) or not sources:
-        raise invalid(f"sources must be a list of one or more account ids; got {sources!r}", "sources")
+    _require_sources(sources)
     if len({as_id(source, "sources") for source in sources}) < len(sources):
         raise invalid("sources must not name an account twice", "sources")
     legs = []
@@ -55,6 +54,17 @@ def legs_from_sources(sources: Sequence[Id], payment: Transfer) -> list[Transfer
             flags |= Flag.BALANCING_DEBIT
         legs.append(replace(payment, debit=source, id=_derive_id(payment.id, index), flags=flags))
     return legs
+
+
+def new_chain_id(sources: Sequence[Id], *, keyed_legs: bool) -> Id:
+    """Return the default id of a chain. For keyed legs, it has the placement key of the first source, if any."""
+    _require_sources(sources)
+    return new_id_without_placement(as_id(sources[0], "sources")) if keyed_legs else new_returned_id()
+
+
+def _require_sources(sources: Sequence[Id]) -> None:
+    if isinstance(sources, str | bytes) or not isinstance(sources, Sequence) or not sources:
+        raise invalid(f"sources must be a list of one or more account ids; got {sources!r}", "sources")
 
 
 async def read_hold(

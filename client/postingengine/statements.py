@@ -200,10 +200,12 @@ class Page(list[T]):
 
     next_cursor: str = ""
     """The `cursor` that resumes the same search after this page, in any client. It is empty on the last page."""
+    is_unordered: bool = False
+    """Whether the groups' times were too far apart for the page to show one point in time."""
 
-    def __init__(self, items: Iterable[T] = (), next_cursor: str = "") -> None:
+    def __init__(self, items: Iterable[T] = (), next_cursor: str = "", *, is_unordered: bool = False) -> None:
         super().__init__(items)
-        self.next_cursor = next_cursor
+        self.next_cursor, self.is_unordered = next_cursor, is_unordered
 
 
 class StoredTransfer(Extended, _StoredTransfer):

@@ -6,6 +6,7 @@ All other calls run on a background event loop, which starts on first use.
 
 import asyncio
 import threading
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterable, Sequence
 from concurrent import futures
@@ -59,6 +60,7 @@ _THREAD_BLOCKED: Final = ErrorStatus(
 _CLOSED_DURING_CALL: Final = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE, "the client was closed before the response arrived", "CLIENT_CLOSED"
 )
+PLACEMENT_AGE_S_MAX: Final = 30.0
 
 
 def _run_in_caller_thread(
@@ -191,8 +193,18 @@ class Client:
         self._reset_state()
         forking.register_client(self)
 
+    _placement_due_s: float
+    """The monotonic time after which `new_id_for` may read the placement again."""
+
     def new_id_for(self, debit: Id) -> IdBytes:
-        """Return a new id that is cheap to check for a transfer from `debit`. See `AsyncClient.new_id_for`."""
+        """Return a new id that the group of `debit` can check without another group. See `AsyncClient.new_id_for`.
+
+        If the client has not learned the placement of accounts from its posts, a call reads it every 30 seconds.
+        """
+        if self._direct.routes is None and not self._is_closed and real_time.monotonic() >= self._placement_due_s:
+            with suppress(Fault):
+                self._call(self._client.load_placement(), self._timeout_s)
+            self._placement_due_s = real_time.monotonic() + PLACEMENT_AGE_S_MAX
         return _BlockingCalls(self).new_id_for(debit)
 
     def _reset_state(self) -> None:
@@ -202,6 +214,7 @@ class Client:
         )
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
+        self._placement_due_s = 0.0
         self._waiting_for_room: set[asyncio.Task[None]] = set()
         self._thread: threading.Thread | None = None
         """The background thread. It stays None under gevent or eventlet, where all clients share one loop."""
@@ -546,6 +559,9 @@ class _BlockingCalls(Posting, Queries):
     def _get_routes(self) -> Routes | None:
         return self._client._direct.routes or self._client._client._get_routes()
 
+    def _warn_of_unknown_placement(self) -> None:
+        self._client._client._warn_of_unknown_placement()
+
     _admit_post = _deadline_s  # The number of threads limits the posts of a blocking client.
 
     async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
@@ -559,6 +575,11 @@ class _BlockingCalls(Posting, Queries):
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
         return self._client._post_and_wait(records, deadline_s)
+
+    async def _pause(self, pause_s: float, deadline_s: float) -> bool:
+        if has_time := real_time.monotonic() + pause_s < deadline_s and not self._client._is_closed:
+            time.sleep(pause_s)
+        return has_time
 
     async def _add_balances(self, results: Sequence[Result], deadline_s: float) -> None:
         await add_balances(self._get_reader(), results, deadline_s)

@@ -70,6 +70,10 @@ class Driver:
             assert response == {}, response
             self._connection = connection
 
+    def read_log(self) -> str:
+        """Return the driver's standard error so far."""
+        return self._log.read_text()
+
     def close(self) -> None:
         """End the driver's input, and kill the driver if it does not exit."""
         try:

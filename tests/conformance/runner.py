@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import yaml
 
-from postingengine import leg_id, new_id
+from postingengine import id_for, id_of_name, leg_id, new_id
 from tests.conformance.driver import Driver, Json
 from tests.conformance.proxy import LossyProxy
 
@@ -85,6 +85,7 @@ class ScenarioRun:
     transfers: dict[str, Json] = field(default_factory=dict)
 
     def run(self, scenario: Json) -> None:
+        self.variables |= {name: str(id_of_name(str(new_id()), key=name)) for name in scenario.get("with_key", ())}
         self.variables |= self._substitute(scenario["case"])
         self._run_step(scenario["steps"])
 
@@ -158,8 +159,9 @@ class ScenarioRun:
             return [self._substitute(item) for item in value]
         if not isinstance(value, str):
             return value
-        if leg := re.fullmatch(r"\$\{(\w+)/(.+)\}", value):
-            return str(leg_id(uuid.UUID(self._look_up(leg[1])), self._substitute(leg[2])))
+        if leg := re.fullmatch(r"\$\{(\w+)([/~])(.+)\}", value):
+            derive = leg_id if leg[2] == "/" else id_for
+            return str(derive(uuid.UUID(self._look_up(leg[1])), self._substitute(leg[3])))
         if re.fullmatch(r"\$\w+", value):
             return self._look_up(value[1:])
         return re.sub(r"\$(\w+)", lambda variable: str(self._look_up(variable[1])), value)

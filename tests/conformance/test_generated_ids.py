@@ -1,4 +1,4 @@
-"""Tests that the Go, Java and TypeScript clients generate ids whose claim group is the debit account's group."""
+"""Tests that the clients derive and generate ids whose claim group is the debit account's group."""
 
 import uuid
 from collections.abc import Iterator
@@ -14,10 +14,10 @@ from postingengine import Account, id_of_name, new_id
 from postingengine.testing import Engine
 from postingengine.wire import CLAIM_ROUTES_KEY, PLACEMENT_KEYS_KEY
 from tests.conformance.driver import Driver
-from tests.conformance.vectors import PLACEMENTS, PlacementVector
+from tests.conformance.vectors import KEYED_IDS, PLACEMENTS, PlacementVector
 from tests.support.ports import free_address
 
-pytestmark = [pytest.mark.long, pytest.mark.parametrize("client", ["go", "java", "typescript"])]
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("client", ["go", "java", "python", "typescript"])]
 
 GROUPS: Final = 8
 IDS_PER_ACCOUNT: Final = 20
@@ -91,6 +91,30 @@ def test_ids_are_generated_without_a_usable_placement(running_driver: Driver, he
         running_driver.connect(address)
         generate_ids(running_driver, new_id())
     assert len(streams) == 1
+
+
+def test_generated_ids_have_the_key_of_the_account_if_the_placement_is_unknown(running_driver: Driver) -> None:
+    account = id_of_name("savings", key="alice")
+    with announce(None) as (address, _):
+        running_driver.connect(address)
+        ids = running_driver.call("new_ids_for", account=str(account), count=IDS_PER_ACCOUNT)["ids"]
+    assert len(set(ids)) == IDS_PER_ACCOUNT
+    assert {uuid.UUID(id).bytes[4:9] for id in ids} == {account.bytes[4:9]}
+
+
+def test_a_client_warns_once_if_it_can_generate_only_ordinary_ids(running_driver: Driver) -> None:
+    warnings_before = running_driver.read_log().count("returns ordinary ids")
+    with announce(None) as (address, _):
+        running_driver.connect(address)
+        generate_ids(running_driver, new_id())
+        generate_ids(running_driver, new_id())
+    assert running_driver.read_log().count("returns ordinary ids") == warnings_before + 1
+
+
+def test_every_client_derives_the_same_keyed_ids(running_driver: Driver) -> None:
+    for vector in KEYED_IDS:
+        response = running_driver.call("id_for", id=vector.parent, text=vector.label)
+        assert (response.get("id"), response.get("error")) == (vector.id, None if vector.id else "invalid")
 
 
 @pytest.fixture(scope="module")

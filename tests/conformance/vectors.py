@@ -1,4 +1,4 @@
-"""Splits and refunds in euros, and placements of accounts, with the results that every client must compute."""
+"""Splits and refunds in euros, placements and keyed ids, with the results that every client must compute."""
 
 from typing import Final, NamedTuple
 
@@ -117,4 +117,21 @@ PLACEMENTS: Final = (
             "019b83c0-ffff-7fff-bfff-ffffffffffff": 3777,
         },
     ),
+)
+
+
+class KeyedIdVector(NamedTuple):
+    """The permanent result of `id_for`, which is None if the arguments are invalid."""
+
+    parent: str
+    label: str
+    id: str | None
+
+
+KEYED_IDS: Final = (
+    KeyedIdVector("79d93bea-4b9c-2ace-b15a-ec5a0a3438e6", "order-17", "7c409f99-4b9c-2ace-b17f-f8721203c217"),
+    KeyedIdVector("7c409f99-4b9c-2ace-b17f-f8721203c217", "1", "be717dda-4b9c-2ace-b14d-4ada7957a449"),
+    KeyedIdVector("79D93BEA-4B9C-2ACE-B15A-EC5A0A3438E6", "Zoe\u0308", "3d86ad08-4b9c-2ace-b161-17bd20efc62c"),
+    KeyedIdVector("79d93bea-4b9c-2ace-b15a-ec5a0a3438e6", " fee", None),
+    KeyedIdVector("a6d7c987-4b9c-8022-8912-50fd349ace59", "order-17", None),
 )

@@ -241,7 +241,7 @@ async def list_accounts(call: Call, query: inputs.AccountQuery) -> outputs.Accou
     page = await read_first_page(call.session.client.account_pages(cursor=query.cursor, **search))
     states = filterfalse(_is_overdrawn, page) if query.overdrawn is False else page
     accounts = [await _render_account(call.session, state, consistency) for state in states]
-    return outputs.AccountList(bool(page.next_cursor), page.next_cursor or None, accounts)
+    return outputs.AccountList(bool(page.next_cursor), page.next_cursor or None, accounts, page.is_unordered or UNSET)
 
 
 def _is_overdrawn(state: AccountState) -> bool:
@@ -264,7 +264,7 @@ async def get_account_history(call: Call, query: inputs.AccountHistoryQuery) -> 
     )
     page = await read_first_page(pages)
     data = [await _render_revision(call.session, revision) for revision in page]
-    return outputs.AccountHistory(bool(page.next_cursor), page.next_cursor or None, data)
+    return outputs.AccountHistory(bool(page.next_cursor), page.next_cursor or None, data, page.is_unordered or UNSET)
 
 
 async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.PastBalance:
@@ -276,7 +276,7 @@ async def get_past_balance(call: Call, query: inputs.BalanceQuery) -> outputs.Pa
     )
     amounts = (totals.posted, totals.debits_posted, totals.credits_posted)
     balance, debits, credits = (format_amount(amount, totals.scale) for amount in amounts)
-    return outputs.PastBalance(balance, debits, credits, dates.render())
+    return outputs.PastBalance(balance, debits, credits, dates.render(), totals.read_at.is_unordered or UNSET)
 
 
 async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.EntryList:
@@ -297,7 +297,9 @@ async def get_statement(call: Call, query: inputs.StatementQuery) -> outputs.Ent
     )
     page = await read_first_page(pages)
     data = [_render_entry(entry, await call.session.ledger_by_number(entry.ledger)) for entry in page]
-    return outputs.EntryList(bool(page.next_cursor), page.next_cursor or None, data, dates.render())
+    return outputs.EntryList(
+        bool(page.next_cursor), page.next_cursor or None, data, dates.render(), page.is_unordered or UNSET
+    )
 
 
 async def list_ledgers(call: Call, _: inputs.Input) -> outputs.LedgerList:
@@ -389,6 +391,7 @@ async def _render_account(session: Session, state: AccountState, consistency: Co
         version=state.version,
         created_at=format_time(state.created_at),
         staleness=UNSET if consistency is Consistency.LINEARIZABLE else _render_staleness(balance),
+        is_unordered=balance.read_at.is_unordered or UNSET,
     )
 
 

@@ -14,7 +14,7 @@ from apps.gateway.resources.posting import (
     Parties,
     Posting,
     find_earlier_attempt,
-    post_chain,
+    post_derived_chain,
     prepare_posting,
     read_decided_chain,
 )
@@ -50,7 +50,7 @@ async def create_split(call: Call, body: inputs.NewSplit) -> outputs.ChainReceip
         )
         for index, (credit, part) in enumerate(_divide(body, debit, amount).items())
     ]
-    return await post_chain(call, postings, has_listed_legs=False)
+    return await post_derived_chain(call, postings, body)
 
 
 async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainReceipt:
@@ -73,7 +73,7 @@ async def refund_chain(call: Call, body: inputs.NewRefund) -> outputs.ChainRecei
         legs, amount, id=id, refunded_before=refunded_before, scale=ledger.scale, earlier_attempt=earlier_attempt
     )
     postings = [Posting.from_leg(reversal, ledger, body) for reversal in reversals]
-    return await post_chain(call, postings, has_listed_legs=False)
+    return await post_derived_chain(call, postings, body)
 
 
 def _divide(body: inputs.NewSplit, debit: bytes, amount: int) -> dict[bytes, int]:

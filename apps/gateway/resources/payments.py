@@ -9,7 +9,7 @@ from apps.gateway.problems import invalid_field
 from apps.gateway.resources.posting import (
     Parties,
     Posting,
-    post_chain,
+    post_derived_chain,
     prepare_posting,
     require_decided,
 )
@@ -83,12 +83,10 @@ async def _validate_hold(call: Call, hold: Sequence[StoredTransfer]) -> Ledger:
 
 
 async def _post_legs(
-    call: Call, legs: list[Transfer], ledger: Ledger, body: inputs.TransferInput
+    call: Call, legs: list[Transfer], ledger: Ledger, body: inputs.DerivedChainInput
 ) -> outputs.ChainReceipt:
     postings = [Posting.from_leg(leg, ledger, body) for leg in legs]
-    return await post_chain(
-        call, postings, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
-    )
+    return await post_derived_chain(call, postings, body)
 
 
 OPERATIONS: Final = (

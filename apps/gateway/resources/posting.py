@@ -49,9 +49,11 @@ from postingengine import (
     Transfer,
     as_id,
     is_second_part,
+    key_legs,
     original_of,
     second_source_id,
 )
+from postingengine.ids import has_placement_key
 
 _NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
@@ -235,6 +237,20 @@ async def post_chain(
         raise ProblemError(locate_in_item(problem, cause) if has_listed_legs else problem)
     receipts = [_build_receipt(call, posting, result) for posting, result in zip(postings, results, strict=True)]
     return outputs.ChainReceipt(receipts, all(result.replayed for result in results))
+
+
+async def post_derived_chain(
+    call: Call, postings: list[Posting], body: inputs.DerivedChainInput
+) -> outputs.ChainReceipt:
+    """Post a chain that the gateway has built, with keyed leg ids if the request has `keyed_legs`."""
+    if body.keyed_legs:
+        if len(postings) > 1 and not has_placement_key(postings[0].id):
+            raise invalid_field("id", "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME")
+        legs = key_legs([posting.to_transfer() for posting in postings])
+        postings = [posting._replace(id=as_id(leg.id)) for posting, leg in zip(postings, legs, strict=True)]
+    return await post_chain(
+        call, postings, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
+    )
 
 
 async def read_decided_chain(call: Call, any_leg: bytes) -> list[StoredTransfer]:

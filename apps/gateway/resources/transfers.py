@@ -2,6 +2,8 @@
 
 from typing import Final, Literal, cast
 
+from msgspec import UNSET
+
 from apps.gateway import inputs, outputs
 from apps.gateway.dates import RequestDates
 from apps.gateway.operations import Call, Operation
@@ -187,7 +189,9 @@ async def _read_page(
     search["page_transfers"], search["consistency"] = query.limit, Consistency(query.consistency)
     page = await read_first_page(session.client.transfer_pages(cursor=query.cursor, **search))
     transfers = [await _render_transfer(session, stored) for stored in page]
-    return outputs.TransferList(bool(page.next_cursor), page.next_cursor or None, transfers, dates)
+    return outputs.TransferList(
+        bool(page.next_cursor), page.next_cursor or None, transfers, dates, page.is_unordered or UNSET
+    )
 
 
 async def _render_transfer(session: Session, stored: StoredTransfer) -> outputs.Transfer:

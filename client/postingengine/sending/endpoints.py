@@ -428,6 +428,19 @@ class Endpoint:
             fetch_routes=self._fetch_routes,
         )
 
+    async def read_placement(self) -> Routes | None:
+        """Return the router's routes, which are empty if it announces none. Return None if it does not respond."""
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._open().stream_stream(STREAM_TRANSFERS)(
+            timeout=real_time.to_grpc_timeout(CONNECT_MS_MAX / 1000)
+        )
+        try:
+            headers = await read_headers(call)
+        except grpc.aio.AioRpcError:
+            return None
+        finally:
+            call.cancel()
+        return (Routes.from_headers(headers) or Routes("", {})) if headers else None
+
     async def _fetch_routes(self, path: str) -> Routes | None:
         """Open another stream just to read the router's current routes from its headers."""
         if self._channel is None:

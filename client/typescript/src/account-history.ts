@@ -7,6 +7,7 @@ import type { Page } from "./connection.js";
 import { controlsOf } from "./controls.js";
 import { consistencyMessage } from "./finding.js";
 import { bytesOf, idOf } from "./ids.js";
+import type { ReadPointMessage } from "./pages.js";
 import { dateOf } from "./times.js";
 
 /** The options of `accountHistory`. */
@@ -32,6 +33,7 @@ export interface AccountRevision {
 /** The protobuf form of one page of an account's history. */
 export interface RevisionsPage extends Page {
   changes: RevisionMessage[];
+  readAt: ReadPointMessage;
 }
 
 interface RevisionMessage {

@@ -6,6 +6,7 @@ import { memberOf } from "./contract.js";
 import { BALANCE_RULES, type BalanceRule, type Controls, controlsMessage } from "./controls.js";
 import type { StatusMessage } from "./faults.js";
 import { bytesOf, idOf, referenceBytes } from "./ids.js";
+import { markUnordered, type ReadPointMessage } from "./pages.js";
 import { dateOf } from "./times.js";
 
 const ACCOUNT_FLAGS = [...BALANCE_RULES, "FROZEN"] as const;
@@ -116,6 +117,8 @@ export interface Balance {
   creditAllowance?: Allowance;
   /** The groups whose buckets a partial read has left out, if there are any. */
   missing?: number[];
+  /** Present only if the groups' times were too far apart for this read to show one point in time. */
+  isUnordered?: true;
 }
 
 /** An account's current settings, as returned by a search. */
@@ -185,6 +188,7 @@ export interface AccountAnswer {
   answer?: string;
   fault: StatusMessage;
   missing?: number[];
+  readAt?: ReadPointMessage;
   state: {
     account: AccountMessage;
     redacted: boolean;
@@ -320,7 +324,7 @@ function allowanceOf({ nextDayAt, nextMonthAt, countsFrom, spentToday, spentThis
 }
 
 /** Decodes an account's balance, or returns undefined if the result has no account. */
-export function balanceOf({ answer, state, missing = [] }: AccountAnswer): Balance | undefined {
+export function balanceOf({ answer, state, missing = [], readAt }: AccountAnswer): Balance | undefined {
   if (answer !== "state") {
     return undefined;
   }
@@ -333,6 +337,7 @@ export function balanceOf({ answer, state, missing = [] }: AccountAnswer): Balan
     ...(debitAllowance && { debitAllowance: allowanceOf(debitAllowance) }),
     ...(creditAllowance && { creditAllowance: allowanceOf(creditAllowance) }),
     ...(missing.length > 0 && { missing }),
+    ...markUnordered(readAt),
   };
 }
 

@@ -50,12 +50,12 @@ import {
 } from "./finding.js";
 import { follow } from "./following.js";
 import { type History, type HistoryMessage, historyMessage, historyOf } from "./history.js";
-import { bytesOf, idOf, newId } from "./ids.js";
-import { allRows, firstPage, pageMessage, type PageOptions, type Pages, type ResultPage } from "./pages.js";
+import { bytesOf, idOf, keyLegs, newId, newIdWithoutPlacement } from "./ids.js";
+import { allRows, firstPage, markUnordered, pageMessage, type PageOptions, type Pages, type ReadPointMessage, type ResultPage } from "./pages.js";
 import { requireSingleLeg } from "./refunds.js";
 import { RequestQueues } from "./request-queues.js";
 import { Routers } from "./routers.js";
-import { endingLegs, hasChanged, legsFromSources, type Payment, selectPayment } from "./sources.js";
+import { endingLegs, hasChanged, type LegOptions, legsFromSources, type Payment, selectPayment } from "./sources.js";
 import { type EntriesPage, type Entry, entryOf, type Period, statementMessage } from "./statements.js";
 import { nanoseconds } from "./times.js";
 import { buildCredentials, type TlsOptions } from "./tls.js";
@@ -122,6 +122,7 @@ interface TransfersPage extends Page {
   transfers: FoundMessage[];
   hasOnlyRefusals: boolean;
   isAuditSearch: boolean;
+  readAt: ReadPointMessage[];
 }
 
 interface TransferAnswer {
@@ -179,10 +180,12 @@ export class PostingClient {
    * groups, it usually saves a round trip. For every leg of a chain, pass the first leg's debit account.
    *
    * Every 30 seconds, one call reads the placement of accounts from a router, and waits for at most three seconds. If
-   * that read fails, the call still returns an id, because every id is valid for every transfer.
+   * that read fails, the id is random and has the placement key of `debit`. If `debit` has no key either, the client
+   * emits a warning and returns an ordinary id, which is valid for any transfer.
    */
   async newIdFor(debit: string): Promise<string> {
     await this.#connection.refreshPlacement();
+    this.#connection.placement.warnIfUnknown(debit);
     return this.#connection.placement.generateId(debit);
   }
 
@@ -311,12 +314,12 @@ export class PostingClient {
    * balance limit refuses the whole payment. The `moved` of each result is that source's part, which may be zero. The
    * first leg has the payment's `id`.
    */
-  async postFrom(sources: readonly string[], payment: Payment): Promise<Result[]> {
+  async postFrom(sources: readonly string[], payment: Payment & LegOptions): Promise<Result[]> {
     return this.postChain(legsFromSources(sources, payment));
   }
 
   /** Like `postFrom`, but makes one reservation per source. End the hold with `commitFrom` or `releaseFrom`. */
-  async reserveFrom(sources: readonly string[], payment: Payment): Promise<Result[]> {
+  async reserveFrom(sources: readonly string[], payment: Payment & LegOptions): Promise<Result[]> {
     return this.postChain(legsFromSources(sources, { ...payment, kind: "RESERVE" }));
   }
 
@@ -328,7 +331,7 @@ export class PostingClient {
    *
    * It looks up the hold by its id. A retry is safe only with the same `id`, which is the commit's own idempotency key.
    */
-  async commitFrom(hold: string, { amount = AMOUNT_ALL, ...options }: Follower = {}): Promise<Result[]> {
+  async commitFrom(hold: string, { amount = AMOUNT_ALL, ...options }: Follower & LegOptions = {}): Promise<Result[]> {
     if (amount === 0n) {
       throw new RangeError("amount must be above zero; to commit nothing, release the hold");
     }
@@ -336,11 +339,11 @@ export class PostingClient {
   }
 
   /** Releases the open reservations of a hold from `reserveFrom`. It looks up the hold by its id. */
-  async releaseFrom(hold: string, options: Omit<Follower, "amount"> = {}): Promise<Result[]> {
+  async releaseFrom(hold: string, options: Omit<Follower, "amount"> & LegOptions = {}): Promise<Result[]> {
     return this.#endHold(hold, 0n, options);
   }
 
-  async #endHold(hold: string, amount: bigint, options: Omit<Follower, "amount">): Promise<Result[]> {
+  async #endHold(hold: string, amount: bigint, { keyedLegs, ...options }: Omit<Follower, "amount"> & LegOptions): Promise<Result[]> {
     const reservations = selectPayment(await this.chain(hold), hold);
     let earlierAttempt: Found[] = [];
     try {
@@ -351,7 +354,9 @@ export class PostingClient {
         throw error;
       }
     }
-    return this.postChain(endingLegs(reservations, amount, options, earlierAttempt));
+    const id = options.id ?? (keyedLegs ? newIdWithoutPlacement(reservations[0]!.debit) : newId());
+    const legs = endingLegs(reservations, amount, { ...options, id }, earlierAttempt);
+    return this.postChain(keyedLegs ? keyLegs(legs) : legs);
   }
 
   /**
@@ -506,7 +511,7 @@ export class PostingClient {
       requireApplied("the filters by flag and caller", isAuditSearch(search), page.isAuditSearch);
       const hasAnnotations = page.transfers.every(({ annotationsVersion }) => annotationsVersion > 0);
       requireApplied("annotations", Object.keys(search.annotations ?? {}).length > 0, hasAnnotations);
-      yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken };
+      yield { rows: page.transfers.map(foundOf), nextCursor: page.nextPageToken, ...markUnordered(...page.readAt) };
     }
   }
 
@@ -530,7 +535,8 @@ export class PostingClient {
       const { owners = [] } = search;
       requireApplied("owners", owners.length > 0, page.accounts.every(({ state }) => owners.includes(state.account.owner)));
       // A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
-      yield { rows: page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name), nextCursor: page.nextPageToken };
+      const rows = page.accounts.map(foundEntryOf).filter((item) => item[2].name || !search.name);
+      yield { rows, nextCursor: page.nextPageToken, ...markUnordered(...page.accounts.map(({ readAt }) => readAt)) };
     }
   }
 
@@ -560,7 +566,7 @@ export class PostingClient {
 
   async *#accountHistoryPages(account: string, options: AccountHistoryOptions, start: PageOptions): Pages<AccountRevision> {
     for await (const page of this.#connection.pages<RevisionsPage>("ListAccountChanges", { ...accountHistoryMessage(account, options), ...pageMessage(start) })) {
-      yield { rows: page.changes.map(revisionOf), nextCursor: page.nextPageToken };
+      yield { rows: page.changes.map(revisionOf), nextCursor: page.nextPageToken, ...markUnordered(page.readAt) };
     }
   }
 
@@ -582,7 +588,7 @@ export class PostingClient {
   async *#statementPages(account: string, period: Period, start: PageOptions): Pages<Entry> {
     for await (const page of this.#connection.pages<EntriesPage>("ListEntries", { ...statementMessage(account, period), ...pageMessage(start) })) {
       requireApplied("newestFirst", period.newestFirst, page.isNewestFirst);
-      yield { rows: page.entries.map(entryOf), nextCursor: page.nextPageToken };
+      yield { rows: page.entries.map(entryOf), nextCursor: page.nextPageToken, ...markUnordered(page.readAt) };
     }
   }
 

@@ -40,12 +40,50 @@ export function idOfKeyedName(key: string, name: string): string {
   return `${unmarked.slice(0, 9)}${idOfName(key).slice(9, 14)}${KEY_MARKER}${unmarked.slice(21)}`;
 }
 
-/** Returns the id of the leg of an order that `label` names, such as "fee". Every client derives the same id. */
+/** Returns the id of the leg of an order that `label` names, such as "fee", in every client. It has no placement key. */
 export function legId(order: string, label: string): string {
   if (typeof label !== "string" || label === "" || label !== label.trim()) {
     throw new TypeError(`a leg's label must not be empty or have surrounding whitespace; got ${JSON.stringify(label)}`);
   }
   return idOfName(`${idOf(bytesOf(order, "order"))}/${label}`);
+}
+
+/**
+ * Returns the permanent id that `label` names within `parent`, with the placement key of `parent`. Use
+ * `idFor(payer, "order-17")` for a payment, and `idFor(payment, "fee")` for its further legs. The payer's group can
+ * check such ids without another group. Throws a TypeError if `parent` has no placement key.
+ */
+export function idFor(parent: string, label: string): string {
+  return copyPlacementKey(requirePlacementKey(parent, "parent"), legId(parent, label));
+}
+
+/**
+ * Returns a chain's legs with the placement key of the first id: leg `k` gets the id `idFor(first id, "k")`. Use it on
+ * the result of `refundInProportion`. A retry must use it too, or it gets a conflict. Throws a TypeError if there are
+ * several legs and the first id has no placement key.
+ */
+export function keyLegs<Leg extends { id?: string | undefined }>(legs: readonly Leg[]): Leg[] {
+  return legs.map((leg, index) => (index === 0 ? leg : { ...leg, id: idFor(requirePlacementKey(legs[0]!.id!, "id"), String(index)) }));
+}
+
+export function hasPlacementKey(id: string): boolean {
+  return id.slice(14, 21).toLowerCase() === KEY_MARKER;
+}
+
+/** Returns a random id with an account's placement key, or a time-ordered id if the account has no key. */
+export function newIdWithoutPlacement(account: string): string {
+  return hasPlacementKey(account) ? copyPlacementKey(account, idOf(randomBytes(16))) : newId();
+}
+
+function requirePlacementKey(id: string, field: string): string {
+  if (!hasPlacementKey(idOf(bytesOf(id, field)))) {
+    throw new TypeError(`${field} must have a placement key, as the result of idOfKeyedName has, to pass it on; got ${id}`);
+  }
+  return id;
+}
+
+function copyPlacementKey(keyedId: string, digest: string): string {
+  return `${digest.slice(0, 9)}${keyedId.slice(9, 21).toLowerCase()}${digest.slice(21)}`;
 }
 
 /** Marks 16 bytes as a UUID of version 8. */

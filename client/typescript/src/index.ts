@@ -15,13 +15,13 @@ export type { AnnotationEventKind, Event, EventKind, Following } from "./events.
 export { Fault } from "./faults.js";
 export type { AccountSearch, AccountStatus, Found, ReservationState, Search } from "./finding.js";
 export type { History, Step } from "./history.js";
-export { idOfKeyedName, idOfName, legId, newId } from "./ids.js";
+export { idFor, idOfKeyedName, idOfName, keyLegs, legId, newId } from "./ids.js";
 export type { PageOptions, ResultPage } from "./pages.js";
 export { refundInProportion } from "./refunds.js";
 export type { Refund } from "./refunds.js";
 export { splitByPercentages, splitByShares } from "./shares.js";
 export type { Share } from "./shares.js";
-export type { Payment } from "./sources.js";
+export type { LegOptions, Payment } from "./sources.js";
 export type { Entry, Period } from "./statements.js";
 export type { CodeTotal, Total, Totals, TotalsSearch } from "./totals.js";
 export type { Followed, Follower, Result, Transfer, TransferFlag } from "./transfers.js";

@@ -15,9 +15,19 @@ export interface ResultPage<Row> {
   rows: Row[];
   /** The cursor of the next page, or "" on the last page. */
   nextCursor: string;
+  /** Present only if the groups' times were too far apart for this read to show one point in time. */
+  isUnordered?: true;
 }
 
 export type Pages<Row> = AsyncGenerator<ResultPage<Row>, void, undefined>;
+
+/** The protobuf form of a ReadPoint. */
+export type ReadPointMessage = { isUnordered: boolean } | null | undefined;
+
+/** Returns the field `isUnordered` if any of the read points has that mark. */
+export function markUnordered(...points: ReadPointMessage[]): { isUnordered?: true } {
+  return points.some((point) => point?.isUnordered) ? { isUnordered: true } : {};
+}
 
 /** Encodes the fields of a request that select a page. */
 export function pageMessage({ cursor = "", size, ...unknown }: PageOptions): object {

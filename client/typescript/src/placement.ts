@@ -3,7 +3,7 @@
 
 import type { Metadata } from "@grpc/grpc-js";
 
-import { bytesOf, newId } from "./ids.js";
+import { bytesOf, hasPlacementKey, idOf, newId, newIdWithoutPlacement } from "./ids.js";
 
 const SLOTS = 4096;
 const SLOT_SHIFT = 52n;
@@ -19,25 +19,42 @@ type Locate = (id: Buffer) => number;
 
 /** Holds the placement that a router announces in the headers of a posting stream. */
 export class PlacementCache {
-  /** Undefined if the placement is unknown or the cluster claims no ids. */
+  /** Undefined if the placement is unknown. If the cluster claims no ids, all ids are in one group. */
   #locate: Locate | undefined;
   #expiresAtMs = 0;
+  #firstRead: Promise<void> | undefined;
+  #hasWarned = false;
 
-  /** Reads the placement again if it has expired. Only the first of several concurrent callers waits. */
+  /** Reads the placement again if it has expired. All callers wait for the first read, and only one for a later read. */
   async refresh(readHeaders: () => Promise<Metadata | undefined>): Promise<void> {
     if (performance.now() >= this.#expiresAtMs) {
       this.#expiresAtMs = performance.now() + AGE_MS_MAX;
-      const headers = await readHeaders();
-      this.#locate = headers === undefined ? this.#locate : parsePlacement(headers);
+      const read = readHeaders().then((headers) => {
+        this.#locate = headers === undefined ? this.#locate : parsePlacement(headers);
+      });
+      this.#firstRead ??= read.catch(() => undefined);
+      await read;
+    }
+    await this.#firstRead;
+  }
+
+  /** Emits a warning, once, if `generateId` can only return an ordinary id for this account. */
+  warnIfUnknown(debit: string): void {
+    if (this.#locate === undefined && !this.#hasWarned && !hasPlacementKey(idOf(bytesOf(debit, "debit")))) {
+      this.#hasWarned = true;
+      process.emitWarning("newIdFor returns ordinary ids, which may need another group, until a router reports the placement of accounts");
     }
   }
 
   /** Returns a new time-ordered id that hashes to an account's group. It tries one id per group on average. */
   generateId(debit: string): string {
     const [account, locate] = [bytesOf(debit, "debit"), this.#locate];
-    const group = locate?.(account);
+    if (locate === undefined) {
+      return newIdWithoutPlacement(debit);
+    }
+    const group = locate(account);
     let id = newId();
-    for (let attempt = 0; attempt < ID_ATTEMPTS_MAX && locate?.(bytesOf(id, "id")) !== group; attempt++) {
+    for (let attempt = 0; attempt < ID_ATTEMPTS_MAX && locate(bytesOf(id, "id")) !== group; attempt++) {
       id = newId();
     }
     return id;
@@ -45,6 +62,9 @@ export class PlacementCache {
 }
 
 function parsePlacement(headers: Metadata): Locate | undefined {
+  if (headers.get("postingengine-claim-routes").length === 0) {
+    return () => 0;
+  }
   const [, seedText, hashVersion, entries] = HEADER.exec(String(headers.get("postingengine-claim-routes")[0])) ?? [];
   if (entries === undefined) {
     return undefined;

@@ -3,7 +3,7 @@
 import { halvesOf } from "./amounts.js";
 import { refuse } from "./checks.js";
 import type { Found } from "./finding.js";
-import { legId } from "./ids.js";
+import { hasPlacementKey, idFor, legId } from "./ids.js";
 import { following, type Transfer } from "./transfers.js";
 
 /** The options of `refundInProportion`. */
@@ -40,7 +40,8 @@ const SHARE_LABELS_MAX = 256;
 export function requireSingleLeg(payment: string, chain: readonly Found[]): void {
   const next = chain.find((_, index) => chain[index - 1]?.id === payment.toLowerCase());
   const shareLabels = Array.from({ length: SHARE_LABELS_MAX }, (_, recipient) => `share:${recipient}`);
-  if (next && ["source:1", "1", next.credit, ...shareLabels].some((label) => legId(payment, label) === next.id)) {
+  const isKeyedLeg = hasPlacementKey(payment) && idFor(payment, "1") === next?.id;
+  if (isKeyedLeg || (next && ["source:1", "1", next.credit, ...shareLabels].some((label) => legId(payment, label) === next.id))) {
     throw new TypeError(`${payment} has several sources or parts: refund them all with refundInProportion, or set onlyThisLeg`);
   }
 }

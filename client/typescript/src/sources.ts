@@ -3,28 +3,35 @@
 
 import { AMOUNT_ALL, halvesOf } from "./amounts.js";
 import type { Found } from "./finding.js";
-import { bytesOf, idOf, legId, newId } from "./ids.js";
+import { bytesOf, idOf, keyLegs, legId, newId, newIdWithoutPlacement } from "./ids.js";
 import { sum } from "./shares.js";
 import { type Follower, following, type Transfer, withFlag } from "./transfers.js";
 
 /** A transfer without its debit account, which is replaced by a list of sources. */
 export type Payment = Omit<Transfer, "debit" | "kind" | "followed">;
 
+/** Chooses the ids of the legs that a method builds. */
+export interface LegOptions {
+  /** Gives every leg the placement key of `id`, as `keyLegs` does. A retry must repeat it. */
+  keyedLegs?: boolean | undefined;
+}
+
 /**
  * Returns one leg per source, each of which states the whole amount. The engine takes what each source has available,
  * and the last source pays the rest. That source can go negative, unless its balance limit refuses the whole payment.
  */
-export function legsFromSources(sources: readonly string[], payment: Omit<Transfer, "debit">): Transfer[] {
+export function legsFromSources(sources: readonly string[], { keyedLegs, ...payment }: Omit<Transfer, "debit"> & LegOptions): Transfer[] {
   const distinct = new Set(Array.isArray(sources) ? sources.map((source) => bytesOf(source, "sources").toString("hex")) : []);
   if (distinct.size === 0 || distinct.size < sources.length) {
     throw new TypeError(`sources must be a list of one or more different account ids; got ${JSON.stringify(sources)}`);
   }
-  const id = payment.id ?? newId();
-  return sources.map((debit, index) => {
+  const id = payment.id ?? (keyedLegs ? newIdWithoutPlacement(sources[0]!) : newId());
+  const legs = sources.map((debit, index) => {
     const leg = { ...payment, debit, id: deriveId(id, index) };
     const balancing = index < sources.length - 1 ? withFlag(leg, "BALANCING_DEBIT") : leg;
     return index > 0 ? withFlag(balancing, "REMAINDER") : balancing;
   });
+  return keyedLegs ? keyLegs(legs) : legs;
 }
 
 /** A reservation and the amount to commit. An amount of zero releases the reservation. */

@@ -6,6 +6,7 @@ import type { Page } from "./connection.js";
 import { memberOf } from "./contract.js";
 import { consistencyMessage } from "./finding.js";
 import { bytesOf, idOf } from "./ids.js";
+import type { ReadPointMessage } from "./pages.js";
 import { dateOf, nanoseconds } from "./times.js";
 
 /** The period and options of a statement. */
@@ -52,6 +53,7 @@ export interface Entry extends Texts {
 export interface EntriesPage extends Page {
   entries: EntryMessage[];
   isNewestFirst: boolean;
+  readAt: ReadPointMessage;
 }
 
 interface EntryMessage {

@@ -56,6 +56,8 @@ export interface Totals {
   ledgers: Total[];
   /** With `byCode`, one total per ledger and account code, in ascending order of both. */
   codes?: CodeTotal[];
+  /** Present only if the groups' times were too far apart for this read to show one point in time. */
+  isUnordered?: true;
 }
 
 type TotalMessage = Pick<Total, "ledger" | "accounts"> & Record<(typeof SUMS)[number], string>;
@@ -67,6 +69,7 @@ export interface TotalsMessage {
   codes: { total: TotalMessage; code: number }[];
   knowsLines: boolean;
   knowsOwners: boolean;
+  isUnordered: boolean;
 }
 
 /** Encodes a GetTotalsRequest. Throws an error that names any invalid field. */
@@ -90,11 +93,12 @@ export function totalsMessage(search: TotalsSearch): object {
 }
 
 /** Decodes the totals of a search. */
-export function totalsOf({ time, ledgers, codes }: TotalsMessage, { byCode }: TotalsSearch): Totals {
+export function totalsOf({ time, ledgers, codes, isUnordered }: TotalsMessage, { byCode }: TotalsSearch): Totals {
   return {
     at: dateOf(time),
     ledgers: ledgers.map(decodeTotal),
     ...(byCode && { codes: codes.map(({ total, code }) => ({ ...decodeTotal(total), code })) }),
+    ...(isUnordered && { isUnordered }),
   };
 }
 

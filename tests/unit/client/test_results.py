@@ -69,6 +69,24 @@ async def test_client_retries_to_fetch_a_missing_moved_amount_without_marking_th
     assert (result.moved, result.replayed) == (7, False)
 
 
+async def test_client_fetches_the_parts_of_a_payment_although_their_lookup_fails_several_times() -> None:
+    script = [[AMOUNT_ALL, AMOUNT_ALL], [3, AMOUNT_ALL], [AMOUNT_ALL, AMOUNT_ALL], [AMOUNT_ALL, 97]]
+
+    def pay(address: str) -> list[Result]:
+        with Client(address) as client:
+            return client.post_from([A, new_id()], B, 100, ledger=1)
+
+    async with serving(ScriptedServer(2 * script)) as address, AsyncClient(address) as client:
+        for results in (await client.post_from([A, new_id()], B, 100, ledger=1), await asyncio.to_thread(pay, address)):
+            assert [(result.moved, result.replayed) for result in results] == [(3, False), (97, False)]
+
+
+async def test_result_keeps_its_outcome_if_the_amount_is_not_reported_before_the_deadline() -> None:
+    async with serving(ScriptedServer([[AMOUNT_ALL]] * 100)) as address, AsyncClient(address) as client:
+        result = await client.post_transfer(sweep(), timeout_s=2)
+    assert (result.posted, result.moved) == (True, None)
+
+
 async def test_batch_results_keep_each_transfers_moved_amount_across_partial_retries() -> None:
     fake, transfers = ScriptedServer([[3, 0, 0], [9, 0], []]), [sweep(), sweep(), Transfer(A, B, 4, 1)]
     for transfer, failures in zip(transfers[1:], (1, 2), strict=True):

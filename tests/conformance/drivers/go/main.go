@@ -77,6 +77,7 @@ type command struct {
 	DelayMs                                      int64  `json:"delay_ms"`
 	FailFast                                     bool   `json:"fail_fast"`
 	StrictOrder                                  bool   `json:"strict_order"`
+	KeyedLegs                                    bool   `json:"keyed_legs"`
 	Owner, Caller                                string
 	Owners, Flags, Remove                        []string
 	Set, Annotations                             pe.Metadata
@@ -148,6 +149,9 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "parse_id":
 		id, err := pe.ParseID(c.Text)
 		return object{"id": id}, err
+	case "id_for":
+		id, err := pe.IDFor(c.ID, c.Text)
+		return object{"id": id}, err
 	case "new_ids":
 		return object{"ids": convert(make([]int, c.Count), func(int) pe.ID { return pe.NewID() })}, nil
 	case "new_ids_for":
@@ -202,16 +206,23 @@ func (c command) run(ctx context.Context) (object, error) {
 	case "chain":
 		return formatChain(client.PostChain(ctx, convert(c.Transfers, transferFields.parse)...))
 	case "post_from":
+		if c.KeyedLegs {
+			return c.postLegs(ctx)(pe.LegsFromSources(c.Sources, c.Transfer.parse()))
+		}
 		return formatChain(client.PostFrom(ctx, c.Sources, c.Transfer.parse()))
 	case "reserve_from":
+		if reservation := c.Transfer.parse(); c.KeyedLegs {
+			reservation.Kind = pe.KindReserve
+			return c.postLegs(ctx)(pe.LegsFromSources(c.Sources, reservation))
+		}
 		return formatChain(client.ReserveFrom(ctx, c.Sources, c.Transfer.parse()))
 	case "commit_from":
-		if c.Metadata != nil || c.Balances {
+		if c.Metadata != nil || c.Balances || c.KeyedLegs {
 			return c.postLegs(ctx)(client.NewCommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
 		}
 		return formatChain(client.CommitFrom(ctx, c.ID, c.Hold, c.amountOrAll()))
 	case "release_from":
-		if c.Metadata != nil || c.Balances {
+		if c.Metadata != nil || c.Balances || c.KeyedLegs {
 			return c.postLegs(ctx)(client.NewReleaseFrom(ctx, c.ID, c.Hold))
 		}
 		return formatChain(client.ReleaseFrom(ctx, c.ID, c.Hold))
@@ -254,10 +265,7 @@ func (c command) split(ctx context.Context) (object, error) {
 			legs[index].ID, err = pe.LegID(c.ID, strconv.Itoa(index))
 		}
 	}
-	if err != nil {
-		return nil, err
-	}
-	return formatChain(client.PostChain(ctx, legs...))
+	return c.postLegs(ctx)(legs, err)
 }
 
 func (c command) refund(ctx context.Context) (object, error) {
@@ -282,6 +290,9 @@ func (c command) refund(ctx context.Context) (object, error) {
 // postLegs returns a function that posts the result of a builder with the command's optional fields.
 func (c command) postLegs(ctx context.Context) func([]pe.Transfer, error) (object, error) {
 	return func(legs []pe.Transfer, err error) (object, error) {
+		if err == nil && c.KeyedLegs {
+			legs, err = pe.KeyLegs(legs)
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -290,6 +301,29 @@ func (c command) postLegs(ctx context.Context) func([]pe.Transfer, error) (objec
 		}
 		return formatChain(client.PostChain(ctx, legs...))
 	}
+}
+
+func (c command) readUnorderedMarks(ctx context.Context) (object, error) {
+	marks := object{}
+	watch := func(name string) context.Context {
+		marks[name] = false
+		return pe.WithUnorderedListener(ctx, func() { marks[name] = true })
+	}
+	var errs [8]error
+	_, errs[0] = client.GetBalance(watch("balance"), c.Account)
+	_, errs[1] = client.GetAccount(watch("account"), c.Account)
+	_, errs[2] = client.Statement(watch("statement"), pe.StatementQuery{Account: c.Account}).NextPage()
+	_, errs[3] = client.FindTransfers(watch("search"), pe.TransferQuery{Account: c.Account}).NextPage()
+	_, errs[4] = client.FindAccounts(watch("accounts"), pe.AccountQuery{}).NextPage()
+	_, errs[5] = client.AccountHistory(watch("history"), pe.AccountHistoryQuery{Account: c.Account}).NextPage()
+	_, errs[6] = client.Totals(watch("totals"), pe.TotalsQuery{})
+	_, errs[7] = client.GetBalanceAt(watch("balance_at"), pe.BalanceQuery{Account: c.Account, At: time.Unix(1, 0)})
+	for _, err := range errs {
+		if err != nil {
+			return nil, err
+		}
+	}
+	return marks, nil
 }
 
 func (c command) read(ctx context.Context) (object, error) {
@@ -305,6 +339,8 @@ func (c command) read(ctx context.Context) (object, error) {
 			fields["left_today"] = balance.DebitAllowance.LeftToday
 		}
 		return object{"balance": fields}, nil
+	case "unordered_marks":
+		return c.readUnorderedMarks(ctx)
 	case "balance_at":
 		posted, err := client.GetBalanceAt(ctx, pe.BalanceQuery{Account: c.Account, At: c.At, ByValueDate: c.Basis == "VALUE"})
 		return object{"posted": posted}, err

@@ -166,8 +166,8 @@ class Commands:
         del transfer["debit"]
         return {"results": self._call("/v1/payments", transfer | fields)["transfers"]}
 
-    def reserve_from(self, transfer: Json, sources: list[str]) -> Json:
-        return self.post_from(transfer, sources=sources, kind="reserve")
+    def reserve_from(self, transfer: Json, **fields: object) -> Json:
+        return self.post_from(transfer, **fields, kind="reserve")
 
     def commit_from(self, hold: str, **fields: object) -> Json:
         return {"results": self._call(f"/v1/payments/{quote(hold, safe='')}/commit", fields)["transfers"]}
@@ -207,6 +207,19 @@ class Commands:
             return {"balance": None}
         missing = state.get("staleness", {}).get("missing_groups")
         return {"balance": state | (state["debit_limits"] or {}) | {"posted": state["balance"], "missing": missing}}
+
+    def unordered_marks(self, account: str) -> Json:
+        paths = {
+            "balance": f"accounts/{account}/balance?at=2020-01-01T00:00:00Z",
+            "account": f"accounts/{account}",
+            "statement": f"accounts/{account}/statement",
+            "search": f"transfers?account={account}",
+            "accounts": "accounts",
+            "history": f"accounts/{account}/history",
+        }
+        marks = {name: self._call(f"/v1/{path}").get("is_unordered") for name, path in paths.items()}
+        assert False not in marks.values(), "the mark must be true or absent"
+        return {name: bool(mark) for name, mark in marks.items()}
 
     def balance_at(self, account: str, at: str, basis: str) -> Json:
         return {"posted": self._call(f"/v1/accounts/{account}/balance?at={at}&basis={basis.lower()}")["balance"]}

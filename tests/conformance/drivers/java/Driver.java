@@ -113,6 +113,7 @@ public class Driver {
     @SerializedName("delay_ms") long delayMs;
     @SerializedName("fail_fast") boolean failFast;
     @SerializedName("strict_order") boolean strictOrder;
+    @SerializedName("keyed_legs") boolean keyedLegs;
     String owner, caller;
     List<String> owners = List.of(), flags = List.of(), remove = List.of();
     Map<String, String> set = Map.of(), annotations = Map.of();
@@ -151,6 +152,7 @@ public class Driver {
           yield object();
         }
         case "parse_id" -> object("id", Ids.parse(text));
+        case "id_for" -> object("id", Ids.idFor(Ids.parse(id), text));
         case "new_ids" -> object("ids", Stream.generate(Ids::newId).limit(count).toList());
         case "new_ids_for" -> object("ids", Stream.generate(() -> client.newIdFor(Ids.parse(account))).limit(count).toList());
         case "create_account" -> formatCall(this::createAccount);
@@ -168,19 +170,24 @@ public class Driver {
             : client.reverse(Ids.parse(id), Ids.parse(original.id), amount));
         case "batch" -> object("results", formatResults(strictOrder ? client.postBatchInOrder(parseTransfers()) : client.postBatch(parseTransfers())));
         case "chain" -> formatChain(() -> async ? await(client.postChainAsync(parseTransfers())) : client.postChain(parseTransfers()));
-        case "post_from" -> formatChain(() -> client.postFrom(sources, transfer.parse()));
-        case "reserve_from" -> formatChain(() -> client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
+        case "post_from" -> formatChain(() -> keyedLegs
+            ? postLegs(client.newPaymentFrom(sources, transfer.parse()))
+            : client.postFrom(sources, transfer.parse()));
+        case "reserve_from" -> formatChain(() -> keyedLegs
+            ? postLegs(client.newPaymentFrom(sources, transfer.parse().asReservation(Duration.ZERO)))
+            : client.reserveFrom(sources, transfer.parse(), Duration.ZERO));
         case "commit_from" -> formatChain(this::commitFrom);
-        case "release_from" -> formatChain(() -> metadata != null || balances
+        case "release_from" -> formatChain(() -> metadata != null || balances || keyedLegs
             ? postLegs(client.newReleaseFrom(Ids.parse(id), hold))
             : client.releaseFrom(Ids.parse(id), hold));
-        case "split" -> formatChain(() -> client.postChain(split()));
+        case "split" -> formatChain(() -> postLegs(split()));
         case "refund" -> formatChain(this::refund);
         case "annotate" -> annotate();
         case "annotation_history" -> object("changes", client.annotationHistory(Ids.parse(id)).stream().map(Driver::formatChange).toList());
         case "balance" -> object("balance", (async ? await(client.getBalanceAsync(Ids.parse(account))) : client.getBalance(Ids.parse(account)))
             .map(Driver::formatBalance).orElse(null));
         case "balance_at" -> object("posted", client.getBalanceAt(Ids.parse(account), Instant.parse(at), Basis.valueOf("BASIS_" + basis)));
+        case "unordered_marks" -> readUnorderedMarks(Ids.parse(account));
         case "page" -> page();
         case "entries" -> entries();
         case "together" -> object("responses", runInParallel(commands.size(), index -> commands.get(index).respond()));
@@ -296,6 +303,24 @@ public class Driver {
       return object();
     }
 
+    Map<String, Object> readUnorderedMarks(UUID accountId) {
+      return object(
+          "balance", isUnordered(view -> view.getBalance(accountId)),
+          "balance_at", isUnordered(view -> view.getBalanceAt(accountId, Instant.ofEpochSecond(1), Basis.BASIS_BOOKED)),
+          "account", isUnordered(view -> view.getAccount(accountId)),
+          "statement", isUnordered(view -> view.statementPage(new StatementQuery(accountId), "")),
+          "search", isUnordered(view -> view.findTransfersPage(new TransferQuery().account(accountId), "")),
+          "accounts", isUnordered(view -> view.findAccountsPage(new AccountQuery(), "")),
+          "history", isUnordered(view -> view.accountHistoryPage(accountId, false, 10, "")),
+          "totals", isUnordered(view -> view.totals(new TotalsQuery())));
+    }
+
+    boolean isUnordered(java.util.function.Consumer<PostingClient> read) {
+      boolean[] mark = {false};
+      read.accept(client.withUnorderedListener(() -> mark[0] = true).withConsistency(ReadConsistency.LINEARIZABLE));
+      return mark[0];
+    }
+
     Map<String, Object> page() {
       if (list.equals("search")) {
         ResultPage<StoredTransfer> page = client.findTransfersPage(new TransferQuery().account(Ids.parse(account)).pageSize(count), cursor);
@@ -336,7 +361,7 @@ public class Driver {
 
     List<Result> commitFrom() {
       UUID ownId = Ids.parse(id);
-      if (metadata != null || balances) {
+      if (metadata != null || balances || keyedLegs) {
         return postLegs(amount == null ? client.newCommitFrom(ownId, hold) : client.newCommitFrom(ownId, hold, amount));
       }
       return amount == null ? client.commitFrom(ownId, hold) : client.commitFrom(ownId, hold, amount);
@@ -355,7 +380,7 @@ public class Driver {
 
     /** Posts the legs of a builder with the command's optional fields. */
     List<Result> postLegs(List<Transfer> legs) {
-      return client.postChain(legs.stream()
+      return client.postChain((keyedLegs ? Ids.keyLegs(legs) : legs).stream()
           .map(built -> metadata == null ? built : built.withMetadata(metadata))
           .map(built -> balances ? built.withBalances() : built).toList());
     }

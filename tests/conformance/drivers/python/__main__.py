@@ -35,6 +35,8 @@ from postingengine import (
     StoredTransfer,
     Total,
     Transfer,
+    id_for,
+    key_legs,
     leg_id,
     refund_in_proportion,
     split_by_percentages,
@@ -198,15 +200,21 @@ class Commands:
         requests = [fields.pop("balances", False) for fields in transfers]
         return self._post_chain([Transfer(**parse_transfer(fields)) for fields in transfers], balances=any(requests))
 
-    def post_from(self, sources: list[str], transfer: Json) -> Json:
-        return self._pay_from(self.client.post_from, sources, transfer)
+    def id_for(self, id: str, text: str) -> Json:
+        return {"id": str(id_for(parse_id(id), text))}
 
-    def reserve_from(self, sources: list[str], transfer: Json) -> Json:
-        return self._pay_from(self.client.reserve_from, sources, transfer)
+    def new_ids_for(self, account: str, count: int) -> Json:
+        return {"ids": [str(self.client.new_id_for(parse_id(account))) for _ in range(count)]}
 
-    def _pay_from(self, method: Any, sources: list[str], transfer: Json) -> Json:
+    def post_from(self, sources: list[str], transfer: Json, **options: bool) -> Json:
+        return self._pay_from(self.client.post_from, sources, transfer, **options)
+
+    def reserve_from(self, sources: list[str], transfer: Json, **options: bool) -> Json:
+        return self._pay_from(self.client.reserve_from, sources, transfer, **options)
+
+    def _pay_from(self, method: Any, sources: list[str], transfer: Json, **options: bool) -> Json:
         del transfer["debit"]
-        return format_results(method([parse_id(source) for source in sources], **parse_transfer(transfer)))
+        return format_results(method([parse_id(source) for source in sources], **parse_transfer(transfer), **options))
 
     def commit_from(self, id: str, hold: str, amount: str | None = None, **fields: Any) -> Json:
         part = Decimal(amount) if amount else AMOUNT_ALL
@@ -226,7 +234,7 @@ class Commands:
             Transfer(parse_id(debit), credit, part, ledger, id=leg_id(order, str(index)) if index else order)
             for index, (credit, part) in enumerate(amounts.items())
         ]
-        return self._post_chain(legs)
+        return self._post_chain(key_legs(legs) if options.get("keyed_legs") else legs)
 
     def refund(self, id: str, leg: str, amount: str, refunded_before: str, **fields: Any) -> Json:
         chains = [leg, *fields.pop("other_chains", ())]
@@ -237,6 +245,7 @@ class Commands:
         reversals = refund_in_proportion(
             legs, Decimal(amount), id=parse_id(id), refunded_before=before, scale=SCALE, earlier_attempt=attempt
         )
+        reversals = key_legs(reversals) if fields.pop("keyed_legs", False) else reversals
         return self._post_chain([replace(reversal, **fields) for reversal in reversals])
 
     def _post_chain(self, legs: list[Transfer], **options: bool) -> Json:
@@ -276,6 +285,17 @@ class Commands:
         amounts = {"posted": format_amount(balance.posted), "available": format_amount(balance.available)}
         left_today = format_maximum(balance.debit_allowance and balance.debit_allowance.left_today)
         return {"balance": amounts | {"missing": balance.missing_groups, "left_today": left_today}}
+
+    def unordered_marks(self, account: str) -> Json:
+        client, id = self.client, parse_id(account)
+        return {
+            "balance": client.balance(id).read_at.is_unordered,
+            "account": client.account(id).balance.read_at.is_unordered,
+            "statement": next(client.statement_pages(id)).is_unordered,
+            "search": next(client.transfer_pages(account=id)).is_unordered,
+            "accounts": next(client.account_pages()).is_unordered,
+            "history": next(client.account_history_pages(id)).is_unordered,
+        }
 
     def balance_at(self, account: str, at: str, basis: str) -> Json:
         past = self.client.balance_at(parse_id(account), datetime.fromisoformat(at), basis=Basis[basis])

@@ -5,7 +5,7 @@ import { createInterface } from "node:readline";
 import { setTimeout as pause } from "node:timers/promises";
 
 import { status } from "@grpc/grpc-js";
-import { Fault, formatAmount, idOfKeyedName, idOfName, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
+import { Fault, formatAmount, idFor, idOfKeyedName, idOfName, keyLegs, legId, minorUnits, NO_LIMIT, PostingClient } from "posting-engine-client";
 import { refundInProportion, splitByPercentages, splitByShares } from "posting-engine-client";
 
 const LEDGERS = { EUR: 1 };
@@ -130,26 +130,33 @@ const commandsFor = (client) => ({
     return { results: results.map((result) => (result instanceof Fault ? formatError(result) : result)) };
   },
   chain: async ({ transfers }) => ({ results: await client.postChain(transfers.map(parseTransfer)) }),
-  post_from: async ({ sources, transfer }) => ({ results: await client.postFrom(sources, parseTransfer(transfer)) }),
-  reserve_from: async ({ sources, transfer }) => ({ results: await client.reserveFrom(sources, parseTransfer(transfer)) }),
-  async commit_from({ id, hold, amount, metadata, balances }) {
-    return { results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE), metadata, balances }) };
+  id_for: async ({ id, text }) => ({ id: idFor(id, text) }),
+  async post_from({ sources, transfer, keyed_legs }) {
+    return { results: await client.postFrom(sources, { ...parseTransfer(transfer), keyedLegs: keyed_legs }) };
   },
-  release_from: async ({ id, hold, metadata, balances }) => ({ results: await client.releaseFrom(hold, { id, metadata, balances }) }),
-  async split({ id, debit, amount, ledger, parts, by, remainder_to }) {
+  async reserve_from({ sources, transfer, keyed_legs }) {
+    return { results: await client.reserveFrom(sources, { ...parseTransfer(transfer), keyedLegs: keyed_legs }) };
+  },
+  async commit_from({ id, hold, amount, metadata, balances, keyed_legs: keyedLegs }) {
+    return { results: await client.commitFrom(hold, { id, amount: amount && minorUnits(amount, SCALE), metadata, balances, keyedLegs }) };
+  },
+  async release_from({ id, hold, metadata, balances, keyed_legs: keyedLegs }) {
+    return { results: await client.releaseFrom(hold, { id, metadata, balances, keyedLegs }) };
+  },
+  async split({ id, debit, amount, ledger, parts, by, remainder_to, keyed_legs }) {
     const shares = parts.map(({ credit, share }) => [credit, share]);
     const amounts = (by === "shares" ? splitByShares : splitByPercentages)(minorUnits(amount, SCALE), shares, { remainderTo: remainder_to });
     const legs = [...amounts].map(([credit, part], index) => {
       return { id: index ? legId(id, String(index)) : id, debit, credit, amount: part, ledger: LEDGERS[ledger] };
     });
-    return { results: await client.postChain(legs) };
+    return { results: await client.postChain(keyed_legs ? keyLegs(legs) : legs) };
   },
-  async refund({ id, leg, amount, refunded_before, other_chains = [], finds_attempt, metadata }) {
+  async refund({ id, leg, amount, refunded_before, other_chains = [], finds_attempt, metadata, keyed_legs }) {
     const options = { id, refundedBefore: minorUnits(refunded_before, SCALE) };
     const chains = await Promise.all([leg, ...other_chains].map((anyLeg) => client.chain(anyLeg)));
     if (finds_attempt) options.earlierAttempt = (await client.transfers([id]))[0] ? await client.chain(id) : [];
     const reversals = refundInProportion(chains.flat(), minorUnits(amount, SCALE), options);
-    return { results: await client.postChain(reversals.map((reversal) => ({ ...reversal, metadata }))) };
+    return { results: await client.postChain((keyed_legs ? keyLegs(reversals) : reversals).map((reversal) => ({ ...reversal, metadata }))) };
   },
   annotate({ id, original, set, remove, expected_version, redact }) {
     return client.annotate({ id: parseId(id), transfer: parseId(original.id), set, remove, expectedVersion: expected_version, redact });
@@ -183,6 +190,18 @@ const commandsFor = (client) => ({
     };
     await Promise.all(Array.from({ length: callers }, run));
     return {};
+  },
+  async unordered_marks({ account }) {
+    const reads = {
+      balance: (await client.balances([account]))[0],
+      account: (await client.account(account)).balance,
+      statement: await client.statementPage(account),
+      search: await client.findTransfersPage({ account }),
+      accounts: await client.findAccountsPage({}),
+      history: await client.accountHistoryPage(account),
+      totals: await client.totals(),
+    };
+    return Object.fromEntries(Object.entries(reads).map(([name, read]) => [name, "isUnordered" in read]));
   },
   async lookup({ id, account }) {
     const [found] = await client.transfers([parseId(id)], { account });

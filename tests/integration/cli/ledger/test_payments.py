@@ -3,13 +3,14 @@
 import json
 from collections.abc import Iterator
 from typing import Any
+from uuid import UUID
 
 import pytest
 from click.testing import CliRunner, Result
 
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_of_name, legs_from_sources, new_id
+from postingengine import Account, AccountFlag, Client, Kind, Transfer, id_for, id_of_name, legs_from_sources, new_id
 from postingengine.testing import Engine
 
 LIMITED = ("promo", "cash", "escrow", "ann", "ben", "fees")
@@ -187,3 +188,18 @@ def test_remainder_of_a_split_payment_is_refunded_once_after_one_leg_was_reverse
     for _ in range(2):
         assert shell.moved("refund 5 @order --id @rest") == [500]
     assert shell.balances() == {"promo": 1000, "cash": 5000}
+
+
+def test_keyed_legs_and_default_ids_have_the_placement_key(shell: Shell) -> None:
+    order = id_of_name("order", key=shell.prefix)
+    payment = f"pay 12 --from @promo --from @cash --to @ann --keyed-legs --id {order}"
+    assert [leg["id"] for leg in shell.json(payment)] == [str(order), str(id_for(order, "1"))]
+    assert [leg["replayed"] for leg in shell.json(payment)] == [True, True]
+    for option in ("", "--id @plain"):
+        assert (
+            shell.run(f"pay 1 --from @promo --from @cash --to @ann --keyed-legs {option}").exit_code == ExitCode.USAGE
+        )
+    payer = id_of_name("wallet", key=shell.prefix)
+    shell.client.create_account(Account(payer, 1))
+    assert UUID(shell.json(f"post {payer} @ann 1")["id"]).bytes[4:9] == payer.bytes[4:9]
+    assert shell.balances() == {"cash": 4800, "ann": 1300}

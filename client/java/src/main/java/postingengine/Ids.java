@@ -4,7 +4,9 @@ import java.nio.ByteBuffer;
 import java.nio.charset.StandardCharsets;
 import java.security.SecureRandom;
 import java.text.Normalizer;
+import java.util.ArrayList;
 import java.util.HexFormat;
+import java.util.List;
 import java.util.UUID;
 import java.util.regex.Pattern;
 
@@ -72,12 +74,56 @@ public final class Ids {
 
   /**
    * Returns the id of the leg of an order that a label names, such as "fee". Every client derives the same id.
+   * It never has a placement key; {@link #idFor} keeps the order's key.
    *
    * @throws InvalidRequestException if the label is empty, or begins or ends with white space
    */
   public static UUID ofLeg(UUID order, String label) {
     Fields.id("order", order);
     return ofName(order + "/" + requireTrimmed("label", label));
+  }
+
+  /**
+   * Returns the permanent id that a label names within a parent, with the parent's placement key. Use
+   * {@code idFor(payer, "order-17")} for a payment, and {@code idFor(payment, "fee")} for its further legs. The payer's
+   * group can check such ids without another group.
+   *
+   * @throws InvalidRequestException if the parent has no placement key, or the label is invalid
+   */
+  public static UUID idFor(UUID parent, String label) {
+    if (!hasPlacementKey(Fields.required("id", parent))) {
+      throw Fields.invalid("id", "must have a placement key, as key:KEY~NAME has, to pass it on", parent);
+    }
+    return copyPlacementKey(parent, ofLeg(parent, label));
+  }
+
+  /**
+   * Returns a chain's legs with the placement key of the first id: leg k gets the id {@code idFor(first id, "k")}. Use it
+   * on the result of newPaymentFrom, newCommitFrom, newReleaseFrom or {@link Refunds#inProportion}. A retry must use it
+   * too, or it gets a conflict.
+   *
+   * @throws InvalidRequestException if there are several legs and the first id has no placement key
+   */
+  public static List<Transfer> keyLegs(List<Transfer> legs) {
+    List<Transfer> keyed = new ArrayList<>();
+    for (Transfer leg : Fields.required("legs", legs)) {
+      keyed.add(keyed.isEmpty() ? leg : leg.asLeg(idFor(keyed.get(0).id(), String.valueOf(keyed.size())), leg.debit()));
+    }
+    return keyed;
+  }
+
+  static boolean hasPlacementKey(UUID id) {
+    return id.toString().startsWith(KEY_MARKER, 14);
+  }
+
+  /** Returns a random id with the placement key of an account. */
+  static UUID newKeyedId(UUID account) {
+    return copyPlacementKey(account, new UUID(RANDOM.nextLong(), RANDOM.nextLong()));
+  }
+
+  private static UUID copyPlacementKey(UUID keyedId, UUID digest) {
+    String digits = digest.toString();
+    return UUID.fromString(digits.substring(0, 9) + keyedId.toString().substring(9, 21) + digits.substring(21));
   }
 
   /**

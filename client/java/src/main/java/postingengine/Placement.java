@@ -18,9 +18,12 @@ record Placement(long seed, boolean usesFirstHash, boolean hasKeys, int[] groupO
   private static final long MIX_3 = 0xA0761D6478BD642FL;
   private static final long MIX_4 = 0xE7037ED1A0B428DBL;
 
-  /** Returns null if the header is null, or announces no placement that this client can use. */
+  /** Returns null if this client cannot use the placement. Without a header, no ids are claimed, as in one group. */
   static Placement parse(String header, boolean hasKeys) {
-    String[] fields = String.valueOf(header).split(" ");
+    if (header == null) {
+      return new Placement(0, false, false, new int[1 << SLOT_BITS]);
+    }
+    String[] fields = header.split(" ");
     if (fields.length < 5 || !fields[3].matches("[12]")) {
       return null;
     }

@@ -11,6 +11,7 @@ import io.grpc.Metadata;
 import io.grpc.Status;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 
 /** Holds the placement that a router announces in the headers of a posting stream. Any thread may use it. */
@@ -22,17 +23,34 @@ final class PlacementCache {
       Metadata.Key.of("postingengine-placement-keys", Metadata.ASCII_STRING_MARSHALLER);
 
   private final AtomicReference<Deadline> expiry = new AtomicReference<>(Deadline.after(0, SECONDS));
-  /** Null if the placement is unknown or the cluster claims no ids. */
+  private final CompletableFuture<Void> firstRead = new CompletableFuture<>();
+  private final AtomicBoolean hasWarned = new AtomicBoolean();
+  /** Null if the placement is unknown. */
   private volatile Placement placement;
 
-  /** Returns a new id for a transfer from an account. One caller refreshes an expired placement, and no other waits. */
+  /** Returns a new id for a transfer from an account. All callers wait for the first read, and one for a later read. */
   UUID generateId(Calls calls, UUID debit) {
     Deadline current = expiry.get();
     if (current.isExpired() && expiry.compareAndSet(current, Deadline.after(AGE_S_MAX, SECONDS))) {
-      refresh(calls);
+      try {
+        refresh(calls);
+      } finally {
+        firstRead.complete(null);
+      }
     }
+    firstRead.join();
     Placement known = placement;
-    return known == null ? Ids.newId() : known.generateId(debit);
+    if (known != null) {
+      return known.generateId(debit);
+    }
+    if (Ids.hasPlacementKey(debit)) {
+      return Ids.newKeyedId(debit);
+    }
+    if (!hasWarned.getAndSet(true)) {
+      System.getLogger("postingengine").log(System.Logger.Level.WARNING,
+          "newIdFor returns ordinary ids, which may need another group, until a router reports the placement of accounts");
+    }
+    return Ids.newId();
   }
 
   private void refresh(Calls calls) {

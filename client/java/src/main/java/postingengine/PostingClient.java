@@ -53,14 +53,14 @@ public class PostingClient implements AutoCloseable {
    * method calls its blocking form, and a view is the fake itself. Other methods throw UnsupportedOperationException.
    */
   protected PostingClient() {
-    this(new Calls(null, null, null, Duration.ZERO, false), null, ReadConsistency.LINEARIZABLE);
+    this(new Calls(null, null, null, Duration.ZERO, false), null, ReadConsistency.LINEARIZABLE, null);
   }
 
-  private PostingClient(Calls calls, LedgerCache cache, ReadConsistency consistency) {
+  private PostingClient(Calls calls, LedgerCache cache, ReadConsistency consistency, Runnable unorderedListener) {
     this.calls = calls;
     ledgers = new LedgerCache(calls, cache);
-    reads = new Reads(calls, ledgers, consistency);
-    currentReads = new Reads(calls, ledgers, ReadConsistency.LINEARIZABLE);
+    reads = new Reads(calls, ledgers, consistency, unorderedListener);
+    currentReads = new Reads(calls, ledgers, ReadConsistency.LINEARIZABLE, null);
     writes = new Writes(calls, ledgers);
   }
 
@@ -71,12 +71,25 @@ public class PostingClient implements AutoCloseable {
 
   /** Returns a view of this client with another time limit per call. A view is cheap, and shares the connections. */
   public PostingClient withTimeout(Duration limit) {
-    return isFake() ? this : new PostingClient(calls.withTimeout(Builder.checkTimeout(limit)), ledgers, reads.consistency());
+    return isFake() ? this : withCalls(calls.withTimeout(Builder.checkTimeout(limit)));
   }
 
   /** Returns a view of this client whose lookups, statements and searches have this consistency. */
   public PostingClient withConsistency(ReadConsistency consistency) {
-    return isFake() ? this : new PostingClient(calls, ledgers, Fields.required("consistency", consistency));
+    return isFake() ? this : new PostingClient(calls, ledgers, Fields.required("consistency", consistency), reads.unorderedListener());
+  }
+
+  /**
+   * Returns a view whose reads of accounts, balances, pages and totals run a listener before they complete, if the
+   * groups' times were too far apart for the read to show one point in time. One read may run it several times, and an
+   * asynchronous read may run it on any thread.
+   */
+  public PostingClient withUnorderedListener(Runnable listener) {
+    return isFake() ? this : new PostingClient(calls, ledgers, reads.consistency(), Fields.required("listener", listener));
+  }
+
+  private PostingClient withCalls(Calls changed) {
+    return new PostingClient(changed, ledgers, reads.consistency(), reads.unorderedListener());
   }
 
   /** Creates an account. Creating it again with the same fields succeeds, and reports a replay. */
@@ -99,7 +112,8 @@ public class PostingClient implements AutoCloseable {
    * groups, it usually saves a round trip. For every leg of a chain, pass the first leg's debit account.
    *
    * <p>Every 30 seconds, one call reads the placement of accounts from a router, and waits for at most three seconds. If
-   * that read fails, the call still returns an id, because every id is valid for every transfer.
+   * that read fails, the id is random and has the account's placement key. If the account has no key either, the client
+   * logs a warning and returns an ordinary id, which is valid for any transfer.
    */
   public UUID newIdFor(UUID debit) {
     Fields.required("debit", debit);
@@ -192,6 +206,11 @@ public class PostingClient implements AutoCloseable {
    */
   public List<Result> postFrom(List<UUID> sources, Transfer payment) {
     return postChain(Sources.buildLegs(sources, payment));
+  }
+
+  /** Builds the legs of {@link #postFrom}, or those of {@link #reserveFrom} for a reservation, but posts nothing. */
+  public List<Transfer> newPaymentFrom(List<UUID> sources, Transfer payment) {
+    return Sources.buildLegs(sources, payment);
   }
 
   /** Like {@link #postFrom}, but makes one reservation per source. End the hold with commitFrom or releaseFrom. */
@@ -474,7 +493,7 @@ public class PostingClient implements AutoCloseable {
         return CompletableFuture.completedFuture(fake.get());
       }
       String token = calls.fetchToken();
-      PostingClient view = token == null ? this : new PostingClient(calls.withTokens(() -> token), ledgers, reads.consistency());
+      PostingClient view = token == null ? this : withCalls(calls.withTokens(() -> token));
       return start.apply(view, calls.newDeadline());
     } catch (Fault fault) {
       return CompletableFuture.failedFuture(fault.toException(List.of()));
@@ -617,7 +636,7 @@ public class PostingClient implements AutoCloseable {
       boolean isPlain = credentials instanceof InsecureChannelCredentials || credentials instanceof TlsChannelCredentials;
       SharedCalls sharedCalls = alwaysShares || isPlain && interceptors.isEmpty() ? new SharedCalls() : null;
       Routers routers = new Routers(addresses, credentials, interceptors);
-      return new PostingClient(new Calls(routers, sharedCalls, token, timeout, failsFast), null, ReadConsistency.LINEARIZABLE);
+      return new PostingClient(new Calls(routers, sharedCalls, token, timeout, failsFast), null, ReadConsistency.LINEARIZABLE, null);
     }
   }
 }

@@ -33,11 +33,12 @@ import postingengine.v1.ListEntriesRequest;
 import postingengine.v1.ListEntriesResponse;
 import postingengine.v1.ListTransfersRequest;
 import postingengine.v1.ListTransfersResponse;
+import postingengine.v1.ReadPoint;
 import postingengine.v1.ReportDayRequest;
 import postingengine.v1.TransferAnswer;
 
 /** Implements the lookups, statements and searches of PostingClient. */
-record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
+record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency, Runnable unorderedListener) {
   /** A read of accounts or transfers by id, which fails unless the server has read or ruled out each record. */
   private record Lookup<Q extends Message, R, A>(MethodDescriptor<Q, R> method, Q request, int count,
       Function<R, List<A>> listResults, Function<A, com.google.rpc.Status> getFault) implements Calls.Exchange<Q, R, List<A>> {
@@ -89,6 +90,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
   }
 
   Optional<AccountBalance> toBalance(AccountAnswer lookup, Deadline deadline) {
+    reportUnordered(lookup.getReadAt().getIsUnordered());
     Ledger ledger = ledgers.byNumber(lookup.getState().getAccount().getLedger(), false, deadline);
     return lookup.hasState() ? Optional.of(AccountBalance.decode(lookup, ledger)) : Optional.empty();
   }
@@ -103,6 +105,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
         .setTime(Fields.time("time", time)).setBasis(Fields.required("basis", basis)).setConsistency(consistency.encode()).build();
     GetBalanceAtResponse response = calls.read(deadline, attempt -> attempt.call(Methods.GET_BALANCE_AT, request));
     Fault.requireApplied("the ledger of a past balance", true, response.getLedger() != 0);
+    reportUnordered(response.getReadAt().getIsUnordered());
     return ledgers.byNumber(response.getLedger(), false, deadline).decode(response.getBalance().getBalance());
   }
 
@@ -133,6 +136,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
     GetTotalsResponse response = calls.readReport(deadline, attempt -> attempt.call(Methods.GET_TOTALS, request.build()));
     Fault.requireApplied("byCode", request.getByCode(), response.getKnowsLines());
     Fault.requireApplied("owners", request.getOwnersCount() > 0, response.getKnowsOwners());
+    reportUnordered(response.getIsUnordered());
     return Totals.decode(response);
   }
 
@@ -148,6 +152,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
         int ledger = change.hasCreated() ? change.getCreated().getLedger() : change.getUpdate().getLedger();
         return AccountRevision.decode(change, ledgers.byNumber(ledger, false, deadline));
       }).toList();
+      reportUnordered(page.getReadAt().getIsUnordered());
       return new ResultPage<>(revisions, page.getNextPageToken());
     };
   }
@@ -163,6 +168,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
       List<Entry> entries = page.getEntriesList().stream()
           .map(entry -> Entry.decode(entry, ledgers.byNumber(entry.getLedger(), false, deadline)))
           .toList();
+      reportUnordered(page.getReadAt().getIsUnordered());
       return new ResultPage<>(entries, page.getNextPageToken());
     };
   }
@@ -190,6 +196,7 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
       Fault.requireApplied("the filters by flag and caller", isAuditSearch, page.getIsAuditSearch());
       Fault.requireApplied("annotations", request.getAnnotationsCount() > 0,
           page.getTransfersList().stream().allMatch(stored -> stored.getAnnotationsCount() > 0));
+      reportUnordered(page.getReadAtList().stream().anyMatch(ReadPoint::getIsUnordered));
       return new ResultPage<>(decodeAll(page.getTransfersList(), deadline), page.getNextPageToken());
     };
   }
@@ -238,7 +245,14 @@ record Reads(Calls calls, LedgerCache ledgers, ReadConsistency consistency) {
     }
   }
 
+  private void reportUnordered(boolean isUnordered) {
+    if (isUnordered && unorderedListener != null) {
+      unorderedListener.run();
+    }
+  }
+
   private AccountState decode(AccountAnswer lookup, Deadline deadline) {
+    reportUnordered(lookup.getReadAt().getIsUnordered());
     int ledger = lookup.getState().getAccount().getLedger();
     return AccountState.decode(lookup.getState(), ledgers.byNumber(ledger, false, deadline));
   }

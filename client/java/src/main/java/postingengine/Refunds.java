@@ -99,7 +99,8 @@ public final class Refunds {
         .ifPresent(next -> {
           Stream<String> labels = Stream.concat(Stream.of("source:1", "1", next.credit().toString()),
               IntStream.range(0, SHARE_LABELS_MAX).mapToObj(recipient -> "share:" + recipient));
-          if (labels.anyMatch(label -> Ids.ofLeg(payment, label).equals(next.id()))) {
+          boolean isKeyedLeg = Ids.hasPlacementKey(payment) && Ids.idFor(payment, "1").equals(next.id());
+          if (isKeyedLeg || labels.anyMatch(label -> Ids.ofLeg(payment, label).equals(next.id()))) {
             throw Fields.invalid("followed", "has several sources or parts: refund them all with "
                 + "Refunds.inProportion, or post the newReversal of one leg", payment);
           }
