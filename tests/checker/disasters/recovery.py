@@ -34,6 +34,8 @@ from tests.checker.violations import Violation
 from tests.simulation.groups.virtual_time import VirtualClock
 
 BACKUP_DEADLINE_S: Final = 1.5
+OPERATOR_MACHINE: Final = "0a"
+"""The machine on which the commands run, and whose wall clock they read."""
 RESTORE_ADVICE: Final = "run `posting-engine restore"
 """Part of the error with which `promote` refers the operator to `restore`."""
 
@@ -181,7 +183,7 @@ class Operator:
 
     def _run(self, command: click.Command, *arguments: object) -> None:
         """Run a command. Raises `Violation` if it fails."""
-        clock = mock.Mock(time_ns=self._cluster.now_ns)
+        clock = mock.Mock(time_ns=self._cluster.machines[OPERATOR_MACHINE].read_wall_ns)
         replacements = {
             "engine.service.backups.restore.time": clock,
             "operations.backups.planned_promotion.time": clock,
