@@ -223,12 +223,15 @@ def append_settings_changes(
 ) -> tuple[JournalHead, Settings]:
     """Append settings changes to a restored store, and return the new end of its journal and its settings.
 
-    Raises `EngineStopped`.
+    The records continue the group's own time, because this machine's clock may be wrong, and a forward jump would
+    expire reservations. The group takes the current time after its start. Raises `EngineStopped`.
     """
     machine = _open_machine(folder, group, limits)
     for change in changes:
+        day_end_ns = change.closed.cut_ns if isinstance(change, CloseDay) else 0  # Another group has logged that time.
+        time_ns = max(machine.ledger_state.last_timestamp_ns, day_end_ns) + 1
         record = encode_log_record(
-            RecordKind.CHANGE, b"", timestamp_ns=caller.first_seen_ns, callers=[caller], extra=encode_change(change)
+            RecordKind.CHANGE, b"", timestamp_ns=time_ns, callers=[caller], extra=encode_change(change)
         )
         machine.apply(machine.applied_index + 1, machine.head.term, record)
     head, settings = machine.head, machine.ledger_state.settings
