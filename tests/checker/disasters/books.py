@@ -147,12 +147,12 @@ class Books:
             group = audit.read_at.group
             for trial in audit.trial_balances:
                 subject = f"group {group}, ledger {trial.ledger}"
-                sums[subject] = (number(trial.debits_posted) - number(trial.credits_posted)) % (1 << 128)
+                sums[subject] = number(trial.debits_posted) - number(trial.credits_posted)
             for transit in audit.transit_balances:
                 sums[f"groups {sorted((group, transit.peer_group))}, ledger {transit.ledger}"] += signed(
                     transit.balance
                 )
-        differences = {subject: amount for subject, amount in sums.items() if amount}
+        differences = {subject: amount for subject, amount in sums.items() if amount % (1 << 128)}
         return Violation("books do not balance", differences) if differences else None
 
     async def _find_wrong_account(self) -> Violation | None:

@@ -29,6 +29,7 @@ from tests.checker.disasters.events import (
     Suspend,
     Trap,
 )
+from tests.checker.limits import draw_limits
 from tests.checker.model import LedgerModel
 from tests.checker.scenario import Command, Operation, RouteChains, Scenario
 
@@ -40,6 +41,8 @@ FEATURES: Final = frozenset(
     }
 )
 FLOWS: Final = 7
+FIRST_EXTREME_SEED: Final = 2_000
+"""From this seed on, histories also have huge amounts, mistaken requests and unusual limits."""
 YEAR_S: Final = 365 * 86_400
 CLOCK_ERRORS_S: Final = (0.001, 0.2, 4, 30, 90, 3600, 3600, 86_400, YEAR_S, YEAR_S)
 """The sizes of clock errors. Each is drawn in both directions, and shortened by up to a fifth."""
@@ -70,6 +73,12 @@ def generate_scenario(seed: int) -> Scenario:
         enabled |= {Feature.COLD_HISTORY}
     if additions_rng.random() < 0.2:
         enabled |= {Feature.CLOSED_DAYS, Feature.VALUE_DATES}
+    limits = ()
+    if seed >= FIRST_EXTREME_SEED:
+        enabled |= {Feature.MISTAKES} if additions_rng.random() < 0.3 else set()
+        if additions_rng.random() < 0.5 and Feature.SPLITS not in enabled:  # Each bucket overflows by itself.
+            enabled |= {Feature.HUGE_AMOUNTS}
+        limits = draw_limits(seed)
     features, groups = FeatureSet(enabled, focus), rng.choice((2, 2, 2, 3))
     generator = FlowGenerator(TransferGenerator(rng, features, draw_accounts(rng, features, groups), model), groups)
     requests = list[Command]()
@@ -80,7 +89,7 @@ def generate_scenario(seed: int) -> Scenario:
     if additions_rng.random() < 0.15:
         requests.insert(additions_rng.randrange(len(requests) // 2, len(requests)), RouteChains())
     commands = _FaultGenerator(rng, groups).interleave(requests)
-    limits = (("election_timeout_ms", rng.choice(ELECTION_TIMEOUTS_MS)),)
+    limits += (("election_timeout_ms", rng.choice(ELECTION_TIMEOUTS_MS)),)
     return Scenario(groups, tuple(map(Operation, commands)), Feature.UNIQUE_IDS in enabled, limits)
 
 
@@ -140,7 +149,7 @@ class _FaultGenerator:
 
     def _list_groups(self, request: Command) -> list[int]:
         """Return the groups in which a request's accounts were created."""
-        return sorted({self._homes[name] for leg in legs_of(request) for name in (leg.debit, leg.credit)})
+        return sorted({self._homes.get(name, 0) for leg in legs_of(request) for name in (leg.debit, leg.credit)})
 
     def _lose_majority(self, requests: list[Command]) -> Iterator[Command]:
         """Usually depose a leader during the first request, and destroy its group before the last request."""

@@ -132,12 +132,14 @@ class Operator:
         return description
 
     def update_standby(self, replicas: int) -> None:
-        """Create a standby, or give it the groups that the archive has gained. Raises `Violation`."""
-        if self._standby.exists():
-            known_groups = {group.group for group in load_config(self._standby / "cluster.yml").groups}
-            if read_manifest(self._archive).first_unknown_group(known_groups) is None:
-                return
-        self._run(standby, self._archive, "--to", self._standby, "--replicas", replicas)
+        """Create a standby if there is none, and add the archive's groups that it is missing. Raises `Violation`."""
+        arguments = self._archive, "--to", self._standby, "--replicas", replicas
+        if not self._standby.exists():
+            self._run(standby, *arguments)
+        # Even a new standby omits a group that was added after the time that all groups have reached.
+        known_groups = {group.group for group in load_config(self._standby / "cluster.yml").groups}
+        if read_manifest(self._archive).first_unknown_group(known_groups) is not None:
+            self._run(standby, *arguments)
 
     def recover(self, recovery: Recovery, replicas: int, booked_ns: int) -> Loss:
         """Give the stopped cluster new servers from its archive. `booked_ns` is the time for a rewind, or 0."""

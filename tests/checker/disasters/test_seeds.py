@@ -3,6 +3,7 @@
 import pytest
 
 from tests.checker.__main__ import main
+from tests.checker.disasters.histories import FIRST_EXTREME_SEED
 from tests.checker.disasters.planted_faults import PLANTED_FAULTS
 from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
@@ -23,7 +24,7 @@ TRIED_SEEDS_MAX = 100
 
 
 @pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("seed", [*GATE_SEEDS, *seeds(0, 400, first=1000)])
+@pytest.mark.parametrize("seed", [*GATE_SEEDS, *seeds(0, 400, first=FIRST_EXTREME_SEED)])
 def test_no_disaster_creates_money_loses_a_safe_write_or_stops_payments(seed: int) -> None:
     assert main(["disasters", "--seed", str(seed)]) == 0
 
