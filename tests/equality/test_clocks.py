@@ -3,12 +3,20 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
+from engine.core.formats.record_objects import unpack
+from engine.core.formats.records import Kind
+from engine.rpc.faults import CallFailed
 from engine.service.cross_group.clock_exchange import EXCHANGE_CLOCKS, IDLE_INTERVAL_S
+from engine.service.subscriptions.feed import JournalFeed
+from engine.service.subscriptions.publisher import EventPublisher
 from postingengine.v1.admin_service_pb2 import AcceptTimeRequest, AcceptTimeResponse
+from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 from postingengine.v1.posting_service_pb2 import (
     GetAccountsRequest,
     GetAccountsResponse,
@@ -239,3 +247,42 @@ def test_split_balance_fails_at_a_time_that_only_the_routers_clock_has_passed() 
             await running.simulated.call("GetBalanceAt", request, GetBalanceAtResponse, 5)
 
     play((-30, -30, -30), story)
+
+
+async def read_posted_ids(node: Node, request: SubscribeRequest) -> list[bytes]:
+    """Return the ids of the posts that a subscription receives from a node within a second."""
+    ids = list[bytes]()
+
+    async def write(data: bytes) -> None:
+        ids.extend(event.id for event in unpack(SubscribeResponse.FromString(data).packed) if event.kind == Kind.POST)
+
+    publisher = EventPublisher(node.replica, JournalFeed(node.replica), node.group_clients.client)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(publisher.publish(request, SimpleNamespace(write=write)), 1)
+    return ids
+
+
+@pytest.mark.parametrize(
+    ("lag_s", "start"),
+    [(0, "cursor"), (8 * 3600, "cursor"), (8 * 3600, "cursor before a jump"), (8 * 3600, "from_time")],
+)
+def test_subscription_from_a_wall_clock_time_skips_no_event_of_a_group_that_is_behind(lag_s: int, start: str) -> None:
+    async def story(running: SplitCluster) -> None:
+        node = running.simulated.nodes[0]
+        assert await running.send("post ann eve 1 id=old") == "POSTED"
+        for other in running.simulated.nodes:
+            other.skew_s = lag_s
+        await asyncio.sleep(300)
+        wall_ns = node.clock_ns() - 10**9
+        assert await running.send("post ann eve 1 id=new") == "POSTED"
+        await asyncio.sleep(100)
+        if start == "cursor before a jump":
+            assert node.replica.clock.accept_step(node.clock_ns())
+            await asyncio.sleep(30)
+        request = SubscribeRequest(begin=[GroupPosition(time=wall_ns)])
+        request = SubscribeRequest(from_time=wall_ns) if start == "from_time" else request
+        assert await read_posted_ids(node, request) == [id_of("new")]
+        with pytest.raises(CallFailed, match="the start time is in the future"):
+            await read_posted_ids(node, SubscribeRequest(from_time=node.clock_ns() + 60 * 10**9))
+
+    play((0, 0, 0), story)

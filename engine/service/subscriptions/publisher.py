@@ -208,7 +208,7 @@ class EventPublisher:
 
     async def publish(self, request: SubscribeRequest, context: Context) -> None:
         """Serve one subscription until it is cancelled. Raises `CallFailed`."""
-        subscription = _parse_request(request, self._replica.identity.group)
+        subscription = self._convert_start_time(request, _parse_request(request, self._replica.identity.group))
         if self._replica.machine.ledger_state.is_source_copy:  # the journal still holds only the source group's events
             self._replica.settings()  # raises
         with self._feed.track_subscriber():
@@ -270,15 +270,27 @@ class EventPublisher:
             sides &= await replica.read(CURRENT_STATE, deadline_s, lambda: find_expiry_sides(replica.machine, events))
         return sides.tobytes()
 
+    def _convert_start_time(self, request: SubscribeRequest, subscription: _ParsedSubscription) -> _ParsedSubscription:
+        """Move a start time that comes from a wall clock back by this group's lag, so that no later event is skipped.
+
+        Such a time is that of a cursor without a position, or one that the group has not reached. Raises `CallFailed`
+        if the wall clocks have not reached it either.
+        """
+        from_ns, now_ns, clock = subscription.from_ns, self._replica.now_ns(), self._replica.clock
+        if from_ns is None or (from_ns <= now_ns and not request.begin):
+            return subscription
+        if from_ns > max(now_ns, clock.agreed_wall_ns) + START_TIME_AHEAD_NS_MAX:
+            message = "the start time is in the future: omit it to receive new events as they happen"
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="from_time"))
+        from_ns = clock.find_earliest_stamp(from_ns)
+        return subscription._replace(event_filter=subscription.event_filter._replace(from_ns=from_ns), from_ns=from_ns)
+
     async def _find_start(self, subscription: _ParsedSubscription) -> JournalEventCursor:
         """Return the cursor at which a subscription starts.
 
         Raises `CallFailed` for a position past the end, and on a follower if only the leader can tell where the end is.
         """
         if subscription.start is None and subscription.from_ns is not None:
-            if subscription.from_ns > self._replica.now_ns() + START_TIME_AHEAD_NS_MAX:
-                message = "the start time is in the future: omit it to receive new events as they happen"
-                raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="from_time"))
             self._require_fresh()
             if self._replica.machine.ledger_state.last_timestamp_ns < subscription.from_ns:
                 await self._catch_up()

@@ -139,6 +139,8 @@ class GroupClock:
         """Offset of group time from the replicas' agreed wall-clock time."""
         self.is_skewed = False
         """Whether this machine's wall clock is too far from the others to be used."""
+        self._lag_ns_max = self._lagged_until_ns = 0
+        """How far group time has ever been behind the agreed time here, and the last agreed time at which it was."""
         self._set_time(wall_ns(), NORMAL_RATE)
 
     def stamp_ns(self, remote_ns: int = 0, /) -> int:
@@ -270,6 +272,24 @@ class GroupClock:
         elif steady_ns - self._no_step_ns >= STEP_CONFIRMATION_NS:
             self.accept_step(_find_median(clocks))
         self.time_ahead_ns = self.stamp_ns() - agreed_ns
+        self._record_lag(agreed_ns)
+
+    def find_earliest_stamp(self, wall_ns: int) -> int:
+        """Return a time that is not later than any timestamp which the group has assigned since a wall-clock time.
+
+        It is `wall_ns` itself, unless this replica has seen group time lag behind the clocks since then.
+        """
+        self._record_lag(self.agreed_wall_ns)
+        if wall_ns > self._lagged_until_ns + CLOCK_SKEW_NS_MAX:
+            return wall_ns
+        # This replica may have started after `wall_ns`, when the group had already made up for a part of its lag.
+        recovered_ns = max(0, self._lagged_until_ns - wall_ns) * (CATCH_UP_RATE - NORMAL_RATE) // NORMAL_RATE
+        return max(0, wall_ns - self._lag_ns_max - recovered_ns)
+
+    @property
+    def agreed_wall_ns(self) -> int:
+        """The wall-clock time on which the replicas agree, which group time may be far from."""
+        return self._wall_ns() - self.clock_ahead_ns
 
     def find_clock_near(self, time_ns: int) -> int | None:
         """Return the latest wall clock that agrees with a time and that half of the replicas have reached, or None."""
@@ -325,6 +345,10 @@ class GroupClock:
             (is_justified and not self._awaits_groups) or now_ns - self._joining_since_ns >= WITNESS_WAIT_NS
         ):
             self._finish_joining()
+
+    def _record_lag(self, agreed_ns: int) -> None:
+        if (lag_ns := agreed_ns - self.stamp_ns()) > CLOCK_SKEW_NS_MAX and not self.is_joining:
+            self._lag_ns_max, self._lagged_until_ns = max(self._lag_ns_max, lag_ns), agreed_ns
 
     def _finish_joining(self) -> None:
         self._joining_since_ns = None
