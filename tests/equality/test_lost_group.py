@@ -83,6 +83,37 @@ def test_audit_detects_funds_locked_in_a_closed_account_by_a_faulty_restore(
     assert play_across_restore(tmp_path, backed_up, partly_lost, "wait 1") == ["", "locked in a"]
 
 
+@pytest.mark.parametrize("missing", ["after the time", "after its backup", "only the copy"])
+def test_restore_keeps_a_closure_only_with_the_last_payment_of_a_bucket_that_is_far_ahead(tmp_path, missing):
+    async def scenario(running):
+        home, bucket = running.simulated.nodes
+        machines = {node.group: node.replica.machine for node in (home, bucket)}
+        back_up(tmp_path, machines)
+        bucket.skew_s = 365 * 86_400
+        assert await running.send("post a b 100 id=last") == "POSTED"
+        if missing == "only the copy":
+            log_marked = home.replica._in_doubt._post_marked
+
+            async def back_up_and_log(*arguments):
+                back_up(tmp_path, machines)
+                return await log_marked(*arguments)
+
+            home.replica._in_doubt._post_marked = back_up_and_log
+        assert await running.send_with_retries("update a version=1 id=closing closed") == "ACCOUNT_UPDATED"
+        manifest = back_up(tmp_path, machines if missing == "after the time" else {0: machines[0]})
+        return manifest, home.clock_ns() + 60 * 10**9 if missing == "after the time" else None
+
+    history = "account a limit=debits\naccount b\nsplit a\npost b a 100 id=t1\nwait 11"
+    manifest, at_ns = run_scenario({"a": 0, "b": 1}, history, scenario)
+    ends = select_ends(tmp_path, manifest, {}, at_ns)
+
+    def is_kept(group, name):
+        blocks = read_blocks(tmp_path, manifest.groups[group])
+        return any(id_of(name) in data and header.log_index <= ends[group] for header, data in blocks)
+
+    assert is_kept(0, "closing") == is_kept(1, "last") == (missing == "only the copy")
+
+
 @pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("skew_s", [3, -3])
 def test_no_restore_point_contains_an_account_closure_without_its_last_payment(tmp_path, skew_s):

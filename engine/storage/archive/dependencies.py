@@ -11,10 +11,11 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.formats.records import Kind
+from engine.core.formats.records import AccountFlag, Kind
 from engine.core.pinned_accounts import PinnedAccounts
 from engine.core.placement import compute_account_slot
 from engine.core.settings import Settings, list_slot_owners
+from engine.core.split.buckets import PAUSING_FLAG, RESUMING_FLAG
 from engine.storage.archive.facts import FACT, Facts, Role
 from engine.storage.journal.compact_block import Indexes
 from engine.storage.journal.row_reader import Mask
@@ -27,6 +28,7 @@ MISSING: Final = (1 << 63) - 1
 _NO_FACT: Final = np.zeros(1, FACT)
 _NO_FACT["log_index"] = MISSING
 _DIRECTORY_GROUP: Final = 0
+_STOP_FLAGS: Final = PAUSING_FLAG | int(AccountFlag.FROZEN | AccountFlag.CLOSED)
 
 
 class PairedSteps(NamedTuple):
@@ -153,6 +155,7 @@ class _AccountFact(NamedTuple):
     log_index: int
     version: int
     epoch: int
+    flags: int
 
 
 def match_buckets(facts: Facts, settings: Settings, unanswered_indexes: Mapping[int, int]) -> Dependencies:
@@ -160,13 +163,14 @@ def match_buckets(facts: Facts, settings: Settings, unanswered_indexes: Mapping[
 
     A bucket needs the split in the home group and in the directory, and the update that it copies. An update with a
     mark rests on a reading of every bucket. That reading is not logged, so the update needs the copy that follows it.
-    `unanswered_indexes` has the record of each group that stands in for a copy which the group has not logged.
+    `unanswered_indexes` has the record of each group that stands in for a copy which the group has not logged. For
+    a closing it does so only if the bucket is stopped, because the group's archive could end before its last payment.
     """
     facts = facts[facts["role"] >= Role.BUCKET]
     labels, _ = _label_equal_facts(facts)
     facts = facts[np.isin(labels, labels[facts["role"] == Role.BUCKET])]
     accounts = defaultdict[bytes, dict[int, list[_AccountFact]]](lambda: defaultdict(list))
-    columns = facts[["group", "role", "log_index", "attempt", "epoch"]].tolist()
+    columns = facts[["group", "role", "log_index", "attempt", "epoch", "flags"]].tolist()
     for account_id, (group, *fields) in zip(facts["id"], columns, strict=True):
         accounts[account_id.tobytes()][group].append(_AccountFact(*fields))
     owners, pinned_homes = list_slot_owners(settings), PinnedAccounts.from_cutovers(settings.cuts).homes
@@ -178,7 +182,9 @@ def match_buckets(facts: Facts, settings: Settings, unanswered_indexes: Mapping[
         for update in (fact for fact in histories[home] if fact.role == Role.MARKED_UPDATE):
             later_groups = {cutover.group for cutover in settings.cuts[update.epoch :]}
             for group in unanswered_indexes.keys() - later_groups - {home}:
-                copy_index = _find_version(histories[group], update.version, unanswered_indexes[group])
+                may_pay = update.flags & AccountFlag.CLOSED and not _is_stopped(histories[group])
+                stand_in_index = MISSING if may_pay else unanswered_indexes[group]
+                copy_index = _find_version(histories[group], update.version, stand_in_index)
                 dependencies.append((home, update.log_index, group, copy_index))
     return np.array(dependencies, DEPENDENCY)
 
@@ -192,6 +198,13 @@ def _match_bucket_copies(histories: dict[int, list[_AccountFact]], home: int) ->
         for bucket in (fact for fact in histories[group] if fact.role == Role.BUCKET):
             yield from ((group, bucket.log_index, source, index) for source, index in split_indexes.items())
             yield group, bucket.log_index, home, _find_version(histories[home], bucket.version, MISSING)
+
+
+def _is_stopped(history: list[_AccountFact]) -> bool:
+    """Return whether a bucket is paused, frozen or closed after its last record."""
+    version = max((fact.version for fact in history), default=0)
+    changes = [fact for fact in history if fact.version == version and fact.flags & (_STOP_FLAGS | RESUMING_FLAG)]
+    return bool(changes and changes[-1].flags & _STOP_FLAGS)
 
 
 def _find_version(history: list[_AccountFact], version: int, default: int) -> int:

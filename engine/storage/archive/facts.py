@@ -25,6 +25,7 @@ from engine.core.formats.records import (
     TIMESTAMP,
     Kind,
     Words,
+    extract_flags,
     extract_kinds,
     extract_outcomes,
 )
@@ -73,6 +74,7 @@ FACT: Final = np.dtype(
         ("epoch", "u2"),
         ("role", "u1"),
         ("kind", "u1"),
+        ("flags", "u1"),
         ("is_tail", "?"),
     ],
     align=True,
@@ -81,7 +83,8 @@ FACT: Final = np.dtype(
 
 `returned` combines both words of the amount that the leg returns from a reservation. `attempt` is the attempt time
 of a prepare, the earliest prepare that a decision names (`engine.core.cross_group.withdrawal`), or an account's
-version. `epoch` is the number of cutovers that the group had logged.
+version. `epoch` is the number of cutovers that the group had logged. `flags` is set only for buckets and account
+updates.
 """
 Facts: TypeAlias = npt.NDArray[np.void]
 CAPTURE_KINDS: Final = (Kind.COMMIT, Kind.RELEASE, Kind.ADJUST)
@@ -172,4 +175,5 @@ def _extract_local_facts(span: BlockSpan, group: int) -> Iterator[tuple[Indexes,
         update_roles = np.where(np.isin(blocks, marked_blocks), Role.MARKED_UPDATE, Role.UPDATE)
         facts = _build_facts(rows, indexes, DEBIT, np.where(is_update, update_roles, Role.BUCKET))
         facts["attempt"] = (rows[indexes, LEDGER] >> SHIFT_32) + is_update  # An update names the previous version.
+        facts["flags"] = extract_flags(rows[indexes, LAST_WORD])
         yield indexes, facts

@@ -212,7 +212,7 @@ class Rounds:
         """Advance this group's time past a reading, if an update relies on that reading.
 
         Otherwise a bucket with a fast clock pays out at second 5, the home closes the account at second 3, and a
-        restore to second 4 locks that money in
+        restore to second 4 must drop the closing and all of the home's later records
         (`test_no_restore_point_contains_an_account_closure_without_its_last_payment`).
         """
         if any(need.has_update for need in needs.values()):
