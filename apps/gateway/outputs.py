@@ -410,6 +410,8 @@ class DayReport(Struct):
     """The sums per ledger and account code, in ascending order of both."""
     balanced: bool
     """Whether debits equal credits in every ledger. If not, run `posting-engine reconcile`."""
+    is_unordered: bool
+    """Whether the groups' times are or were over a minute apart, so that the day may have one side of a transfer."""
     succeeded: dict[str, int]
     """The number of transfers that took effect per kind, and of `expired` holds."""
     refused: dict[str, int]

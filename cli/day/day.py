@@ -8,7 +8,7 @@ from typing import Any, Final
 import click
 
 from apps.matching.session.aging import UnmatchedSummary, find_unmatched_at_cutoff
-from cli.day.report import format_report_csv, print_report, render_report_html, report_to_json
+from cli.day.report import UNORDERED_NOTE, format_report_csv, print_report, render_report_html, report_to_json
 from engine.core.business_days import MIDNIGHT_MINUTES, WEEKDAYS
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason
@@ -178,9 +178,12 @@ def report(target: ClusterTarget, date: str, known_at: str | None, form: str | N
             else:
                 print_report(day_report, unmatched)
     if not day_report.is_balanced:
+        cause = f", and {UNORDERED_NOTE}" if day_report.is_unordered else ""
         raise EngineStopped(
-            ExitCode.CHECK_FAILED, "debits and credits of the day differ: run `posting-engine reconcile`"
+            ExitCode.CHECK_FAILED, f"debits and credits of the day differ{cause}: run `posting-engine reconcile`"
         )
+    if day_report.is_unordered and form == "csv":  # The other formats include the note.
+        click.echo(UNORDERED_NOTE, err=True)
 
 
 @day.command()

@@ -23,6 +23,9 @@ LATE_TRANSFERS_SHOWN_MAX: Final = 20
 
 The other formats list all that the groups returned.
 """
+UNORDERED_NOTE: Final = (
+    "the groups' times are or were over a minute apart, so a group may have its side of a transfer on another day"
+)
 
 
 def print_report(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()) -> None:
@@ -101,6 +104,7 @@ def format_summary_lines(report: DayReport, labels: SummaryLabels = TEXT_LABELS)
         _format_duplicates(report),
         f"{rate}; {balance_status}",
         reservations_line,
+        *[UNORDERED_NOTE] * report.is_unordered,
     ]
 
 
@@ -193,7 +197,7 @@ def report_to_json(report: DayReport, unmatched: Sequence[UnmatchedSummary] = ()
             for group in report.groups
         ],
     }
-    return fields | unmatched_fields
+    return fields | unmatched_fields | ({"is_unordered": True} if report.is_unordered else {})
 
 
 def _line_to_json(line: TrialBalanceLine) -> dict[str, object]:

@@ -19,6 +19,7 @@ STATEMENT_LEDGER_SUFFIX: Final = "-STATEMENTS"
 AGE_RANGE_LABELS: Final = {0: "0-1", 2: "2-7", 8: "8-30"}
 """Maps the minimum age in days of each reservation age range to its label. The oldest range has no upper bound."""
 _EXPIRED: Final = "EXPIRED"
+_SHARED_TIME_GAP_NS_MAX: Final = 60 * 10**9
 _PER_MILLE: Final = 1000
 
 
@@ -146,6 +147,11 @@ class DayReport(NamedTuple):
     """Whether `duplicates` is only a lower bound, because a leader changed or ran an older version."""
     is_balanced: bool
     """Whether each ledger sums to zero and the transit balances between groups cancel out."""
+    is_unordered: bool = False
+    """Whether the groups' times are or were over a minute apart, so that the day may have only one side of a transfer.
+
+    A day that does not balance is marked too if the groups closed it at times that are so far apart.
+    """
 
     @property
     def posted(self) -> int:
@@ -202,6 +208,8 @@ def build_day_report(
         closing_sums[line.ledger, line.in_transit] += signed(line.closing)
     existing_groups = [group for group in groups if group.state_hash]
     first_group = existing_groups[0] if existing_groups else day_report_pb2.GroupDay()
+    is_balanced, closed_ns = not any(closing_sums.values()), [group.closed_at for group in groups if group.closed_at]
+    was_apart = max(closed_ns, default=0) - min(closed_ns, default=0) > _SHARED_TIME_GAP_NS_MAX
     return DayReport(
         date=day,
         known_at=known_at,
@@ -221,7 +229,8 @@ def build_day_report(
         ledgers=ledgers,
         duplicates=sum(duplicate_counts) if duplicate_counts else None,
         duplicates_partial=any(group.duplicates_partial for group in groups) or 0 < len(duplicate_counts) < len(groups),
-        is_balanced=not any(closing_sums.values()),
+        is_balanced=is_balanced,
+        is_unordered=any(group.is_unordered for group in groups) or (was_apart and not is_balanced),
     )
 
 

@@ -10,16 +10,19 @@ from pathlib import Path
 
 import pytest
 
+from cli.day.report import UNORDERED_NOTE, format_summary_lines, report_to_json
 from engine.core.cross_group.states import Step
 from engine.core.formats.log_record import FAR_TIME_RULES, read_format_version
 from engine.core.ledger_state import LedgerState
 from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.rpc.upgrade_gate.log_gate import UpgradeGate
 from engine.service.writing.clock import GroupClock
+from postingengine.days import build_day_report
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.annotation_pb2 import AnnotateTransfersRequest, AnnotateTransfersResponse, AnnotationChange
+from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from tests.equality.cluster import OTHER_ROUTER, Layout, cluster
-from tests.equality.play import id_of
+from tests.equality.play import DATE, id_of
 from tests.support.router.split_cluster import NO_ANSWER, SplitCluster
 from tests.support.storage.archives import back_up
 from tests.support.storage.recoveries import select_ends
@@ -277,4 +280,33 @@ def test_day_closes_in_all_groups(leads_s: tuple[float, ...]) -> None:
         assert await running.send("close 1") == "closed 1"
         assert await running.send("post ann bob 5 id=later") == "POSTED"
 
+    play(leads_s, story)
+
+
+@pytest.mark.parametrize(
+    ("leads_s", "is_apart_now", "is_balanced", "is_unordered"),
+    [
+        ((0, 0, 0), False, True, False),
+        ((YEAR_S, 0, 0), False, False, True),
+        ((YEAR_S, YEAR_S, 0), True, True, True),
+    ],
+    ids=["shared time", "one side on a later day", "both sides on a later day"],
+)
+def test_day_report_says_that_the_groups_times_are_or_were_apart(
+    monkeypatch: pytest.MonkeyPatch,
+    leads_s: tuple[float, ...],
+    is_apart_now: bool,
+    is_balanced: bool,
+    is_unordered: bool,
+) -> None:
+    async def story(running: SplitCluster) -> None:
+        assert await running.send("post ann bob 5 id=t") == "POSTED"
+        assert await running.send("close 1") == "closed 1"
+        response = await running.simulated.call("ReportDay", ReportDayRequest(date=DATE), ReportDayResponse, 5)
+        report = build_day_report(DATE, DATE, response.groups, {})
+        assert (report.is_balanced, report.is_unordered) == (is_balanced, is_unordered)
+        assert (UNORDERED_NOTE in format_summary_lines(report)) == is_unordered
+        assert report_to_json(report).get("is_unordered", False) == is_unordered
+
+    monkeypatch.setattr(GroupClock, "apart_groups", frozenset({2} if is_apart_now else ()))
     play(leads_s, story)

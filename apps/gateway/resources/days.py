@@ -59,6 +59,7 @@ async def get_day_report(call: Call, query: inputs.DayReportQuery) -> outputs.Da
         ends_at=format_time(report.until),
         trial_balance=[_render_line(line) for line in report.lines],
         balanced=report.is_balanced,
+        is_unordered=report.is_unordered,
         succeeded={kind.lower(): count for kind, count in report.kinds.items()},
         refused=dict(report.refused),
         duplicates=report.duplicates,

@@ -90,7 +90,7 @@ class ReservationAge(_message.Message):
     def __init__(self, days: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class GroupDay(_message.Message):
-    __slots__ = ("group", "begin", "cut", "log_index", "state_hash", "lines", "counts", "late", "late_count", "later", "later_count", "open_reservations", "ledgers", "duplicates", "duplicates_partial")
+    __slots__ = ("group", "begin", "cut", "log_index", "state_hash", "lines", "counts", "late", "late_count", "later", "later_count", "open_reservations", "ledgers", "duplicates", "duplicates_partial", "is_unordered", "closed_at")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     BEGIN_FIELD_NUMBER: _ClassVar[int]
     CUT_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +106,8 @@ class GroupDay(_message.Message):
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     DUPLICATES_FIELD_NUMBER: _ClassVar[int]
     DUPLICATES_PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    IS_UNORDERED_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_AT_FIELD_NUMBER: _ClassVar[int]
     group: int
     begin: int
     cut: int
@@ -121,7 +123,9 @@ class GroupDay(_message.Message):
     ledgers: _containers.RepeatedCompositeFieldContainer[_types_pb2.Ledger]
     duplicates: int
     duplicates_partial: bool
-    def __init__(self, group: _Optional[int] = ..., begin: _Optional[int] = ..., cut: _Optional[int] = ..., log_index: _Optional[int] = ..., state_hash: _Optional[bytes] = ..., lines: _Optional[_Iterable[_Union[DayLine, _Mapping]]] = ..., counts: _Optional[_Iterable[_Union[DayCount, _Mapping]]] = ..., late: _Optional[_Iterable[_Union[LateTransfer, _Mapping]]] = ..., late_count: _Optional[int] = ..., later: _Optional[_Iterable[_Union[LateTransfer, _Mapping]]] = ..., later_count: _Optional[int] = ..., open_reservations: _Optional[_Iterable[_Union[ReservationAge, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., duplicates: _Optional[int] = ..., duplicates_partial: _Optional[bool] = ...) -> None: ...
+    is_unordered: bool
+    closed_at: int
+    def __init__(self, group: _Optional[int] = ..., begin: _Optional[int] = ..., cut: _Optional[int] = ..., log_index: _Optional[int] = ..., state_hash: _Optional[bytes] = ..., lines: _Optional[_Iterable[_Union[DayLine, _Mapping]]] = ..., counts: _Optional[_Iterable[_Union[DayCount, _Mapping]]] = ..., late: _Optional[_Iterable[_Union[LateTransfer, _Mapping]]] = ..., late_count: _Optional[int] = ..., later: _Optional[_Iterable[_Union[LateTransfer, _Mapping]]] = ..., later_count: _Optional[int] = ..., open_reservations: _Optional[_Iterable[_Union[ReservationAge, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., duplicates: _Optional[int] = ..., duplicates_partial: _Optional[bool] = ..., is_unordered: _Optional[bool] = ..., closed_at: _Optional[int] = ...) -> None: ...
 
 class ReportDayResponse(_message.Message):
     __slots__ = ("groups",)

@@ -218,6 +218,8 @@ def _build_group_report(
         ledgers=[LedgerMessage(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in ledgers],
         duplicates=totals.duplicates.transfers,
         duplicates_partial=totals.duplicates.is_partial,
+        is_unordered=bool(replica.clock.apart_groups),
+        closed_at=closing_block.header.timestamp_ns if is_own else 0,
     )
 
 
