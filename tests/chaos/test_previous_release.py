@@ -18,14 +18,14 @@ import lmdb
 import msgspec
 import pytest
 
-from engine.core.formats.log_record import read_format_version
+from engine.core.formats.log_record import ID_CHECK_RULES, read_format_version
 from engine.rpc.process.process import installed_version
 from engine.rpc.upgrade_gate.levels import FORMAT_LEVEL, LEVEL_10
 from engine.storage.archive.manifest import is_archive, read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
 from engine.storage.padding import PADDING_DATABASE
-from postingengine import Client, Result
+from postingengine import Account, Client, Result, Transfer, id_of_name
 from postingengine.annotations import AnnotationResult
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, OpenChain
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
@@ -308,6 +308,41 @@ async def test_arrays_of_chains_span_groups_of_both_releases_and_an_old_router_r
     await at_rest(caller)
     assert await caller.check_answers(caller.books.told) == []
     assert await caller.check_balances() + await caller.check_audits(3) == [], cluster.outputs()
+
+
+def test_ids_that_either_release_stored_without_claims_stay_taken_through_an_upgrade(
+    open_old_cluster: OpenCluster, tmp_path: Path
+) -> None:
+    cluster = open_old_cluster(init_old(tmp_path / "cluster", replicas=1, routers=2))
+    with Client(cluster.router, timeout_s=HEAL_S_MAX) as client:
+        results = client.create_accounts(Account(id_of_name(str(number)), 1) for number in range(32)).results()
+    own, other = ([item.uuid for item in results if item.group == group] for group in range(GROUPS))
+    unused_ids, payments = iter(own), list[Transfer]()  # Like the account with that id, each belongs to group 0.
+
+    def pay_and_reuse(*routers: str) -> None:
+        with Client(cluster.address_of(routers[0]), timeout_s=HEAL_S_MAX) as client:
+            for _ in range(3):  # The previous release needs a first payment before it accepts one without a claim.
+                payments.append(Transfer(own[0], own[1], 1, 1, id=client.new_id_for(own[0])))
+                assert client.post_transfer(payments[-1]).posted
+            payments.append(Transfer(own[0], other[0], 1, 1, id=next(unused_ids)))
+            assert client.post_transfer(payments[-1]).posted
+        if len(routers) > 1:
+            with Client(cluster.address_of(routers[1]), timeout_s=HEAL_S_MAX) as client:
+                for payment in payments:
+                    assert client.post_transfer(Transfer(other[0], other[1], 1, 1, id=payment.id)).conflict
+                    assert client.post_transfer(payment).replayed
+
+    pay_and_reuse("router")
+    pinning = run("upgrade", "--reversible", "--no-restart", "--server", cluster.router, timeout_s=HEAL_S_MAX)
+    assert pinning.returncode == 0, pinning.stderr
+    asyncio.run(restart(cluster, "a", "router1"))
+    pay_and_reuse("router", "router1")
+    pay_and_reuse("router1", "router")
+    assert read_newest_record_version(cluster) == PREVIOUS_RECORD_VERSION
+    asyncio.run(restart(cluster, "1a", "router"))
+    assert "The upgrade is final" in asyncio.run(run_new(cluster, "upgrade", "--finalize"))
+    pay_and_reuse("router", "router1")
+    assert read_newest_record_version(cluster) == ID_CHECK_RULES
 
 
 def test_stored_folder_of_the_previous_release_survives_an_upgrade_a_rollback_and_a_final_upgrade(
