@@ -187,9 +187,9 @@ def _find_standby_start(archive_root: Path) -> tuple[Path, ArchiveManifest, int]
     manifest = read_manifest(archive)
     until_ns = manifest.last_consistent_time(manifest.last_ns)
     require(
-        0 < manifest.first_ns <= until_ns,
+        min((group.first_ns for group in manifest.groups), default=0) > 0,
         ExitCode.DATA_MISSING,
-        f"{archive} has no point in time that covers all groups yet: run `backup` again, then this command",
+        f"{archive} does not have the journal of every group yet: run `backup` again, then this command",
     )
     return archive, manifest, until_ns
 

@@ -111,8 +111,9 @@ def prepare_standby(
     settings_by_group: dict[int, Settings] = {}
     for archived_group in manifest.groups:
         group_number, folders = archived_group.group, layout[archived_group.group]
+        end_ns = max(until_ns, archived_group.first_ns)  # Each store needs its first record, which holds the settings.
         with _open_first_folder(layout, manifest.cluster_id, group_number) as folder:
-            settings_by_group[group_number] = _rebuild_group(folder, archive, archived_group, until_ns, show_progress)
+            settings_by_group[group_number] = _rebuild_group(folder, archive, archived_group, end_ns, show_progress)
             _copy_store(folder, manifest.cluster_id, group_number, folders)
         for path in folders.values():
             (path / STANDBY_FILE).touch()

@@ -23,3 +23,16 @@ def test_recovery_on_a_machine_whose_clock_is_a_year_ahead_expires_no_reservatio
         recover {recovery} 1
     """
     assert find_violation(script) is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost_group", [0, 1])
+def test_standby_starts_although_one_journal_ends_before_another_begins(lost_group: int) -> None:
+    script = f"""
+        replicas 3,3
+        account ann home={1 - lost_group}
+        lose {lost_group} leader
+        archive wait
+        recover promote 1
+    """
+    assert find_violation(script) is None
