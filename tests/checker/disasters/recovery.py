@@ -16,14 +16,14 @@ from click.testing import CliRunner
 from cli.backups.restore import restore
 from cli.backups.standby import promote, standby
 from engine.config import load_config
-from engine.exit_codes import EngineStopped, ExitCode
+from engine.exit_codes import EngineStopped
 from engine.formatting import NS_PER_US, format_timestamp
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.rpc.groups import group_client
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.tail import read_tails
 from engine.storage.archive.writer import open_archive
-from operations.backups.backup import explain_shortfall
+from operations.backups.backup import RETRIED_EXIT_CODES, explain_shortfall
 from operations.backups.journal_copy import JournalCopier
 from operations.backups.selection import LEFT_OUT_FILE
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ReplicaRole
@@ -100,7 +100,7 @@ class Operator:
             try:
                 result = await copier.copy(archive)
             except EngineStopped as error:
-                if error.code is not ExitCode.UNREACHABLE:
+                if error.code not in RETRIED_EXIT_CODES:
                     raise Violation("backup fails", error) from error
                 return False
             finally:
