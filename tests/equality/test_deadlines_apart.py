@@ -135,6 +135,17 @@ def test_participant_at_half_speed_frees_the_money_after_the_coordinators_timeou
     play(story)
 
 
+@with_each_shape
+def test_participant_frees_the_money_after_a_jump_has_expired_it_in_the_coordinator(lines: list[str]) -> None:
+    async def story(running: SplitCluster) -> None:
+        await reserve(running, lines, 7200)
+        await move_ahead(running, COORDINATOR)
+        assert count_reservations(running, PARTICIPANT) == 0
+        assert FREE in await running.send("read ann")
+
+    play(story)
+
+
 @pytest.mark.parametrize(
     ("line", "balance"),
     [("commit ann bob 50 id=c of=h", "available 50"), ("adjust ann bob 70 id=a of=h timeout=5", FREE)],

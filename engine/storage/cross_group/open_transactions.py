@@ -304,8 +304,8 @@ def find_unpredictable(
     """Find up to `count` reservations that their coordinators may have expired although they are not overdue here.
 
     Such a reservation has a suspended deadline, or was open while its coordinator's time was apart, which
-    `apart_until_ns` says by group. In that case it must have used half of its timeout, because no time runs slower than
-    at half speed. Returns references in journal order, and the row of the table at which to continue, or 0 at its end.
+    `apart_until_ns` says by group. Returns references in journal order, and the row of the table at which to continue,
+    or 0 at its end.
     """
     row_count = int(ledger_state.tables.counters[RESERVATION_HIGH_WATER])
     end = min(first_row + SCANNED_RESERVATIONS_MAX, row_count)
@@ -314,7 +314,7 @@ def find_unpredictable(
     is_selected = deadlines_ns == SUSPENDED_DEADLINE_NS
     for group in apart_until_ns.keys() - {ledger_state.group}:
         is_apart = (table[:, LEDGER] >> SHIFT_32 & LOW_16_MASK == group + 1) & (opened_ns <= apart_until_ns[group])
-        is_selected |= is_apart & (deadlines_ns > now_ns) & (deadlines_ns // 2 + opened_ns // 2 <= now_ns)
+        is_selected |= is_apart & (deadlines_ns > now_ns)
     rows = first_row + np.flatnonzero(is_selected & (table[:, OPEN] != 0))
     next_row = int(rows[count]) if len(rows) > count else end if end < row_count else 0
     return _sort_by_position(_build_reservation_references(ledger_state, rows[:count])), next_row
