@@ -13,6 +13,7 @@ from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.service.backups import restore
+from engine.service.writing.shared_time import FOLLOWED_NS_MAX
 from engine.settings.days import calendar_message, day_message
 from engine.storage.archive.manifest import ArchiveManifest, is_secure, newest_archive, read_manifest
 from engine.storage.archive.reader import read_spans
@@ -40,6 +41,10 @@ STANDBY_CONFIG_TEMPLATE: Final = """
 # This cluster follows the archive of another one, until `posting-engine promote` takes this key away.
 standby: {archive}
 """
+TIMES_APART_WARNING: Final = (
+    "the groups' journals end over a minute apart, and --at cuts each group by its own booking times: a group whose "
+    "time was ahead also loses payments that it acknowledged earlier, and left-out.csv does not list them"
+)
 
 
 class RecoveredCluster(NamedTuple):
@@ -75,6 +80,8 @@ def restore_cluster(
     require(bool(manifest.groups), ExitCode.DATA_MISSING, message)
     if at_ns is not None:
         at_ns = _check_restore_time(archive, extend_with_tails(manifest, tails), at_ns)
+        if max(group.last_ns for group in manifest.groups) - manifest.last_ns > FOLLOWED_NS_MAX:
+            report(TIMES_APART_WARNING)
         manifest = manifest.with_groups_serving_at(at_ns)
         tails = {
             group.group: tuple(cut_tail(group, tails[group.group], at_ns))

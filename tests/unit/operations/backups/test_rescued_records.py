@@ -27,6 +27,8 @@ from engine.storage.archive.rebuild import read_store_progress
 from engine.storage.archive.tail import TailRecord
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import FolderIdentity, open_folder
+from operations.backups.new_cluster import TIMES_APART_WARNING, restore_cluster
+from operations.common.cluster_file import ClusterShape
 from operations.common.values import id_text
 from tests.support.core.run_requests import Run, build_request, encode_run_record
 from tests.support.storage.archives import CLUSTER, PART_BYTES, add_all, back_up
@@ -221,6 +223,18 @@ def test_recovery_of_a_complete_backup_keeps_the_records_of_a_group_that_is_ahea
         pay_a_year_ahead(payments)
         manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
     assert recover(tmp_path, command)[1] == manifest.groups[1].log_index
+
+
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_restore_to_a_time_warns_if_a_group_is_ahead(tmp_path, is_ahead):
+    with ExitStack() as stack:
+        payments = Payments(tmp_path / "primary", stack)
+        if is_ahead:
+            pay_a_year_ahead(payments)
+        manifest = back_up(tmp_path / "archive", dict(enumerate(payments.machines)))
+    messages, shape = [], ClusterShape(0, 1, 1, None)
+    restore_cluster(tmp_path / "archive", tmp_path / "restored", manifest.last_ns, shape, messages.append, plain=False)
+    assert (TIMES_APART_WARNING in messages) == is_ahead
 
 
 def test_standby_gains_a_group_whose_source_is_ahead_and_is_promoted_with_it(tmp_path):
