@@ -21,7 +21,7 @@ def accept_time(server: Server) -> None:
     were paused. The step takes effect within three seconds, without a restart.
 
     The step cannot be undone, and every reservation that is due by the new time expires. A group therefore refuses the
-    step unless its replicas' clocks are within ten seconds of this machine's clock. Time never moves back.
+    step unless most of the clocks that it knows are within ten seconds of this machine's. Time never moves back.
     """
     cluster = server.call(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
     unavailable_groups = {group.group for group in cluster.unreachable}
@@ -29,4 +29,6 @@ def accept_time(server: Server) -> None:
         step_ns = server.call(server.admin.AcceptTime, AcceptTimeRequest(group=group, time=time.time_ns())).step
         step = timedelta(seconds=round(step_ns / NS_PER_S))
         print_line(f"The time of group {group} " + (f"moves forward by {step}." if step_ns else "is not behind."))
+    for group in sorted(unavailable_groups):
+        print_line(f"Group {group} is unavailable. Its time is unchanged, so check `describe` after it has returned.")
     require_complete(cluster.unreachable)

@@ -1,6 +1,7 @@
 """Tests whole clusters whose groups have wrong clocks. The checker's `clocks-` modes cover the order of transfers."""
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -191,6 +192,21 @@ def test_operator_accepts_a_step_of_all_clocks_only_with_a_clock_that_agrees() -
         assert [read_lead_s(node) for node in running.simulated.nodes] == pytest.approx([8 * 3600] * 3, abs=10)
         assert list_warnings(running) == ["", "", ""]
         assert await accept(running, 8 * 3600) == 0
+
+    play((0, 0, 0), story)
+
+
+def test_one_wrong_clock_moves_no_other_group_although_an_operator_confirms_it() -> None:
+    async def story(running: SplitCluster) -> None:
+        first = running.simulated.nodes[0]
+        first.skew_s = YEAR_S
+        await asyncio.sleep(5)
+        assert first.replica.clock.find_clock_near(first.clock_ns()) is None
+        first.replica.clock.accept_step(first.clock_ns())  # The group's own replicas could all be wrong.
+        await asyncio.sleep(10)
+        assert await running.send("post ann bob 1 id=first ; post bob cy 1 id=second") == "POSTED, POSTED"
+        assert [read_lead_s(node) for node in running.simulated.nodes] == pytest.approx([YEAR_S, 0, 0], abs=20)
+        assert re.match(r"the time of group 1 is 36[45] days, .* behind the time of group 0", list_warnings(running)[1])
 
     play((0, 0, 0), story)
 

@@ -7,7 +7,6 @@ from typing import Final
 from engine.config import ReplicaConfig, SecurityConfig, resolve_wildcard, settings_differences
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
-from engine.formatting import NS_PER_S
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
 from engine.replication.new_group_log import NewGroupLog
@@ -268,9 +267,8 @@ class AdminServicer:
             raise CallFailed(replica.not_leader_fault())
         if (clock_ns := replica.clock.find_clock_near(request.time)) is None:
             message = (
-                f"the time of group {request.group} was not changed, because its leader's clock differs from the "
-                f"caller's by {abs(replica.clock.reading().wall_ns - request.time) / NS_PER_S:,.0f} s: correct the "
-                "wrong clock first"
+                f"the time of group {request.group} was not changed, because most of the clocks that its leader knows "
+                "are over ten seconds from the caller's: correct the wrong clock first, which `describe` shows"
             )
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLOCKS_DIFFER, message, field="time"))
         step_ns = replica.clock.accept_step(clock_ns) if replica.is_leader else 0

@@ -14,7 +14,6 @@ from engine.service.writing.shared_time import (
     CLOCK_SKEW_NS_MAX,
     NORMAL_RATE,
     SLOW_DOWN_RATE,
-    describe_apart_groups,
 )
 
 LOG: Final = logging.getLogger(__name__)
@@ -116,10 +115,13 @@ class ClockMonitor:
                 f"{group}: correct the clock; until then it is not used for timestamps, and another replica leads if "
                 "possible"
             )
-        if problem is ClockProblem.APART:
+        if problem is ClockProblem.APART and clock.shared:
+            other_group = min(clock.apart_groups)
+            offset = _format_offset(-clock.shared.estimate_lead(other_group))
             return (
-                f"{describe_apart_groups(group, min(clock.apart_groups))}: payments work, but reads of several groups "
-                f"are unordered until the times meet; correct any wrong clock{_ACCEPT_ADVICE if is_behind else ''}"
+                f"the time of group {group} is {offset} the time of group {other_group}: payments work, but reads of "
+                "several groups are unordered until the times meet"
+                + (_ACCEPT_ADVICE if is_behind else "; a group that is ahead of its clocks runs at half speed")
             )
         if problem is ClockProblem.GROUPS and clock.shared and (lead := clock.shared.find_clock_ahead()):
             return (

@@ -292,15 +292,14 @@ class GroupClock:
         return self._wall_ns() - self.clock_ahead_ns
 
     def find_clock_near(self, time_ns: int) -> int | None:
-        """Return the latest wall clock that agrees with a time and that half of the replicas have reached, or None."""
-        clocks = self._sorted_wall_clocks(self.steady_ns())
-        near = (clock for clock in clocks[: len(clocks) // 2 + 1] if abs(clock - time_ns) <= CLOCK_SKEW_NS_MAX)
-        return max(near, default=None)
+        """Return the median clock of this machine and its known witnesses if it agrees with a time, or else None."""
+        median_ns = _find_median(self._list_witness_clocks(self.steady_ns()))
+        return median_ns if abs(median_ns - time_ns) <= CLOCK_SKEW_NS_MAX else None
 
     def accept_step(self, clock_ns: int) -> int:
         """Confirm the wall-clock time `clock_ns`, and move group time forward to it. Return the step in ns, or 0.
 
-        Groups that share their time all jump after `NOTICE_NS`. Call this only on the leader.
+        All groups whose clocks agree jump after `NOTICE_NS`. Call this only on the leader.
         """
         step_ns, self._no_step_ns = clock_ns - self.stamp_ns(), self.steady_ns()
         if step_ns <= CLOCK_SKEW_NS_MAX:

@@ -61,11 +61,6 @@ READING_AGE_NS_MAX: Final = 30 * NS_PER_S
 NEVER_NS: Final = 1 << 63
 
 
-def describe_apart_groups(group: int, other_group: int) -> str:
-    """Return the start of a message about two groups that cannot share their time."""
-    return f"the times of groups {group} and {other_group} are more than {FOLLOWED_NS_MAX // NS_PER_S} s apart"
-
-
 class Course(NamedTuple):
     """A part of a plan. An *offset* is the group's time minus the leader's monotonic clock."""
 
@@ -236,6 +231,11 @@ class SharedTime:
         if reachable.issuperset(other_groups) and not self.is_joining:
             self._set_plan(Plan(course, Course(start_ns, course.read_offset(start_ns), target_offset_ns)))
 
+    def estimate_lead(self, group: int) -> int:
+        """Return how far another group's time is ahead of this group's, in ns. That group must have sent a reading."""
+        other, now_ns = self._others[group], self._steady_ns()
+        return other.reading.time_ns + now_ns - other.received_ns - self.read(now_ns)[0]
+
     def find_clock_ahead(self) -> tuple[int, int] | None:
         """Return the group whose wall clock is furthest ahead of this group's, and its lead, if that needs a warning.
 
@@ -251,9 +251,10 @@ class SharedTime:
         return (group, lead_ns) if lead_ns > WARNING_NS else None
 
     def _is_near(self, reading: LeaderReading) -> bool:
-        """Return whether this group's time or wall clock has nearly reached the time of a reading."""
+        """Return whether this group's time or wall clock has nearly reached a reading's time and its announced jump."""
         now_ns = self._steady_ns()
-        return reading.time_ns <= max(self.read(now_ns)[0], now_ns + self._wall_offset_ns) + FOLLOWED_NS_MAX
+        latest_ns = max(reading.time_ns, reading.steady_ns + reading.plan.announced.read_offset(reading.steady_ns))
+        return latest_ns <= max(self.read(now_ns)[0], now_ns + self._wall_offset_ns) + FOLLOWED_NS_MAX
 
     def _choose_target(self, now_ns: int) -> int:
         """Return the offset that this group's plan should reach. A wall clock far from the others is ignored."""

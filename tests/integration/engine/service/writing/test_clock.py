@@ -144,7 +144,7 @@ def test_cluster_on_one_machine_follows_a_step_on_which_all_clocks_keep_agreeing
     assert (clocks.clock.stamp_ns() > NOW + DAY) == is_followed
 
 
-def test_step_is_accepted_only_for_a_clock_that_half_of_the_replicas_have_reached() -> None:
+def test_step_is_accepted_only_for_a_clock_that_most_replicas_have_reached() -> None:
     clocks = Clocks()
     clocks.hear("b", NOW + DAY)
     clocks.hear("c", NOW + 365 * DAY)

@@ -119,6 +119,18 @@ def test_groups_that_start_too_far_apart_keep_their_own_times_and_know_it() -> N
     assert [shared.apart_groups for shared in leaders.times] == [{1}, {0}]
 
 
+def test_groups_that_were_apart_share_their_time_after_it_has_met() -> None:
+    leaders = Leaders(0, 200)
+    leaders.errors_s[1] = 0
+    for _ in range(500):
+        leaders.elapsed_ns += NS
+        leaders.exchange()
+        for group, shared in enumerate(leaders.times):
+            shared.steer(leaders.read_wall(group), 0, [1 - group])
+    assert leaders.run(2) == 0
+    assert [shared.apart_groups for shared in leaders.times] == [set(), set()]
+
+
 def test_paused_machine_does_not_make_time_run_away() -> None:
     leaders = Leaders(0, 0)
     leaders.origins_ns[1] -= 5 * NS
