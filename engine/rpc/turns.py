@@ -6,10 +6,10 @@ one for each arrival divides its senders into small sets, and spends its time on
 **The steps.**
 
 1. The read queues and the batcher do not start work themselves. They request a turn.
-2. After the leader has responded to the posts of several senders, it *awaits* those senders that returned promptly
-   after their previous response.
-3. The next turn starts after nearly all awaited senders have sent again. It starts without them after half the time
-   that the previous turn took, and after `WAIT_S_MAX` at the latest.
+2. After the leader has responded to the posts of several senders, it *awaits* those senders that usually return
+   promptly.
+3. The next turn starts after nearly all awaited senders have sent again. It starts without them after half a turn's
+   usual duration, or a whole one if the senders post batches, and after `WAIT_S_MAX` at the latest.
 4. The turn starts the waiting reads, and then logs the waiting posts (`Turns._take_turn`).
 
 **The invariant.** A turn changes only when a request starts, so every request keeps its own checks and its deadline. A
@@ -31,13 +31,19 @@ from math import inf
 from typing import Final
 
 WAIT_FRACTION: Final = 0.5
-"""The longest wait for awaited senders, as a fraction of the previous turn's duration."""
+"""The longest wait for awaited senders, as a fraction of a turn's average duration."""
 WAIT_S_MIN: Final = 0.001
 """A shorter wait is skipped, because the event loop's timers are no more precise."""
 WAIT_S_MAX: Final = 0.01
 PROMPT_TURNS_MAX: Final = 2
-"""A prompt sender returns within this many turn durations. A busy leader sees its request up to one turn late."""
+"""A prompt sender usually returns within this many turns. A busy leader sees its request up to one turn late."""
+BATCH_FACTOR: Final = 2
+"""Multiplies both limits after a turn with batches, because their senders must first wake many callers."""
 PROMPT_S_MAX: Final = 2 * WAIT_S_MAX
+ACTIVE_S: Final = 0.1
+"""A sender counts as single after no other sender has posted for this long."""
+SAMPLE_WEIGHT: Final = 0.25
+"""The weight of the newest sample in the averages of the turns' durations and of each sender's pauses."""
 MISSING_SHARE_MAX: Final = 0.2
 """A turn starts without this share of the awaited senders, because one of many senders is nearly always late."""
 SENDERS_MAX: Final = 8192
@@ -60,7 +66,10 @@ class Turns:
         """The number of each sender's requests to post that have no response yet."""
         self._responded_s: dict[str, float] = {}
         """The time of the last response to each sender that has not returned yet."""
-        self._prompt_senders, self._awaited_senders = set[str](), set[str]()
+        self._pauses_s: dict[str, float] = {}
+        """The average time from a response to each sender's next request."""
+        self._awaited_senders = set[str]()
+        self._last_sender, self._single_from_s, self._factor = "", 0.0, 1
         self._returned_count = 0
         """The number of awaited senders that have sent again."""
         self._newest_arrival_s = self._duration_s = self._wait_until_s = 0.0
@@ -80,7 +89,7 @@ class Turns:
             return False
         if self._is_responding or self._loop.time() < self._wait_until_s:
             return True
-        self._give_up()
+        self._awaited_senders.clear()
         return False
 
     def request_reads(self, start_reads: Step) -> None:
@@ -104,10 +113,9 @@ class Turns:
         """Record that a sender has sent reads or posts."""
         if (responded_s := self._responded_s.pop(sender, None)) is None:
             return
-        if self._loop.time() - responded_s <= min(PROMPT_TURNS_MAX * self._duration_s, PROMPT_S_MAX):
-            self._prompt_senders.add(sender)
-        else:
-            self._prompt_senders.discard(sender)
+        pause_s = min(self._loop.time() - responded_s, ACTIVE_S)
+        average_s = self._pauses_s.get(sender, pause_s)
+        self._pauses_s[sender] = average_s + SAMPLE_WEIGHT * (pause_s - average_s)
         if sender in self._awaited_senders:
             self._awaited_senders.remove(sender)
             self._returned_count += 1
@@ -117,25 +125,30 @@ class Turns:
         """Record the arrival of a request to post, and return its time for the matching call of `end_post`."""
         self.record_request(sender)
         self._post_counts[sender] = self._post_counts.get(sender, 0) + 1
-        return self._loop.time()
+        now_s = self._loop.time()
+        if sender != self._last_sender:
+            self._last_sender, self._single_from_s = sender, now_s + ACTIVE_S if self._last_sender else 0.0
+        return now_s
 
-    def end_post(self, sender: str, arrived_s: float) -> None:
+    def end_post(self, sender: str, arrived_s: float, row_count: int = 1) -> None:
         """Record the response to a request to post."""
         if other_count := self._post_counts.pop(sender) - 1:
             self._post_counts[sender] = other_count
             return
-        if not (self._post_counts or self._is_responding or self._awaited_senders):  # This is a single sender.
+        # The open requests would not show other senders, because a busy leader has not read their sockets yet.
+        if arrived_s >= self._single_from_s:
             return
         if not self._is_responding:
             self.is_awaiting_senders()  # The senders of an expired wait must not join the new one.
-            self._is_responding, self._newest_arrival_s = True, arrived_s
+            self._is_responding, self._newest_arrival_s, self._factor = True, arrived_s, 1
             self._loop.call_soon(self._start_waiting, context=self._variables)
-        if len(self._responded_s) + len(self._prompt_senders) >= SENDERS_MAX:
+        if len(self._responded_s) + len(self._pauses_s) >= SENDERS_MAX:
             self._responded_s.clear()
-            self._prompt_senders.clear()
+            self._pauses_s.clear()
             self.stop_awaiting()
         self._responded_s[sender], self._newest_arrival_s = self._loop.time(), max(self._newest_arrival_s, arrived_s)
-        if sender in self._prompt_senders:
+        self._factor = BATCH_FACTOR if row_count > 1 else self._factor
+        if self._pauses_s.get(sender, inf) <= min(self._factor * PROMPT_TURNS_MAX * self._duration_s, PROMPT_S_MAX):
             if not self._awaited_senders:
                 self._returned_count = 0
             self._awaited_senders.add(sender)
@@ -166,8 +179,9 @@ class Turns:
     def _start_waiting(self) -> None:
         """Start the wait after a record's last response, because writing many responses would otherwise use it up."""
         now_s, self._is_responding = self._loop.time(), False
-        self._duration_s = now_s - self._newest_arrival_s
-        wait_s = min(WAIT_FRACTION * self._duration_s, WAIT_S_MAX)
+        duration_s = min(now_s - self._newest_arrival_s, ACTIVE_S)
+        self._duration_s += SAMPLE_WEIGHT * (duration_s - self._duration_s)
+        wait_s = min(self._factor * WAIT_FRACTION * self._duration_s, WAIT_S_MAX)
         self._wait_until_s = now_s + wait_s
         if wait_s < WAIT_S_MIN:
             self._awaited_senders.clear()
@@ -188,15 +202,8 @@ class Turns:
 
     def _time_out(self) -> None:
         self._timer = None
-        self._give_up()
-        self._schedule()
-
-    def _give_up(self) -> None:
-        """Stop awaiting the missing senders. Each must return promptly once more before it is awaited again."""
-        for sender in self._awaited_senders:
-            self._responded_s.pop(sender, None)
-        self._prompt_senders -= self._awaited_senders
         self._awaited_senders.clear()
+        self._schedule()
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

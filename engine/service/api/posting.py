@@ -316,7 +316,7 @@ class PostingServicer:
         try:
             response = await serve_post(self._replica, request, deadline, count)
         finally:
-            turns.end_post(sender, arrived_s)
+            turns.end_post(sender, arrived_s, len(request.batch.words))
         # A router reads the balances itself, because only the router can check its caller's roles.
         if request.batch.with_balances and not is_forwarded(request.sender, context):
             return await add_balances(data, response, self._read, partial(denied_read, context), deadline)

@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 
@@ -13,7 +14,9 @@ from engine.rpc.faults import CALLER_CANCELLED, Logged, fault_from_status
 from engine.rpc.messages.message_codec import transfers_to_rows
 from engine.rpc.messages.texts import Texts
 from engine.rpc.streams import SHORT_ROWS_MAX
+from engine.service.api import single_posts
 from engine.service.api.single_posts import SinglePostHandler
+from engine.service.reading.moved_amounts import read_moved_amounts
 from engine.service.replica import Replica
 from engine.service.writing.submission import ProposalTracker
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
@@ -84,8 +87,8 @@ async def test_batches_of_one_turn_share_a_record_and_keep_their_own_names_deadl
         records.append(decode_log_record(proposal.record))
         propose(tracker, proposal, **options)
 
-    def send(sender, timeout_s=WAIT_S_MAX, amount=1, **last_fields):
-        batch = [transfer(next(numbers), ALICE, BOB, 1), transfer(next(numbers), ALICE, BOB, amount, **last_fields)]
+    def send(sender, timeout_s=WAIT_S_MAX, amount=1, debit=ALICE, credit=BOB, **last_fields):
+        batch = [transfer(next(numbers), ALICE, BOB, 1), transfer(next(numbers), debit, credit, amount, **last_fields)]
         request = packed_request(transfers_to_rows(batch, Texts())[0].tobytes(), 1, is_shared=True)
         context, response = SimpleNamespace(invocation_metadata=tuple, peer=lambda: sender), loop.create_future()
         call = SinglePostHandler(replicas[0], None).accept(request, context)
@@ -111,3 +114,11 @@ async def test_batches_of_one_turn_share_a_record_and_keep_their_own_names_deadl
             invalid, valid = await asyncio.gather(send("invalid", amount=0)[1], send("valid")[1])
             assert (describe(invalid)[0], [fault.index for fault in describe(invalid)[2]]) == ([Outcome.POSTED, 0], [1])
             assert describe(valid)[0] == [Outcome.POSTED] * 2
+
+            monkeypatch.setattr(single_posts, "read_moved_amounts", lookup := Mock(wraps=read_moved_amounts))
+            monkeypatch.setattr(single_posts, "SHARED_LOOKUP_S_MAX", WAIT_S_MAX / 2)
+            # Alice's balance is negative, so she can receive these amounts in full.
+            to_alice = {"debit": BOB, "credit": ALICE, "flags": [TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT]}
+            sweeps = await asyncio.gather(*(send(f"{amount}", amount=amount, **to_alice)[1] for amount in (2, 3)))
+            amounts = [np.frombuffer(describe(response)[3], "<u8")[::2].tolist() for response in sweeps]
+            assert (amounts, lookup.call_count) == ([[1, 2], [1, 3]], 1)

@@ -36,16 +36,16 @@ class Post(SingleSubmission):
         self.bench, self.caller, self.deadline_s = bench, Caller(sender, 1, **options), bench.loop.time() + 60
         self.began_s = bench.batcher.turns.begin_post(sender)
 
-    def submit(self, valid_rows=b""):
+    def submit(self, valid_rows, amount_readers):
         self.bench.batcher.post_single(self, NO_TEXTS)
 
     def on_end(self, fault):
         let_pass(self.bench.response_s)
-        self.bench.batcher.turns.end_post(self.caller.identity, self.began_s)
+        self.bench.batcher.turns.end_post(self.caller.identity, self.began_s, self.bench.reported_rows)
 
 
 class Bench(BatcherBench):
-    response_s = 0.0
+    response_s, reported_rows = 0.0, 1
 
     def __init__(self):
         super().__init__()
@@ -89,7 +89,7 @@ async def start_in_step(senders="ab"):
     """Return a bench whose senders started at different times, and have just received the response to one record."""
     bench = Bench()
     await bench.post(senders)
-    for _ in range(6):
+    for _ in range(12):
         await bench.post(await bench.commit())
     assert sorted(await bench.commit()) == sorted(senders)
     return bench
@@ -120,6 +120,30 @@ async def test_turn_waits_for_a_silent_sender_for_half_a_turn_and_only_once():
     assert await bench.commit() == "a"
     await bench.post("a")
     assert bench.list_record_sizes() == [1]
+
+
+async def test_turn_waits_for_senders_of_batches_for_a_whole_turn():
+    bench = await start_in_step()
+    await bench.post("ab")
+    bench.reported_rows = 50
+    await bench.commit()
+    await bench.post("a")
+    await bench.wait(0.8 * TURN_S)
+    assert bench.list_record_sizes() == []
+    await bench.wait(0.4 * TURN_S)
+    assert bench.list_record_sizes() == [1]
+
+
+async def test_sender_that_the_busy_leader_has_not_read_yet_still_falls_into_step():
+    bench, senders = Bench(), "a"
+    for number in range(12):
+        await bench.post(senders)
+        if not bench.list_record_sizes():
+            break
+        await bench.commit(TURN_S)
+        senders = "ba"[number % 2]
+    await bench.post("ab".replace(senders, ""))
+    assert sorted(await bench.commit()) == ["a", "b"]
 
 
 async def test_wait_after_a_very_slow_record_is_bounded():
