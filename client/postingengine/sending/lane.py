@@ -32,7 +32,7 @@ from postingengine.wire import SingleResult
 
 FEW_CALLS_MAX: Final = 4
 """While the client's lanes have at most this many calls, none waits for a message in flight."""
-WAIT_S_PER_CALL: Final = 0.001
+WAIT_S_PER_CALL: Final = 0.003
 WAIT_S_MAX: Final = 0.03
 READS_PER_POST_MIN: Final = 4
 """A full frame leaves early only if it has this many reads per transfer in the lane."""

@@ -152,6 +152,25 @@ async def test_concurrent_posts_reach_their_leaders_and_only_the_handed_back_one
 
 
 @pytest.mark.long
+async def test_concurrent_local_posts_use_the_router_only_while_many_other_posts_need_it(tmp_path):
+    async with session(tmp_path, AsyncClient) as current:
+        await current.reach_leaders()
+        (bank, other, _), (abroad, _, _) = current.accounts
+
+        async def count_direct_posts(credits):
+            count_before = current.leaders.count
+            results = await asyncio.gather(*(current.client.post(bank, credit, 1, ledger=1) for credit in credits))
+            assert all(result.posted for result in results)
+            return current.leaders.count - count_before
+
+        await count_direct_posts([abroad, abroad, other] * 20)
+        assert await count_direct_posts([abroad, abroad, other] * 20) == 0
+        assert await count_direct_posts([other]) == 1
+        await count_direct_posts([other] * 900)
+        assert await count_direct_posts([other] * 20) == 20
+
+
+@pytest.mark.long
 async def test_direct_reversal_of_a_leg_that_another_group_decided_is_posted_once(tmp_path):
     async with session(tmp_path, AsyncClient) as current:
         await current.reach_leaders()
