@@ -9,10 +9,10 @@ from tests.checker.modes import MODES, plant
 from tests.checker.scenario import parse_script
 from tests.support.seeds import seeds
 
-GATE_SEEDS = (103, 32, 36, 68, 120, 12)
+GATE_SEEDS = (125, 32, 36, 68, 120, 12)
 """Seeds that together use every recovery and every family of faults."""
 FINDINGS = {
-    "restore-trusts-time-of-deposed-leader": (68, "books do not balance"),
+    "restore-trusts-time-of-deposed-leader": (125, "books do not balance"),
     "restore-revives-overruled-decision": (120, "PostTransfers fails"),
     "restore-ends-at-common-time": (32, "recovery loses a write"),
     "groups-apart-reject-payments": (32, "write is rejected because times differ"),
