@@ -110,8 +110,8 @@ class GroupCutoff(NamedTuple):
     """The head of the group's audit hash chain after that record."""
 
 
-class DayReport(NamedTuple):
-    """The report of one closed business day, combined from all groups."""
+class _DayReport(NamedTuple):
+    """The tuple fields of `DayReport`."""
 
     date: str
     """The reported day, such as "2026-12-17"."""
@@ -147,6 +147,11 @@ class DayReport(NamedTuple):
     """Whether `duplicates` is only a lower bound, because a leader changed or ran an older version."""
     is_balanced: bool
     """Whether each ledger sums to zero and the transit balances between groups cancel out."""
+
+
+class DayReport(Extended, _DayReport):
+    """The report of one closed business day, combined from all groups."""
+
     is_unordered: bool = False
     """Whether the groups' times are or were over a minute apart, so that the day may have only one side of a transfer.
 
@@ -210,7 +215,7 @@ def build_day_report(
     first_group = existing_groups[0] if existing_groups else day_report_pb2.GroupDay()
     is_balanced, closed_ns = not any(closing_sums.values()), [group.closed_at for group in groups if group.closed_at]
     was_apart = max(closed_ns, default=0) - min(closed_ns, default=0) > _SHARED_TIME_GAP_NS_MAX
-    return DayReport(
+    report = DayReport(
         date=day,
         known_at=known_at,
         from_time=first_group.begin and first_group.begin + 1,
@@ -230,8 +235,9 @@ def build_day_report(
         duplicates=sum(duplicate_counts) if duplicate_counts else None,
         duplicates_partial=any(group.duplicates_partial for group in groups) or 0 < len(duplicate_counts) < len(groups),
         is_balanced=is_balanced,
-        is_unordered=any(group.is_unordered for group in groups) or (was_apart and not is_balanced),
     )
+    report.is_unordered = any(group.is_unordered for group in groups) or (was_apart and not is_balanced)
+    return report
 
 
 def _count_transfers(
