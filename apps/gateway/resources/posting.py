@@ -38,6 +38,7 @@ from postingengine import (
     ChainState,
     Fault,
     Flag,
+    InvalidItem,
     Kind,
     Ledger,
     Metadata,
@@ -53,7 +54,6 @@ from postingengine import (
     original_of,
     second_source_id,
 )
-from postingengine.ids import has_placement_key
 
 _NO_METADATA: Final = Metadata()
 _CAUSED_BY_ANOTHER_LEG: Final = frozenset({Outcome.CHAIN_FAILED, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN})
@@ -244,10 +244,12 @@ async def post_derived_chain(
 ) -> outputs.ChainReceipt:
     """Post a chain that the gateway has built, with keyed leg ids if the request has `keyed_legs`."""
     if body.keyed_legs:
-        if len(postings) > 1 and not has_placement_key(postings[0].id):
-            raise invalid_field("id", "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME")
-        legs = key_legs([posting.to_transfer() for posting in postings])
-        postings = [posting._replace(id=as_id(leg.id)) for posting, leg in zip(postings, legs, strict=True)]
+        try:
+            legs = key_legs([posting.to_transfer() for posting in postings])
+        except InvalidItem:
+            message = "must have a placement key for `keyed_legs`: send the field `id` as key:KEY~NAME"
+            raise invalid_field("id", message) from None
+        postings = [Posting(as_id(leg.id), *posting[1:]) for posting, leg in zip(postings, legs, strict=True)]
     return await post_chain(
         call, postings, has_listed_legs=False, has_listed_sources=isinstance(body, inputs.NewPayment)
     )
