@@ -91,10 +91,11 @@ async def test_concurrent_reads_share_leadership_checks_and_get_their_own_result
 async def test_frames_and_concurrent_reads_grow_with_the_groups_within_the_callers_limit(
     cluster, monkeypatch, caller_calls_max, frame_sizes
 ):
-    limits, sizes, send = replace(cluster.config.limits, caller_calls_max=caller_calls_max), [], ReadBatcher._send
+    limits, sizes = replace(cluster.config.limits, caller_calls_max=caller_calls_max), []
+    build = ReadBatcher._build_frame
     monkeypatch.setattr(cluster.router._directory, "config", replace(cluster.config, limits=limits))
     async with streaming_client(cluster) as client:
-        monkeypatch.setattr(ReadBatcher, "_send", lambda *call: sizes.append(len(call[2])) or send(*call))
+        monkeypatch.setattr(ReadBatcher, "_build_frame", lambda *call: sizes.append(len(call[2])) or build(*call))
         reads = asyncio.gather(*(client.balance(cluster.bank) for _ in range(320)))
         await asyncio.sleep(0)
         assert sizes == frame_sizes

@@ -40,7 +40,7 @@ def test_historical_balance_fast_path_serves_recent_times_within_its_work_limit(
     with views_of(machine, tmp_path, 10_000) as views:
         assert check_past_totals(covering(views, machine), machine, is_short=True).mean() > 0.9
         monkeypatch.setattr(views_module, "UNDONE_ENTRIES_MAX", 1)
-        assert not check_past_totals(views, machine, is_short=True, stride=50).all()
+        assert not check_past_totals(views, machine, is_short=True, stride=10).all()
 
 
 @pytest.mark.parametrize(("limit", "run_rows"), [("WALKED_LINKS_MAX", 10_000), ("CACHED_RUNS_MAX", 60)])
