@@ -21,7 +21,6 @@ from engine.service.activity import IDLE_SLEEP_S_MAX, Activity, IdleSleep, compu
 from engine.service.health.health_monitors import QuorumMonitor
 from engine.service.replica_core import ReplicaCore
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
-from engine.storage.journal.packs import PACKING_RECORD_VERSION
 from engine.storage.store import StoreSpace
 
 LOG: Final = logging.getLogger(__name__)
@@ -45,7 +44,6 @@ class Maintenance:
         self._quorum_monitor = QuorumMonitor(
             replica.log, replica.identity.group, replica.members.peers, self._loop.time
         )
-        self._pack_permit = PackPermit(replica)
         self._task: asyncio.Task[None] | None = None
         self._initial_settings_task: asyncio.Task[None] | None = None
         self._pin_task: asyncio.Task[None] | None = None
@@ -120,7 +118,6 @@ class Maintenance:
             self.ensure_settings()
             self._check_pins()
             self._expire_due()
-            self._pack_permit.check(self._loop.time())
             self._on_tick()
             replica.batcher.fail_overdue(
                 RECORD_WAIT_S_MAX if replica.leads_log or replica.is_stopping else EX_LEADER_PROPOSAL_TIMEOUT_S
@@ -201,37 +198,3 @@ class Maintenance:
         replica.update_write_refusal()
         if replica.space_warning and not previous_warning:
             LOG.warning("writes are refused while this replica leads: %s", replica.space_warning)
-
-
-# Lets a group that a release before 0.2.2 created start to pack its journal.
-#
-# The leader logs one empty record of a newer version. Every replica, standby and backup packs after it has stored that
-# record (`engine.storage.journal.packs.enables_packs`). Combined log records start at the same time.
-
-
-LEADING_S_MIN: Final = 30.0
-"""How long a leader must accept writes before it logs the record."""
-LEADING_RECORDS_MIN: Final = 1024
-"""The number of records to apply in that time or later, because an idle group gains nothing from packs."""
-
-
-class PackPermit:
-    """Decides when a leader logs the record that enables packs. Use it only on the event loop."""
-
-    def __init__(self, replica: ReplicaCore) -> None:
-        self._replica = replica
-        self._due: tuple[float, int] | None = None
-        """The time and the log index from which the record may be logged, or None while no record is needed."""
-        replica.batcher.may_combine = lambda: replica.machine.store.uses_packs
-
-    def check(self, now_s: float) -> None:
-        """Propose the record if it is due. A proposal that is lost is repeated after another wait."""
-        replica, machine = self._replica, self._replica.machine
-        is_writable = replica.is_leader and replica.batcher.refusal is None and not machine.ledger_state.is_source_copy
-        if machine.store.uses_packs or not is_writable:
-            self._due = None
-        elif self._due is None:
-            self._due = now_s + LEADING_S_MIN, machine.applied_index + LEADING_RECORDS_MIN
-        elif now_s >= self._due[0] and machine.applied_index >= self._due[1]:
-            self._due = None
-            replica.batcher.propose_without_rows(RecordKind.EVENTS, version=PACKING_RECORD_VERSION)

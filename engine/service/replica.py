@@ -77,6 +77,7 @@ class Replica(ReplicaCore):
         self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
         self.prepare_gate = PrepareGate(self.now_ns)
         self.deadlocks = DeadlockPreventer(self.now_ns, self.prepare_gate)
+        self.batcher.may_combine = lambda: machine.store.uses_packs
         self.recalls = Recalls(self, BucketScanner(machine))
         self.batcher.context.has_buckets = lambda: self.recalls.buckets.has_buckets
         self.batcher.context.allows_level_11 = partial(self.gate.allows, LEVEL_11)
