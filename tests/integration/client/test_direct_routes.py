@@ -54,6 +54,12 @@ class Session:
         result = await self.call("post", debit, credit, amount, ledger=1, **options)
         return result, self.leaders.count > count_before
 
+    async def split(self, account: bytes, payer: bytes) -> None:
+        """Split an account, and wait until its leader has read the debts. It hands back whole batches until then."""
+        await self.cluster.split(account)
+        for debit, credit in ((payer, account), (account, payer)):
+            assert (await self.post(debit, credit))[0].posted
+
     async def reach_leaders(self) -> None:
         for debit, credit, _ in self.accounts:
             while not (await self.post(debit, credit))[1]:
@@ -134,7 +140,7 @@ async def test_client_posts_single_group_transfers_directly_to_the_groups_leader
 async def test_concurrent_posts_reach_their_leaders_and_only_the_handed_back_ones_use_a_router(tmp_path):
     async with session(tmp_path, AsyncClient) as current:
         (bank, other, fees), (abroad, shop_account, _) = current.accounts
-        await current.cluster.split(fees)
+        await current.split(fees, bank)
         await current.post(abroad, fees, 100)
         await current.reach_leaders()
         before = await current.client.balances([other, shop_account])
@@ -213,7 +219,7 @@ async def test_direct_post_falls_back_to_the_router_if_the_account_needs_funds_f
 ) -> None:
     async with session(tmp_path, client_type) as current:
         (bank, _, fees), (abroad, _, _) = current.accounts
-        await current.cluster.split(fees)
+        await current.split(fees, bank)
         assert (await current.post(abroad, fees, 100))[0].group == 1
         await current.reach_leaders()
         payment, is_direct = await current.post(fees, bank, 70)
