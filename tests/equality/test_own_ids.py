@@ -130,8 +130,9 @@ def test_transfer_with_an_id_of_its_first_group_posts_while_a_third_group_is_dow
 
 
 @pytest.mark.parametrize("is_down", [False, True], ids=["all groups up", "claim group down"])
-def test_shared_batch_claims_only_the_ids_of_other_groups(is_down: bool) -> None:
-    (line,) = read_lines("post ann amy 1 id=t ; post ann amy 1 id=far ; post ann bob 1 id=u")
+@pytest.mark.parametrize("count", [2, 3], ids=["half need claims", "a third need claims"])
+def test_shared_batch_claims_only_the_ids_of_other_groups_if_those_are_few(count: int, is_down: bool) -> None:
+    (line,) = read_lines(" ; ".join(["post ann amy 1 id=t", "post ann amy 1 id=far", "post ann bob 1 id=u"][:count]))
 
     async def scenario(cluster: SplitCluster) -> list[int]:
         transfers = [transfer for chain in line.act.chains for transfer in transfers_of(chain)]
@@ -141,10 +142,10 @@ def test_shared_batch_claims_only_the_ids_of_other_groups(is_down: bool) -> None
         response = await cluster.simulated.call("PostTransfers", request, PostTransfersResponse, 60.0)
         assert cluster.simulated.loop.time() < started_s + 5.0, "in virtual time, the call waited for its deadline"
         cluster.simulated.be_late(2, 0)
-        assert not cluster.simulated.nodes[0].replica.machine.loader.ids.has_claims
+        assert cluster.simulated.nodes[0].replica.machine.loader.ids.has_claims == (count == 2)
         return np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"].tolist()
 
-    assert play(scenario) == [Outcome.POSTED, 0 if is_down else Outcome.POSTED, Outcome.POSTED]
+    assert play(scenario) == [Outcome.POSTED, 0 if is_down else Outcome.POSTED, Outcome.POSTED][:count]
 
 
 @pytest.mark.parametrize("line", OWN)
