@@ -5,6 +5,7 @@ from typing import Final
 
 import numpy as np
 
+from engine.core.formats.log_record import ROUTE_RULES
 from router.cross_group import coordinator_choice
 
 
@@ -21,7 +22,9 @@ PLANTED_FAULTS: Final[Mapping[str, Mapping[str, object]]] = {
     "new-maximum-refuses-several-sources": {
         "router.cross_group.planning.choose_coordinator": _choose_by_current_limits
     },
-    "controls-overtake-prepared-legs": {"engine.rpc.upgrade_gate.log_gate.UpgradeGate.allows": lambda *_: False},
+    "controls-overtake-prepared-legs": {
+        "engine.service.writing.request_queue.QueueContext.choose_version": lambda *_, **__: ROUTE_RULES - 1
+    },
     "update-shows-a-pending-freeze": {
         "engine.service.api.posting.mask_stopped": lambda _, rows: np.zeros_like(rows, bool)
     },
