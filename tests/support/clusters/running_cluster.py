@@ -102,10 +102,15 @@ def two_groups(folder: Path, **limits: int) -> ClusterConfig:
 
 @asynccontextmanager
 async def running(config: ClusterConfig, credentials: grpc.ChannelCredentials | None = None) -> AsyncIterator[Running]:
-    """Run both groups and a router until the block exits."""
+    """Run both groups and a router until the block exits.
+
+    The groups start together, because a group that starts alone waits ten seconds for the other group's clock.
+    """
     async with AsyncExitStack() as stack:
-        for group in range(GROUPS):
-            await stack.enter_async_context(running_node(config, group=group, credentials=credentials))
+        async with asyncio.TaskGroup() as starts:
+            for group in range(GROUPS):
+                node = running_node(config, group=group, credentials=credentials)
+                starts.create_task(stack.enter_async_context(node))
         yield await stack.enter_async_context(routing(config, credentials))
 
 

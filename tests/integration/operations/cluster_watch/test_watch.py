@@ -18,9 +18,10 @@ from operations.cluster_watch.metrics import counter_rate
 from operations.cluster_watch.watch import open_poller
 from operations.common.target import ClusterTarget
 from operations.local_cluster.security import secure_cluster
+from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.support.clusters.running_cluster import CALL_S, routing, running, two_groups
-from tests.support.clusters.running_node import running_node, write_cluster
+from tests.support.clusters.running_node import Node, channel_to, running_node, write_cluster
 from tests.support.ports import LOOPBACK
 
 
@@ -34,6 +35,14 @@ def patience(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def target(folder: Path, server: str | None = None) -> ClusterTarget:
     return ClusterTarget(server, folder, 1.0, None, None, None, None)
+
+
+async def wait_until_connected(address: str) -> None:
+    """Wait until a server reaches both groups, because gRPC pauses after dialing a node that is not listening yet."""
+    async with asyncio.timeout(CALL_S), channel_to(address, None) as channel:
+        describe = Node(address, channel).admin.DescribeCluster
+        while (await describe(DescribeClusterRequest(return_partial_success=True))).unreachable:
+            await asyncio.sleep(0.02)
 
 
 @pytest.mark.long
@@ -113,7 +122,9 @@ async def test_poll_of_a_stopped_cluster_reports_a_fault_for_every_process(tmp_p
 async def test_poll_picks_up_groups_and_routers_added_to_cluster_yml(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(msgspec.structs.replace(config, groups=config.groups[:1], routers=()), tmp_path)
-    async with running(config):
+    async with running(config) as cluster:
+        for address in (config.groups[0].replicas[0].grpc, cluster.node.address):
+            await wait_until_connected(address)
         with open_poller(target(tmp_path)) as watch:
             before = await asyncio.to_thread(watch.poll)
             (tmp_path / "cluster.yml").write_text("groups: [")
@@ -141,6 +152,7 @@ def test_plaintext_poller_requests_a_restart_after_the_cluster_switches_to_tls(t
 async def test_poller_discovers_all_groups_from_one_server_address(tmp_path: Path) -> None:
     config: ClusterConfig = two_groups(tmp_path)
     async with running(config) as cluster:
+        await wait_until_connected(cluster.node.address)
         with open_poller(target(tmp_path, cluster.node.address)) as watch:
             seen = await asyncio.to_thread(watch.poll)
     assert [one.figures is not None for one in seen.groups] == [True, True]
