@@ -38,7 +38,11 @@ from engine.storage.journal.step_rows import ids_to_words, read_row_steps
 
 
 class Role(IntEnum):
-    """What a fact states. Its `id` is that of a leg, then of a reservation, and from `BUCKET` on of an account."""
+    """The kind of event that a fact records.
+
+    The role determines whether the fact's `id` names a leg, a reservation or an account. The roles are listed in that
+    order, and the roles of accounts begin at `BUCKET`.
+    """
 
     PREPARE = 1
     DECISION = 2

@@ -104,7 +104,7 @@ class _LoggedCutover(NamedTuple):
 
 @dataclass
 class _ScannedGroup:
-    """What reading one group's journal has shown, apart from its facts."""
+    """The results of scanning one group's journal, apart from its facts."""
 
     is_own: bool
     """Whether the records read last are the group's own, and not copied from its source group."""

@@ -48,7 +48,7 @@ class _Record(NamedTuple):
 
 
 class Backup(NamedTuple):
-    """What one finished backup was able to copy."""
+    """The start time and the coverage of one finished backup."""
 
     began_s: float
     is_complete: bool

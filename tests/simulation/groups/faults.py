@@ -85,8 +85,8 @@ def plan_not_checked() -> Iterator[None]:
         found = decode_steps(staged.record.rows, staged.record.extra)
         queries = OpenTransactionQueries(self._ledger_state, self._loader.transaction_states, self._journal)
         opened = {
-            one.stored_state.transaction.transaction_id: one.stored_state
-            for one in queries.list_open_transactions(-1, 1 << 16)
+            entry.stored_state.transaction.transaction_id: entry.stored_state
+            for entry in queries.list_open_transactions(-1, 1 << 16)
         }
         parts = [slice_steps(found, at, at + 1) for at in range(len(found.steps))]
         changed = join_steps([of_open_plan(part, opened, self._ledger_state.group) for part in parts])

@@ -182,11 +182,11 @@ class Node:
         self.replica = replica
         await replica.start()
         worker.start()
-        for one in build_resharding_tasks(replica, neighbours, None if self.serves_journal else self._read_journal):
-            if isinstance(one, CutoverDriver) and not self.takes:
-                self.take = one.start
+        for task in build_resharding_tasks(replica, neighbours, None if self.serves_journal else self._read_journal):
+            if isinstance(task, CutoverDriver) and not self.takes:
+                self.take = task.start
             else:
-                one.start()
+                task.start()
 
     async def _read_journal(self, place: Saved) -> SourceJournalPage | None:
         """Read the next page of the source group's journal."""

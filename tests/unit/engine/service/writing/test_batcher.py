@@ -539,8 +539,8 @@ async def test_batch_that_must_apply_in_order_gets_one_unsplit_log_record_of_its
     tasks = [bench.post(*one) for one in calls]
     await bench.settle()
     records = [bench.log.commit_next()[1] for _ in range(2)]
-    told = [(one.version, len(one.rows), one.ordered_ranges[:, :2].tolist()) for one in records]
-    assert told == [(ROUTE_RULES, 3, []), (ROUTE_RULES, 8190, [[0, 8190]])]
+    logged = [(record.version, len(record.rows), record.ordered_ranges[:, :2].tolist()) for record in records]
+    assert logged == [(ROUTE_RULES, 3, []), (ROUTE_RULES, 8190, [[0, 8190]])]
     for task in tasks:
         task.cancel()
 

@@ -1,4 +1,4 @@
-"""Tests that a leader's turns put its senders into one record, and delay nobody for long."""
+"""Tests that a leader's turns put the posts of all senders into one record, and limit each sender's wait."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -163,5 +163,5 @@ def test_restore_time_inside_a_clock_skew_window_moves_back_to_the_last_consiste
 
 
 def test_backup_is_complete_although_clock_skew_makes_its_latest_time_inconsistent() -> None:
-    groups = tuple(msgspec.structs.replace(one, last_ns=39) for one in GROUPS_APART)
+    groups = tuple(msgspec.structs.replace(group, last_ns=39) for group in GROUPS_APART)
     assert not explain_shortfall(BackupResult(ArchiveManifest(CLUSTER, groups), {}))

@@ -62,5 +62,6 @@ def test_restore_keeps_a_cutover_only_if_every_group_has_it(tmp_path: Path, lost
             after = writer.commit().groups
     groups = tuple(before[group.group] if group.group == lost_group else group for group in after)
     limits = select(archive, ArchiveManifest(CLUSTER, groups), {} if lost_group is None else {lost_group: ()}).limits
-    expected = [group.log_index for group in after] if lost_group is None else [*(one.log_index for one in before), 0]
+    indexes_before, indexes_after = [group.log_index for group in before], [group.log_index for group in after]
+    expected = indexes_after if lost_group is None else [*indexes_before, 0]
     assert [limit.end_index for limit in limits.groups.values()] == expected
