@@ -12,7 +12,8 @@ Steps
    nothing. The log record has the caller flag `UNCLAIMED` for such rows. While the group applies the record, it looks
    for claims on their ids. A transfer that meets one stores nothing, and goes on with step 3.
 3. For any other transfer, a router first sends a *claim* to the claim group: the id and a digest of the transfer's
-   chain. The first claim of an id in the log is permanent. The response says whether the group has a row with the id.
+   chain. The first claim of an id in the log is permanent. The response reports a row that has the id and may
+   belong to another chain.
 4. The router posts a chain only if its own claims hold all of its ids, and no such row belongs to another transfer.
    Otherwise it reports a conflict.
 
@@ -98,9 +99,9 @@ class ClaimResults(NamedTuple):
     conflicts: npt.NDArray[np.uint8]
     """For each claim, 0 if it holds its id, and otherwise the `Outcome` that names the conflict. Shape (n,)."""
     stored_indexes: npt.NDArray[np.int64]
-    """The indexes of the claims under whose ids the group may have stored a transfer."""
+    """The indexes of the claims under whose ids the group may have stored a different transfer."""
     is_first: npt.NDArray[np.bool_]
-    """Whether each claim is the first of its id. Shape (n,)."""
+    """Whether the group had neither a claim nor a row under each id. Shape (n,)."""
 
 
 @cached_jit(types.void(CONTIGUOUS_REQUEST_ROWS_TYPE, types.uint64[:, ::1]), nogil=True)

@@ -34,13 +34,14 @@ from engine.core.formats.log_record import (
     RecordKind,
     renumber_caller_rows,
 )
-from engine.core.formats.records import LAST_WORD, Kind, Words, copy_word_pairs, extract_kinds
+from engine.core.formats.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.core.outcomes import ResultFlag
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.accounts.account_metadata import list_metadata_changes
 from engine.storage.apply.batch_loader import BatchLoader
+from engine.storage.apply.claimed_ids import compare_with_stored_rows
 from engine.storage.apply.journal_writer import JournalWriter, PendingBlock
 from engine.storage.apply.record_stager import RecordStager, StagedRecord
 from engine.storage.apply.stored_state import StoredState
@@ -118,9 +119,9 @@ class RecordApplier:
         self.pending_block = PendingBlock(
             log_index, term, record.preamble, record.extra, advance_time(self._ledger_state, record.timestamp_ns)
         )
-        # The matches may differ between replicas, because they depend on hashes. They are never stored.
-        indexes = self._ids.find_ids(copy_word_pairs(claims if responds else claims[:0], 0)).key_indexes
-        return ClaimResults(conflicts, indexes, is_first)
+        used, doubted = compare_with_stored_rows(self._ids, self._store.journal, claims if responds else claims[:0])
+        is_first[used] = False
+        return ClaimResults(conflicts, doubted, is_first)
 
     def _apply_annotations(self, log_index: int, term: int, record: LogRecord) -> AnnotationResults:
         time_ns = clamp_record_time(self._ledger_state, record.timestamp_ns)
