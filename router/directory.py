@@ -107,10 +107,10 @@ class ClusterDirectory:
         self.clients = dict[int, GroupClient]()
         self.unique_ids = config.unique_ids
         """Whether cluster.yml or any node has reported the setting `unique_ids`."""
-        self.add_groups(config)
-        self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
         """The newest access-control roles that any node has reported, or None before the first report."""
+        self.add_groups(config)
+        self.replicas = ReplicaStatusCache()
         self.ids_always_unique = False
         """Whether a node has reported that the cluster never had several groups without `unique_ids`."""
         self._too_old_message = ""
@@ -135,6 +135,7 @@ class ClusterDirectory:
             if section.group not in self.clients:
                 self.clients[section.group] = self._make_client(config, section, self._security)
                 self.clients[section.group].known_placement_epoch = self._known_epoch
+                self.clients[section.group].known_roles_version = -1 if self.roles is None else self.roles.version
 
     @property
     def groups(self) -> list[int]:
@@ -253,7 +254,9 @@ class ClusterDirectory:
             self.chain_routing, self.routing_metadata = ChainRouting(description.chain_routing), (SEARCHES_ORIGINALS,)
         self.ids_always_unique |= description.ids_always_unique
         if self._has_new_roles(description):
-            self.roles = read_roles(description)
+            self.roles = roles = read_roles(description) or self.roles
+            for client in self.clients.values():
+                client.known_roles_version = -1 if roles is None else roles.version
         if self._has_new_placement(description):
             try:
                 self.placement = Placement(settings_from_description(description), _read_pinned_accounts(description))
@@ -282,7 +285,7 @@ class ClusterDirectory:
         Unreadable roles from a later release leave the old roles in force. A replica without settings reports no
         roles, which must not pass for the policy `off`.
         """
-        if not description.placement_epoch:
+        if not description.placement_epoch or (description.roles_summary and not description.roles):
             return False
         roles = read_roles(description)
         if roles is None and not self._warned_unknown_roles:

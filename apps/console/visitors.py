@@ -166,7 +166,9 @@ class VisitorAuthenticator:
         """Reload the roles periodically until cancelled. If a reload fails, the previous roles stay in effect."""
         while True:
             try:
-                response = await asyncio.to_thread(reader().call, "ReadSettings", ReadSettingsRequest())
+                response = await asyncio.to_thread(
+                    reader().call, "ReadSettings", ReadSettingsRequest(without_history=True)
+                )
                 roles = parse_roles({setting.name: setting.value for setting in response.settings})
                 self._roles = roles if self._roles is None or roles != self._roles else self._roles
             except EngineStopped as error:

@@ -7,7 +7,8 @@ from typing import Any, Final
 
 import click
 
-from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Policy, Role
+from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Policy, Role, parse_grant
+from engine.core.roles import OwnerGrant as StoredOwnerGrant
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from operations.common.cluster_reader import ClusterReader
@@ -31,6 +32,12 @@ SELF_NAME: Final = "me"
 POLICY_SETTING: Final = "roles"
 """Name of the setting that stores the role policy. The names of the per-caller role settings start with it."""
 _CALLER_SETTING_PREFIX: Final = f"{POLICY_SETTING} of "
+WARNING_NAMES_MAX: Final = 5
+_OVERRIDING_ROLES: Final = {
+    Role.ACCOUNTS: "lift the bank's blocks, freezes and limits, and create money with an overdraft: give a tenant the "
+    "role manage instead",
+    Role.FORCE: "pay despite the bank's blocks and limits: do not give it to a tenant",
+}
 
 role_argument = click.argument("role", type=click.Choice([str(item) for item in Role]), nargs=-1, required=True)
 ledger_option = click.option(
@@ -61,6 +68,7 @@ def roles() -> None:
     force     transfers that skip limits or blocks (also needs post)
     annotate  annotate and redact stored transfers
     accounts  open, change, freeze and close accounts
+    manage    the same for a tenant: no overdrafts, and the bank's controls stay
     operate   split accounts, move leadership, add ledgers, close days
     audit     audits, open items, settings, backups
     admin     grant and revoke roles
@@ -104,6 +112,10 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
     print_line(f"The policy is {policy}.")
     _print_policy_exceptions(cluster)
     print_table(["caller", "roles"], list(callers.items()))
+    grants = (parse_grant(name, text) for name, value in callers.items() for text in value.split(", "))
+    _warn_of_overrides(
+        {(item.name, item.role) for item in grants if isinstance(item, StoredOwnerGrant) and not item.credit_only}
+    )
     if changes:
         print_line("")
         rows = [
@@ -134,7 +146,8 @@ def grant(
     NAME is the URI or DNS name in the caller's certificate. Use `client/shop` for the certificate from `posting-engine
     certs --client shop`, and `me` for yourself.
 
-    Grants add up, so a role with --owner limits nothing while the caller also has that role for all accounts.
+    Grants add up, so a role with --owner limits nothing while the caller also has that role for all accounts. Give a
+    tenant `manage`, because `accounts` and `force` override the bank's blocks and limits.
 
     Example: `posting-engine roles grant client/shop read post`
     """
@@ -143,6 +156,7 @@ def grant(
         _change_roles(cluster, ChangeRolesRequest(grant=grants), as_json)
         return
     response = _change_roles(cluster, ChangeRolesRequest(grant_for_owners=owner_grants), as_json)
+    _warn_of_overrides({(name, str(item.role)) for item in owner_grants if not item.credit_only})
     for other in response.grants:
         if other.name == grants[0].name and any(
             other.role == limited.role and other.ledger in (ALL_LEDGERS, limited.ledger) for limited in grants
@@ -171,12 +185,16 @@ def revoke(
 ) -> None:
     """Revoke roles from a caller.
 
-    Give NAME, ROLE and the options exactly as they were granted.
+    Give NAME, ROLE and the options exactly as they were granted. The command fails if it removes no grant of a role
+    that the caller has for an owner.
     """
     grants = _build_grants(cluster, name, role, ledgers)
     owner_grants = _limit_to_owners(grants, owners, credit_only=credit_only)
     request = ChangeRolesRequest(revoke_for_owners=owner_grants) if owners else ChangeRolesRequest(revoke=grants)
     response = _change_roles(cluster, request, as_json)
+    if name == SELF_NAME and (caller := response.caller):
+        for revoked in owner_grants or grants:
+            revoked.name = caller
     caller_names = {role_grant.name for role_grant in grants}
     _require_no_owner_grant(name, owner_grants or grants, response)
     for remaining_grant in response.grants:
@@ -219,6 +237,15 @@ def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
     _change_roles(cluster, ChangeRolesRequest(policy=policy), as_json)
     if policy == Policy.ENFORCED and not as_json:
         _print_policy_exceptions(cluster)
+
+
+def _warn_of_overrides(owner_roles: set[tuple[str, str]]) -> None:
+    """Warn of the pairs of caller and role for an owner that let a tenant override the bank's controls."""
+    for role, risk in _OVERRIDING_ROLES.items():
+        if names := sorted(name for name, granted in owner_roles if granted == role):
+            others = f" and {len(names) - WARNING_NAMES_MAX} more" * (len(names) > WARNING_NAMES_MAX)
+            callers = ", ".join(names[:WARNING_NAMES_MAX]) + others
+            click.echo(f"warning: with the role {role} for an owner, {callers} can {risk}", err=True)
 
 
 def _print_policy_exceptions(cluster: ClusterReader) -> None:
@@ -267,11 +294,16 @@ def _limit_to_owners(grants: list[RoleGrant], owners: tuple[str, ...], *, credit
 def _require_no_owner_grant(
     name: str, revoked: Sequence[RoleGrant | OwnerGrant], response: ChangeRolesResponse
 ) -> None:
-    """Raise `EngineStopped` if a remaining grant for an owner allows a part of what was revoked."""
+    """Raise `EngineStopped` if a grant for an owner remains that the revocation was probably meant to remove.
+
+    That is a grant which allows a part of what was revoked, or a grant of a role of which nothing was removed.
+    """
     for remaining, item in product(response.owner_grants, revoked):
-        is_same_role = (remaining.name, remaining.role) == (item.name, item.role)
+        if remaining.role != item.role or remaining.name != item.name:
+            continue
         shares_ledger = ALL_LEDGERS in (remaining.ledger, item.ledger) or remaining.ledger == item.ledger
-        if is_same_role and shares_ledger and isinstance(item, OwnerGrant) and item.owner == remaining.owner:
+        is_same_owner = isinstance(item, OwnerGrant) and item.owner == remaining.owner
+        if (shares_ledger and is_same_owner) or item.role not in response.revoked_roles:
             options = (
                 f" --ledger {remaining.ledger}" * bool(remaining.ledger) + " --credit-only" * remaining.credit_only
             )
@@ -279,7 +311,7 @@ def _require_no_owner_grant(
             raise EngineStopped(
                 ExitCode.REFUSED, f"{message}: repeat this with only --owner {remaining.owner}{options}"
             )
-        if is_same_role and shares_ledger and isinstance(item, RoleGrant):
+        if shares_ledger and isinstance(item, RoleGrant):
             click.echo(f"{name} keeps the role {remaining.role} for owner {remaining.owner}", err=True)
 
 
@@ -292,6 +324,7 @@ def _resolve_ledger_number(ledgers: Iterable[Ledger], ledger: str) -> int:
 
 
 def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: bool) -> ChangeRolesResponse:
+    request.only_named_callers = not as_json
     response: ChangeRolesResponse = cluster.call("ChangeRoles", request)
     if request.grant_for_owners and not response.owner_grants:
         message = "nothing was granted, because the server runs a release without owners: upgrade it, and retry"
@@ -313,7 +346,7 @@ def _change_roles(cluster: ClusterReader, request: ChangeRolesRequest, as_json: 
     if response.unreachable:
         raise build_incomplete_error("some groups may still use the old roles", response.unreachable)
     if not as_json:
-        count = len(response.grants) + len(response.owner_grants)
+        count = response.grant_count or len(response.grants) + len(response.owner_grants)
         count_text = "1 role is" if count == 1 else f"{count} roles are"
         print_line(f"{count_text} granted, and the policy is {response.policy}, in every group")
         if response.policy == Policy.OFF:

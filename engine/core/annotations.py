@@ -17,10 +17,15 @@ For example, group 1 coordinated a payment from an account of group 0. It decide
 leader crashes. The next leader finds the mark and sends version 1 to group 0, whose list of the account's transfers
 then shows the dispute.
 
+A pair belongs to the *sides* for which it was set: the debit account's owner, the credit account's owner, both, or the
+bank. The bank is any caller whose role covers the whole ledger, and may change every pair. An owner may change only the
+pairs of its own sides, and its redaction leaves the bank free to annotate. Each side has its own limits on size.
+
 The payload of an ANNOTATIONS log record, and of its journal block, is the msgpack of `AnnotationPayload`. All structs
 here are replicated or stored: append fields with defaults, and never change one.
 """
 
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias
 
@@ -38,6 +43,10 @@ TRANSFER_KEY_BYTES: Final = 48
 
 The id alone is not enough, because a cluster without `unique_ids` can hold different transfers under one id.
 """
+BANK: Final = 0
+DEBIT_SIDE: Final = 1
+CREDIT_SIDE: Final = 2
+BOTH_SIDES: Final = DEBIT_SIDE | CREDIT_SIDE
 
 
 class ChangeOutcome(IntEnum):
@@ -49,6 +58,8 @@ class ChangeOutcome(IntEnum):
     TOO_LARGE = 3
     TRANSFER_REDACTED = 4
     ID_CONFLICT = 5
+    DENIED = 6
+    """The change would alter another side's pair. This is no outcome: it is not stored, and the caller gets a fault."""
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -76,6 +87,15 @@ class AnnotationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     change_id: bytes = b""
     changed_ns: int = 0
     """The time of the latest change. It orders copies, because a restored coordinator can reuse a version."""
+    pair_sides: bytes = b""
+    """The sides that each of `pairs` belongs to. Empty if all pairs are the bank's."""
+    owner_redaction: int = 0
+    """The version at which the owners redacted the transfer, or 0 if they did not or the bank has redacted it since."""
+
+    @property
+    def redaction_rank(self) -> int:
+        """0 without a redaction, 1 after a redaction by the owners, and 2 after the bank's. It never falls."""
+        return 1 if self.owner_redaction else 2 * self.is_redacted
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
@@ -90,6 +110,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     expected_version: int | None
     redacts: bool
     needs_copies: bool
+    sides: int = BANK
+    """The sides for which the change is made. Any other value than `BANK` needs log record version 22."""
 
 
 class IdBinding(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
@@ -153,22 +175,51 @@ class AnnotationResults(NamedTuple):
 CONFLICT: Final = Receipt(b"", ChangeOutcome.ID_CONFLICT)
 
 
-def decide_change(before: AnnotationState, change: Change, time_ns: int) -> tuple[ChangeOutcome, AnnotationState]:
-    """Return the outcome of a change with a new id, and the transfer's state after it."""
-    if before.is_redacted and not change.redacts:
+def extract_key(pair: bytes) -> bytes:
+    """Return the key of a stored `key=value`."""
+    return pair.partition(b"=")[0]
+
+
+def decide_change(
+    before: AnnotationState, change: Change, time_ns: int, has_set_key: Callable[[bytes], bool] = lambda _: False
+) -> tuple[ChangeOutcome, AnnotationState]:
+    """Return the outcome of a change with a new id, and the transfer's state after it.
+
+    `has_set_key` returns whether the change's caller was the last to set a key. That caller may always change the pair,
+    because the pairs of earlier releases have no sides.
+    """
+    is_final = before.is_redacted and not (before.owner_redaction and change.sides == BANK)
+    if is_final and not change.redacts:
         return ChangeOutcome.TRANSFER_REDACTED, before
     if change.expected_version not in (None, before.version):
         return ChangeOutcome.VERSION_DIFFERS, before
-    replaced_keys = {*change.removed_keys, *(pair.partition(b"=")[0] for pair in change.pairs)}
-    kept_pairs = [pair for pair in before.pairs if pair.partition(b"=")[0] not in replaced_keys]
-    pairs = () if change.redacts else tuple(sorted((*kept_pairs, *change.pairs)))
-    if len(pairs) > PAIRS_MAX or sum(map(len, pairs)) - len(pairs) > PAIR_BYTES_MAX:
+    replaced_keys, sides_by_pair = {*change.removed_keys, *map(extract_key, change.pairs)}, dict[bytes, int]()
+    for pair, sides in zip(before.pairs, before.pair_sides or bytes(len(before.pairs)), strict=True):
+        key = extract_key(pair)
+        if not (change.redacts or key in replaced_keys):
+            sides_by_pair[pair] = sides
+        elif change.sides != BANK and (sides == BANK or sides & ~change.sides) and not has_set_key(key):
+            return ChangeOutcome.DENIED, before
+    sides_by_pair |= dict.fromkeys(change.pairs, change.sides)
+    own_pairs = [pair for pair, sides in sides_by_pair.items() if sides == change.sides]
+    if len(own_pairs) > PAIRS_MAX or sum(map(len, own_pairs)) - len(own_pairs) > PAIR_BYTES_MAX:
         return ChangeOutcome.TOO_LARGE, before
-    after = AnnotationState(change.target, before.version + 1, pairs, change.redacts, change.id, time_ns)
+    pairs, version, owner_redaction = tuple(sorted(sides_by_pair)), before.version + 1, before.owner_redaction
+    if change.redacts:
+        owner_redaction = 0 if change.sides == BANK or (before.is_redacted and not owner_redaction) else version
+    pair_sides = bytes(map(sides_by_pair.__getitem__, pairs)) if any(sides_by_pair.values()) else b""
+    is_redacted = before.is_redacted or change.redacts
+    after = AnnotationState(change.target, version, pairs, is_redacted, change.id, time_ns, pair_sides, owner_redaction)
     return ChangeOutcome.APPLIED, after
 
 
-def pack_marker_row(state: AnnotationState, time_ns: int) -> bytes:
+def encode_state(state: AnnotationState) -> bytes:
+    """Encode a state for the store. A state that no owner has changed keeps the bytes of format level 10."""
+    fields = msgspec.structs.astuple(state)
+    return msgspec.msgpack.encode(fields if state.pair_sides or state.owner_redaction else fields[:-2])
+
+
+def pack_marker_row(state: AnnotationState, time_ns: int, *, redacts: bool) -> bytes:
     """Return the journal row that publishes the change that led to `state`."""
     target = state.target
     return pack(
@@ -181,7 +232,7 @@ def pack_marker_row(state: AnnotationState, time_ns: int) -> bytes:
             ledger=target.ledger,
             timeout_or_version=state.version,
             code=target.code,
-            kind=Kind.REDACT if state.is_redacted else Kind.ANNOTATE,
+            kind=Kind.REDACT if redacts else Kind.ANNOTATE,
             outcome=Outcome.POSTED,
         )
     )

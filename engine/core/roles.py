@@ -1,15 +1,23 @@
 """The replicated access control state: the roles granted to each authenticated caller, and the enforcement policy."""
 
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from enum import StrEnum
-from typing import Final
+from operator import attrgetter
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
-GRANTS_MAX: Final = 1000
-"""The maximum number of role grants in a cluster, which must all fit in one log record."""
+GRANTS_MAX: Final = 80_000
+"""The maximum number of role grants in a cluster."""
+ROLES_BYTES_MAX: Final = 12 << 20
+"""The maximum size of the encoded roles, which must fit in one message to a router."""
+GRANTS_PER_CHANGE_MAX: Final = 4000
+"""The most grants that one change adds and removes, so that it fits in a log record."""
+LEVEL_10_GRANTS_MAX: Final = 1000
+"""The most grants that format level 10 accepts, because it logs all of them with each change."""
 ALL_LEDGERS: Final = 0
 _OWNER_NAME: Final = re.compile(r"[A-Za-z0-9._:/@-]{1,64}")
 _GRANT_TEXT: Final = re.compile(
@@ -36,6 +44,11 @@ class Role(StrEnum):
     """Grant and revoke roles."""
     ANNOTATE = "annotate"
     """Change the annotations of transfers, and redact transfers. Granting it needs format level 10."""
+    MANAGE = "manage"
+    """Open accounts that cannot go negative, and change accounts without relaxing the controls that `accounts` has set.
+
+    Granting it needs format level 11.
+    """
 
 
 PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role is not Role.ADMIN)
@@ -83,6 +96,10 @@ class OwnerGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, order=
     """Whether money may only move into the owner's accounts."""
 
 
+_G = TypeVar("_G", Grant, OwnerGrant)
+_get_name: Final = attrgetter("name")
+
+
 class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A cluster's grants and enforcement policy. Every group logs its own copy."""
 
@@ -100,16 +117,26 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return () if self.for_owners is UNSET else self.for_owners
 
     @property
-    def new_feature(self) -> str | None:
-        """A kind of grant among these that format level 9 cannot store, or None if there is none."""
-        if self.owner_grants:
-            return "grants for owners"
-        return "the role annotate" if any(grant.role is Role.ANNOTATE for grant in self.grants) else None
+    def grant_count(self) -> int:
+        """The number of grants of both kinds."""
+        return len(self.grants) + len(self.owner_grants)
 
-    def without_new_features(self) -> "Roles":
-        """Return a copy with only the grants that a router of format level 9 can decode."""
-        grants = tuple(grant for grant in self.grants if grant.role is not Role.ANNOTATE)
-        return Roles(self.version, self.policy, grants)
+    @property
+    def needs_level_11(self) -> bool:
+        """Whether a replica of format level 10 would reject these roles."""
+        return self.grant_count > LEVEL_10_GRANTS_MAX or self.without_role(Role.MANAGE).grant_count < self.grant_count
+
+    def without_role(self, role: Role) -> "Roles":
+        """Return a copy without the grants of one role."""
+        grants = tuple(grant for grant in self.grants if grant.role is not role)
+        owner_grants = tuple(grant for grant in self.owner_grants if grant.role is not role)
+        return Roles(self.version, self.policy, grants, owner_grants or UNSET)
+
+    def select_callers(self, names: Iterable[str]) -> "Roles":
+        """Return a copy with only the grants of some callers, without reading the other grants."""
+        ordered = sorted(set(names))
+        grants, owner_grants = _select_callers(self.grants, ordered), _select_callers(self.owner_grants, ordered)
+        return Roles(self.version, self.policy, grants, owner_grants or UNSET)
 
     def with_owner_grants(self, grants: Iterable[OwnerGrant]) -> "Roles":
         """Return a copy that has these grants for owners in place of its own."""
@@ -118,6 +145,74 @@ class Roles(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def administrators(self) -> set[str]:
         """Return the identities of the callers that have the admin role."""
         return {grant.name for grant in self.grants if grant.role is Role.ADMIN}
+
+
+class ChangeGrants(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="change grants"):
+    """A logged change of single grants, which needs format level 11. It applies only to the roles of `base_version`."""
+
+    base_version: int
+    version: int
+    policy: Policy
+    removed: Roles
+    """The grants to remove. Its version and policy are unused."""
+    added: Roles
+
+    @property
+    def callers(self) -> set[str]:
+        """The names of the callers whose grants change."""
+        parts = self.removed.grants, self.removed.owner_grants, self.added.grants, self.added.owner_grants
+        return {name for grants in parts for name in map(_get_name, grants)}
+
+    def apply_to(self, roles: Roles) -> Roles:
+        """Return the roles after this change."""
+        if roles.version != self.base_version or self.version <= roles.version:
+            return roles
+        grants = _update_sorted(roles.grants, self.removed.grants, self.added.grants)
+        owner_grants = _update_sorted(roles.owner_grants, self.removed.owner_grants, self.added.owner_grants)
+        return Roles(self.version, self.policy, grants, owner_grants or UNSET)
+
+
+def _select_callers(grants: tuple[_G, ...], names: Iterable[str]) -> tuple[_G, ...]:
+    return tuple(
+        grant
+        for name in names
+        for grant in grants[bisect_left(grants, name, key=_get_name) : bisect_right(grants, name, key=_get_name)]
+    )
+
+
+def _update_sorted(grants: tuple[_G, ...], removed: tuple[_G, ...], added: tuple[_G, ...]) -> tuple[_G, ...]:
+    if not (removed or added):
+        return grants
+    updated = list(grants)
+    for changed, is_added in ((removed, False), (added, True)):
+        for grant in changed:
+            index = bisect_left(updated, grant)
+            updated[index : index + (updated[index : index + 1] == [grant])] = [grant] * is_added
+    return tuple(updated)
+
+
+def collect_grants(grants: Iterable[Grant | OwnerGrant]) -> Roles:
+    """Return roles that hold only these distinct grants."""
+    listed = list(grants)
+    roles = Roles(grants=tuple(sorted(grant for grant in listed if isinstance(grant, Grant))))
+    return roles.with_owner_grants(grant for grant in listed if isinstance(grant, OwnerGrant))
+
+
+def plan_grant_changes(before: Roles, after: Roles) -> list[ChangeGrants]:
+    """Return the changes that turn a group's roles into newer roles, with the removals first.
+
+    No version differs from its predecessor by more than `GRANTS_PER_CHANGE_MAX` grants, so there are enough versions
+    between the two to give each change its own.
+    """
+    old, new = (set[Grant | OwnerGrant]((*roles.grants, *roles.owner_grants)) for roles in (before, after))
+    removed, added = collect_grants(old - new), collect_grants(new - old)
+    changed: list[Grant | OwnerGrant] = [*removed.grants, *removed.owner_grants, *added.grants, *added.owner_grants]
+    changes = []
+    for version, start in enumerate(range(0, len(changed) or 1, GRANTS_PER_CHANGE_MAX), before.version):
+        part, is_last = changed[start : start + GRANTS_PER_CHANGE_MAX], start + GRANTS_PER_CHANGE_MAX >= len(changed)
+        removed, added = (collect_grants(grant for grant in part if grant in side) for side in (old, new))
+        changes.append(ChangeGrants(version, after.version if is_last else version + 1, after.policy, removed, added))
+    return changes
 
 
 def encode_roles(roles: Roles) -> bytes:
@@ -159,7 +254,7 @@ def check_owner_grant(grant: OwnerGrant) -> str | None:
 
 def check_roles(roles: Roles) -> str | None:
     """Return why these roles are invalid, or None if they are valid."""
-    if len(roles.grants) + len(roles.owner_grants) > GRANTS_MAX:
+    if roles.grant_count > GRANTS_MAX:
         return f"more than {GRANTS_MAX} roles are granted"
     if roles.policy is not Policy.OFF and not roles.administrators():
         return "no caller would have the admin role, so roles could no longer be granted"

@@ -196,7 +196,8 @@ def check_change(before: Settings | None, after: Settings) -> str | None:
         return f"a ledger's number must be within 1..2^32-1, and its scale within 0..{SCALE_MAX}"
     if len(after.ledgers) > LEDGERS_MAX:
         return f"more than {LEDGERS_MAX} ledgers"
-    return check_roles(after.roles) or (None if before is None else _check_permanent_fields(before, after))
+    problem = None if before is not None and before.roles is after.roles else check_roles(after.roles)
+    return problem or (None if before is None else _check_permanent_fields(before, after))
 
 
 def _check_permanent_fields(before: Settings, after: Settings) -> str | None:

@@ -17,7 +17,7 @@ from engine.core.accounts.limit_zones import LimitZone
 from engine.core.accounts.metadata import SetAccountMetadata
 from engine.core.business_days import CloseDay, CloseDays, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
-from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
+from engine.core.roles import ChangeGrants, Roles, describe_roles, plan_grant_changes, rebind_roles_to_cluster
 from engine.core.settings import (
     KEYED_HASH_VERSION,
     ChainRouting,
@@ -114,6 +114,13 @@ class SetRoles(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set
     roles: Roles
 
 
+def plan_role_changes(before: Roles, after: Roles) -> list[SetRoles] | list[ChangeGrants]:
+    """Return the changes that give a group newer roles, in the oldest format that can hold those roles."""
+    if after.version <= before.version:
+        return list[SetRoles]()
+    return plan_grant_changes(before, after) if after.needs_level_11 else [SetRoles(after)]
+
+
 class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="become cluster"):
     """A logged change that gives a cluster restored from an archive its own cluster id.
 
@@ -190,6 +197,7 @@ SettingsChange: TypeAlias = (
     | OpenLedger
     | RenameLedger
     | SetRoles
+    | ChangeGrants
     | SaveCursor
     | DeleteCursor
     | BecomeCluster
@@ -236,6 +244,9 @@ def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: i
     if isinstance(change, BecomeCluster):
         roles = rebind_roles_to_cluster(settings.roles, settings.cluster_id, change.cluster_id)
         return msgspec.structs.replace(settings, cluster_id=change.cluster_id, roles=roles)
+    if isinstance(change, ChangeGrants):  # Its sender has checked the result, which would delay payments here.
+        roles = change.apply_to(settings.roles)
+        return None if roles is settings.roles else msgspec.structs.replace(settings, roles=roles)
     if isinstance(change, MoveSlots):
         # Imported here because the module loads compiled code.
         from engine.core.reshard_history import check_cutover as problem_with_cut  # noqa: PLC0415

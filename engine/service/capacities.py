@@ -22,7 +22,7 @@ def list_capacities(replica: ReplicaCore) -> Iterator[Capacity]:
     if (settings := state.settings) is not None:
         yield Capacity("ledgers", len(settings.ledgers), LEDGERS_MAX)
         yield Capacity("groups", len({slot_range.group for slot_range in settings.slots}), GROUPS_MAX)
-        yield Capacity("grants", len(settings.roles.grants) + len(settings.roles.owner_grants), GRANTS_MAX)
+        yield Capacity("grants", settings.roles.grant_count, GRANTS_MAX)
         yield Capacity("holidays", len(settings.days.calendar.holidays), HOLIDAYS_MAX)
     if replica.disk_bytes and replica.disk_bytes_free is not None:
         yield Capacity("disk_bytes", max(0, replica.disk_bytes - replica.disk_bytes_free), replica.disk_bytes)

@@ -72,6 +72,8 @@ class SettingsCoordinator:
     The first group decides the order of changes.
     """
 
+    _needs_roles = False
+
     def __init__(
         self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, changed_by: str = ""
     ) -> None:
@@ -89,7 +91,11 @@ class SettingsCoordinator:
         """Have a group log `change`, if given, and return the group's current settings or a fault."""
         encoded_change = b"" if change is None else encode_change(change)
         request = ChangeLedgersRequest(
-            cluster_id=self._cluster_id, group=group, change=encoded_change, changed_by=self._changed_by
+            cluster_id=self._cluster_id,
+            group=group,
+            change=encoded_change,
+            changed_by=self._changed_by,
+            omits_roles=not self._needs_roles,
         )
         return await self._send_request(group, request)
 

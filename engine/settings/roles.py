@@ -16,7 +16,12 @@ import msgspec
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.roles import (
     ALL_LEDGERS,
+    GRANTS_MAX,
+    GRANTS_PER_CHANGE_MAX,
+    LEVEL_10_GRANTS_MAX,
     PER_LEDGER_ROLES,
+    ROLES_BYTES_MAX,
+    ChangeGrants,
     Grant,
     OwnerGrant,
     Policy,
@@ -24,9 +29,11 @@ from engine.core.roles import (
     Roles,
     check_owner_grant,
     check_roles,
+    collect_grants,
     decode_roles,
+    encode_roles,
 )
-from engine.core.settings_change import SetRoles
+from engine.core.settings_change import SetRoles, plan_role_changes
 from engine.rpc.faults import (
     PERMISSION_DENIED,
     CallFailed,
@@ -53,6 +60,8 @@ _UNAUTHENTICATED: Final = refused(
 class RoleChanges(SettingsCoordinator):
     """Changes roles and the enforcement policy in all groups on behalf of one caller."""
 
+    _needs_roles = True
+
     def __init__(
         self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, caller: CallerIdentity | None
     ) -> None:
@@ -67,30 +76,39 @@ class RoleChanges(SettingsCoordinator):
 
     async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
         """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`."""
-        grants, revocations = (self._parse_grants(items) for items in (request.grant, request.revoke))
-        added, removed = map(self._parse_owner_grants, (request.grant_for_owners, request.revoke_for_owners))
-        policy = _parse_policy(request.policy)
+        added = self._parse_grants(request.grant) | self._parse_owner_grants(request.grant_for_owners)
+        removed = self._parse_grants(request.revoke) | self._parse_owner_grants(request.revoke_for_owners)
+        if (count := len(added) + len(removed)) > GRANTS_PER_CHANGE_MAX:
+            message = f"a request can change at most {GRANTS_PER_CHANGE_MAX} grants; got {count}: send several requests"
+            raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field="grant"))
+        policy, names = _parse_policy(request.policy), {grant.name for grant in added | removed}
         for _ in range(ROUNDS_MAX):
-            current_roles = await self._change_first_group(None)
-            updated_roles = Roles(
-                current_roles.version + 1,
-                current_roles.policy if policy is None else policy,
-                tuple(sorted({*current_roles.grants, *grants} - revocations)),
-            ).with_owner_grants({*current_roles.owner_grants, *added} - removed)
-            self._require_administrator(current_roles, updated_roles)
-            if msgspec.structs.replace(updated_roles, version=current_roles.version) == current_roles:
-                return await self._propagate(current_roles)
-            if (problem := check_roles(updated_roles)) is not None:
-                raise CallFailed(
-                    refused(
-                        Reason.REQUEST_INVALID,
-                        f"nothing was changed, because the resulting roles would be invalid: {problem}",
-                    )
-                )
-            if updated_roles.new_feature and not current_roles.new_feature:
-                await self._require_support(updated_roles.new_feature)
-            if await self._change_first_group(updated_roles) == updated_roles:
-                return await self._propagate(updated_roles)
+            current = await self._change_first_group(None)
+            change = ChangeGrants(
+                current.version,
+                current.version + 1,
+                current.policy if policy is None else policy,
+                collect_grants(removed),
+                collect_grants(added - removed),
+            )
+            updated, named = change.apply_to(current), current.select_callers(names)
+            self._require_administrator(current, updated)
+            if (updated.policy, updated.grants, updated.for_owners) == (
+                current.policy,
+                current.grants,
+                current.for_owners,
+            ):
+                updated = current
+            else:
+                _require_valid(updated)
+                if updated.needs_level_11 and not current.needs_level_11:
+                    await self._require_support()
+                if await self._change_first_group(change if updated.needs_level_11 else SetRoles(updated)) != updated:
+                    continue
+            response = await self._propagate(updated, names if request.only_named_callers else None)
+            revoked = removed.intersection((*named.grants, *named.owner_grants))
+            response.revoked_roles.extend(sorted({grant.role for grant in revoked}))
+            return response
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
 
     def _require_administrator(self, before: Roles, after: Roles) -> None:
@@ -112,48 +130,60 @@ class RoleChanges(SettingsCoordinator):
                 message = "you cannot revoke your own admin role: have another administrator do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
-    async def _require_support(self, feature: str) -> None:
-        """Raise `CallFailed` unless every group can log the grants that need format level 10.
+    async def _require_support(self) -> None:
+        """Raise `CallFailed` unless every group can log the roles that need format level 11.
 
         A group that refused them could receive no later change of roles either, including a revocation.
         """
-        for group in (self._first_group, *self._other_groups):
+        for group in self._groups:
             response = await self._send_change(group, None)
             if isinstance(response, Fault):
                 raise CallFailed(response)
-            if not response.supports_pinned_accounts:  # All of these features need format level 10.
+            if not response.supports_grant_changes:
                 message = (
-                    f"nothing was changed, because group {group} does not support {feature} yet: upgrade its "
-                    "replicas and backup processes, run `posting-engine upgrade --finalize`, and retry"
+                    f"nothing was changed, because group {group} does not support the role manage or more than "
+                    f"{LEVEL_10_GRANTS_MAX} grants yet: upgrade its replicas and backup processes, run `posting-engine "
+                    "upgrade --finalize`, and retry"
                 )
                 raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
-    async def _change_first_group(self, roles: Roles | None) -> Roles:
-        """Send `roles`, if given, to the coordinating group, and return its current roles. Raises `CallFailed`."""
-        result = await self._change_group(self._first_group, roles)
+    async def _change_first_group(self, change: SetRoles | ChangeGrants | None) -> Roles:
+        """Send `change`, if given, to the coordinating group, and return its current roles. Raises `CallFailed`."""
+        result = await self._change_group(self._first_group, change)
         if isinstance(result, Fault):
             raise CallFailed(result)
         return result
 
-    async def _propagate(self, roles: Roles) -> ChangeRolesResponse:
-        """Copy the coordinating group's roles to all other groups, and build the response."""
-        results = await asyncio.gather(*(self._change_group(group, roles) for group in self._other_groups))
-        faults = {
-            group: result
-            for group, result in zip(self._other_groups, results, strict=True)
-            if isinstance(result, Fault)
-        }
+    async def _propagate(self, roles: Roles, names: set[str] | None) -> ChangeRolesResponse:
+        """Copy the coordinating group's roles to all other groups, and list the grants of `names` or of all callers."""
+        faults = await asyncio.gather(*(self._copy_to_group(group, roles) for group in self._other_groups))
+        listed = roles if names is None else roles.select_callers(names)
         return ChangeRolesResponse(
             policy=roles.policy,
-            grants=[RoleGrant(name=grant.name, role=grant.role, ledger=grant.ledger) for grant in roles.grants],
-            owner_grants=[admin.OwnerGrant(**msgspec.structs.asdict(grant)) for grant in roles.owner_grants],
+            grants=[RoleGrant(name=grant.name, role=grant.role, ledger=grant.ledger) for grant in listed.grants],
+            owner_grants=[admin.OwnerGrant(**msgspec.structs.asdict(grant)) for grant in listed.owner_grants],
+            grant_count=roles.grant_count,
+            caller=self._caller.name,
             unreachable=[
-                UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
+                UnreachableGroup(group=group, fault=fault_to_status(fault))
+                for group, fault in zip(self._other_groups, faults, strict=True)
+                if fault is not None
             ],
         )
 
-    async def _change_group(self, group: int, roles: Roles | None) -> Roles | Fault:
-        response = await self._send_change(group, None if roles is None else SetRoles(roles))
+    async def _copy_to_group(self, group: int, roles: Roles) -> Fault | None:
+        """Bring a group's roles up to the version of `roles`, and return the fault if that fails."""
+        change: SetRoles | ChangeGrants | None = None
+        for _ in range(ROUNDS_MAX + 2 * GRANTS_MAX // GRANTS_PER_CHANGE_MAX):
+            if isinstance(current := await self._change_group(group, change), Fault):
+                return current
+            if not (changes := plan_role_changes(current, roles)):
+                return None
+            change = changes[0]
+        return overloaded("other requests are changing roles right now; retry shortly")
+
+    async def _change_group(self, group: int, change: SetRoles | ChangeGrants | None) -> Roles | Fault:
+        response = await self._send_change(group, change)
         return response if isinstance(response, Fault) else decode_roles(response.roles)
 
     def _parse_grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
@@ -167,6 +197,16 @@ class RoleChanges(SettingsCoordinator):
         for problem in filter(None, map(check_owner_grant, grants)):
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, problem, field="owner"))
         return set(grants)
+
+
+def _require_valid(roles: Roles) -> None:
+    """Raise `CallFailed` unless the roles may be logged."""
+    problem = check_roles(roles)
+    if problem is None and len(encode_roles(roles)) > ROLES_BYTES_MAX:
+        problem = f"they would take more than {ROLES_BYTES_MAX >> 20} MiB, so use shorter names"
+    if problem is not None:
+        message = f"nothing was changed, because the resulting roles would be invalid: {problem}"
+        raise CallFailed(refused(Reason.REQUEST_INVALID, message))
 
 
 def _parse_role(grant: RoleGrant | admin.OwnerGrant) -> Role:

@@ -166,7 +166,11 @@ def _missing_ledger_warnings(leaders: Mapping[int, DescribeClusterResponse]) -> 
 
 def _outdated_role_warnings(leaders: Mapping[int, DescribeClusterResponse]) -> Iterator[str]:
     """Yield a warning that lists the groups whose leaders report older roles than the other groups."""
-    roles_by_group = {group: roles for group, leader in leaders.items() if (roles := read_roles(leader)) is not None}
+    roles_by_group = {
+        group: roles
+        for group, leader in leaders.items()
+        if (roles := read_roles(leader, with_grants=False)) is not None
+    }
     newest_roles = max(roles_by_group.values(), key=lambda group_roles: group_roles.version, default=Roles())
     outdated_groups = [group for group, roles in sorted(roles_by_group.items()) if roles.version < newest_roles.version]
     if outdated_groups:

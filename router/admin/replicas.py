@@ -135,10 +135,14 @@ class ReplicaStatusCache:
         )
 
 
-def read_roles(description: DescribeClusterResponse) -> Roles | None:
-    """Return the access-control roles in a cluster description, or None if a later release wrote them unreadably."""
+def read_roles(description: DescribeClusterResponse, *, with_grants: bool = True) -> Roles | None:
+    """Return the access-control roles in a cluster description, or None if a later release wrote them unreadably.
+
+    Without `with_grants`, only the version and the policy are valid, and every description has them.
+    """
+    summary = b"" if with_grants else description.roles_summary
     try:
-        return decode_roles(description.roles_with_owners or description.roles)
+        return decode_roles(summary or description.roles_with_owners or description.roles)
     except msgspec.DecodeError:
         return None
 

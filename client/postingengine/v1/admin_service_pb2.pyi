@@ -184,17 +184,19 @@ class UnreachableGroup(_message.Message):
     def __init__(self, group: _Optional[int] = ..., fault: _Optional[_Union[_status_pb2.Status, _Mapping]] = ..., last_heard_ms: _Optional[int] = ..., last_accounts: _Optional[int] = ..., last_open_reservations: _Optional[int] = ..., last_applied_index: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterRequest(_message.Message):
-    __slots__ = ("return_partial_success", "patience_ms", "known_placement_epoch")
+    __slots__ = ("return_partial_success", "patience_ms", "known_placement_epoch", "known_roles_version")
     RETURN_PARTIAL_SUCCESS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_ROLES_VERSION_FIELD_NUMBER: _ClassVar[int]
     return_partial_success: bool
     patience_ms: int
     known_placement_epoch: int
-    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ...) -> None: ...
+    known_roles_version: int
+    def __init__(self, return_partial_success: _Optional[bool] = ..., patience_ms: _Optional[int] = ..., known_placement_epoch: _Optional[int] = ..., known_roles_version: _Optional[int] = ...) -> None: ...
 
 class DescribeClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "roles_with_owners", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
+    __slots__ = ("cluster_id", "placement_epoch", "hash_seed", "groups", "ledgers", "differences", "placement_hash", "unreachable", "roles", "roles_with_owners", "roles_summary", "router_version", "has_certificates", "unique_ids", "chain_routing", "router_capacities", "ids_always_unique")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HASH_SEED_FIELD_NUMBER: _ClassVar[int]
@@ -205,6 +207,7 @@ class DescribeClusterResponse(_message.Message):
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     ROLES_WITH_OWNERS_FIELD_NUMBER: _ClassVar[int]
+    ROLES_SUMMARY_FIELD_NUMBER: _ClassVar[int]
     ROUTER_VERSION_FIELD_NUMBER: _ClassVar[int]
     HAS_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     UNIQUE_IDS_FIELD_NUMBER: _ClassVar[int]
@@ -221,13 +224,14 @@ class DescribeClusterResponse(_message.Message):
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
     roles: bytes
     roles_with_owners: bytes
+    roles_summary: bytes
     router_version: str
     has_certificates: bool
     unique_ids: bool
     chain_routing: int
     router_capacities: _containers.RepeatedCompositeFieldContainer[Capacity]
     ids_always_unique: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., roles_with_owners: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., ids_always_unique: _Optional[bool] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., placement_epoch: _Optional[int] = ..., hash_seed: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupDescription, _Mapping]]] = ..., ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., differences: _Optional[_Iterable[str]] = ..., placement_hash: _Optional[int] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., roles: _Optional[bytes] = ..., roles_with_owners: _Optional[bytes] = ..., roles_summary: _Optional[bytes] = ..., router_version: _Optional[str] = ..., has_certificates: _Optional[bool] = ..., unique_ids: _Optional[bool] = ..., chain_routing: _Optional[int] = ..., router_capacities: _Optional[_Iterable[_Union[Capacity, _Mapping]]] = ..., ids_always_unique: _Optional[bool] = ...) -> None: ...
 
 class ListOpenRequest(_message.Message):
     __slots__ = ("groups", "page_size", "page_token", "return_partial_success", "visible_ledgers")
@@ -672,8 +676,10 @@ class RouteChainsResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ReadSettingsRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("without_history",)
+    WITHOUT_HISTORY_FIELD_NUMBER: _ClassVar[int]
+    without_history: bool
+    def __init__(self, without_history: _Optional[bool] = ...) -> None: ...
 
 class Setting(_message.Message):
     __slots__ = ("name", "value")
@@ -734,30 +740,38 @@ class OwnerGrant(_message.Message):
     def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., ledger: _Optional[int] = ..., owner: _Optional[str] = ..., credit_only: _Optional[bool] = ...) -> None: ...
 
 class ChangeRolesRequest(_message.Message):
-    __slots__ = ("grant", "revoke", "policy", "grant_for_owners", "revoke_for_owners")
+    __slots__ = ("grant", "revoke", "policy", "grant_for_owners", "revoke_for_owners", "only_named_callers")
     GRANT_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
     GRANT_FOR_OWNERS_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FOR_OWNERS_FIELD_NUMBER: _ClassVar[int]
+    ONLY_NAMED_CALLERS_FIELD_NUMBER: _ClassVar[int]
     grant: _containers.RepeatedCompositeFieldContainer[RoleGrant]
     revoke: _containers.RepeatedCompositeFieldContainer[RoleGrant]
     policy: str
     grant_for_owners: _containers.RepeatedCompositeFieldContainer[OwnerGrant]
     revoke_for_owners: _containers.RepeatedCompositeFieldContainer[OwnerGrant]
-    def __init__(self, grant: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., policy: _Optional[str] = ..., grant_for_owners: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., revoke_for_owners: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ...) -> None: ...
+    only_named_callers: bool
+    def __init__(self, grant: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., revoke: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., policy: _Optional[str] = ..., grant_for_owners: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., revoke_for_owners: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., only_named_callers: _Optional[bool] = ...) -> None: ...
 
 class ChangeRolesResponse(_message.Message):
-    __slots__ = ("policy", "grants", "unreachable", "owner_grants")
+    __slots__ = ("policy", "grants", "unreachable", "owner_grants", "grant_count", "revoked_roles", "caller")
     POLICY_FIELD_NUMBER: _ClassVar[int]
     GRANTS_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     OWNER_GRANTS_FIELD_NUMBER: _ClassVar[int]
+    GRANT_COUNT_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_ROLES_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
     policy: str
     grants: _containers.RepeatedCompositeFieldContainer[RoleGrant]
     unreachable: _containers.RepeatedCompositeFieldContainer[UnreachableGroup]
     owner_grants: _containers.RepeatedCompositeFieldContainer[OwnerGrant]
-    def __init__(self, policy: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., owner_grants: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ...) -> None: ...
+    grant_count: int
+    revoked_roles: _containers.RepeatedScalarFieldContainer[str]
+    caller: str
+    def __init__(self, policy: _Optional[str] = ..., grants: _Optional[_Iterable[_Union[RoleGrant, _Mapping]]] = ..., unreachable: _Optional[_Iterable[_Union[UnreachableGroup, _Mapping]]] = ..., owner_grants: _Optional[_Iterable[_Union[OwnerGrant, _Mapping]]] = ..., grant_count: _Optional[int] = ..., revoked_roles: _Optional[_Iterable[str]] = ..., caller: _Optional[str] = ...) -> None: ...
 
 class MarkTimeRequest(_message.Message):
     __slots__ = ("cluster_id", "group")

@@ -24,7 +24,7 @@ ANNOTATION_OUTCOME_TRANSFER_REDACTED: AnnotationOutcome
 ANNOTATION_OUTCOME_ID_CONFLICT: AnnotationOutcome
 
 class AnnotationChange(_message.Message):
-    __slots__ = ("id", "transfer", "set", "remove", "expected_version", "redact")
+    __slots__ = ("id", "transfer", "set", "remove", "expected_version", "redact", "sides")
     class SetEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -38,13 +38,15 @@ class AnnotationChange(_message.Message):
     REMOVE_FIELD_NUMBER: _ClassVar[int]
     EXPECTED_VERSION_FIELD_NUMBER: _ClassVar[int]
     REDACT_FIELD_NUMBER: _ClassVar[int]
+    SIDES_FIELD_NUMBER: _ClassVar[int]
     id: bytes
     transfer: bytes
     set: _containers.ScalarMap[str, str]
     remove: _containers.RepeatedScalarFieldContainer[str]
     expected_version: int
     redact: bool
-    def __init__(self, id: _Optional[bytes] = ..., transfer: _Optional[bytes] = ..., set: _Optional[_Mapping[str, str]] = ..., remove: _Optional[_Iterable[str]] = ..., expected_version: _Optional[int] = ..., redact: _Optional[bool] = ...) -> None: ...
+    sides: int
+    def __init__(self, id: _Optional[bytes] = ..., transfer: _Optional[bytes] = ..., set: _Optional[_Mapping[str, str]] = ..., remove: _Optional[_Iterable[str]] = ..., expected_version: _Optional[int] = ..., redact: _Optional[bool] = ..., sides: _Optional[int] = ...) -> None: ...
 
 class AnnotationResult(_message.Message):
     __slots__ = ("outcome", "replayed", "version", "timestamp")

@@ -28,6 +28,8 @@ REDACT: Final = "redact"
 """The tag that marks a redaction. Its value is an empty string."""
 OWNER: Final = "owner"
 """The tag of an account's owner, which needs log record version 21."""
+BY_OWNER: Final = "by_owner"
+"""The tag that marks a command whose controls the role `manage` may relax. Its value is an empty string."""
 _AMOUNT_BYTES: Final = 16
 
 

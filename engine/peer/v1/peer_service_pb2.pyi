@@ -458,7 +458,7 @@ class LogAnnotationsResponse(_message.Message):
     def __init__(self, conflicts: _Optional[_Iterable[int]] = ..., log_index: _Optional[int] = ...) -> None: ...
 
 class ChangeLedgersRequest(_message.Message):
-    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms", "reads_transits")
+    __slots__ = ("cluster_id", "group", "change", "changed_by", "not_before", "attempt", "patience_ms", "reads_transits", "omits_roles")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
@@ -467,6 +467,7 @@ class ChangeLedgersRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     READS_TRANSITS_FIELD_NUMBER: _ClassVar[int]
+    OMITS_ROLES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     group: int
     change: bytes
@@ -475,7 +476,8 @@ class ChangeLedgersRequest(_message.Message):
     attempt: int
     patience_ms: int
     reads_transits: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ..., reads_transits: _Optional[bool] = ...) -> None: ...
+    omits_roles: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., change: _Optional[bytes] = ..., changed_by: _Optional[str] = ..., not_before: _Optional[int] = ..., attempt: _Optional[int] = ..., patience_ms: _Optional[int] = ..., reads_transits: _Optional[bool] = ..., omits_roles: _Optional[bool] = ...) -> None: ...
 
 class TransitReport(_message.Message):
     __slots__ = ("balances",)
@@ -484,7 +486,7 @@ class TransitReport(_message.Message):
     def __init__(self, balances: _Optional[_Iterable[_Union[_admin_service_pb2.TransitBalance, _Mapping]]] = ...) -> None: ...
 
 class ChangeLedgersResponse(_message.Message):
-    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits", "supports_limit_exempt", "supports_pinned_accounts", "transits")
+    __slots__ = ("ledgers", "announced", "roles", "days", "begun", "as_of", "has_limits", "supports_limit_exempt", "supports_pinned_accounts", "transits", "supports_grant_changes")
     LEDGERS_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCED_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
@@ -495,6 +497,7 @@ class ChangeLedgersResponse(_message.Message):
     SUPPORTS_LIMIT_EXEMPT_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_PINNED_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     TRANSITS_FIELD_NUMBER: _ClassVar[int]
+    SUPPORTS_GRANT_CHANGES_FIELD_NUMBER: _ClassVar[int]
     ledgers: _containers.RepeatedCompositeFieldContainer[_types_pb2.Ledger]
     announced: _containers.RepeatedScalarFieldContainer[int]
     roles: bytes
@@ -505,7 +508,30 @@ class ChangeLedgersResponse(_message.Message):
     supports_limit_exempt: bool
     supports_pinned_accounts: bool
     transits: TransitReport
-    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ..., supports_pinned_accounts: _Optional[bool] = ..., transits: _Optional[_Union[TransitReport, _Mapping]] = ...) -> None: ...
+    supports_grant_changes: bool
+    def __init__(self, ledgers: _Optional[_Iterable[_Union[_types_pb2.Ledger, _Mapping]]] = ..., announced: _Optional[_Iterable[int]] = ..., roles: _Optional[bytes] = ..., days: _Optional[bytes] = ..., begun: _Optional[int] = ..., as_of: _Optional[int] = ..., has_limits: _Optional[bool] = ..., supports_limit_exempt: _Optional[bool] = ..., supports_pinned_accounts: _Optional[bool] = ..., transits: _Optional[_Union[TransitReport, _Mapping]] = ..., supports_grant_changes: _Optional[bool] = ...) -> None: ...
+
+class ReadCallersRequest(_message.Message):
+    __slots__ = ("cluster_id", "group", "ids")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    group: int
+    ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, cluster_id: _Optional[str] = ..., group: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class PossibleCallers(_message.Message):
+    __slots__ = ("names",)
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ReadCallersResponse(_message.Message):
+    __slots__ = ("callers",)
+    CALLERS_FIELD_NUMBER: _ClassVar[int]
+    callers: _containers.RepeatedCompositeFieldContainer[PossibleCallers]
+    def __init__(self, callers: _Optional[_Iterable[_Union[PossibleCallers, _Mapping]]] = ...) -> None: ...
 
 class ClaimIdsRequest(_message.Message):
     __slots__ = ("cluster_id", "group", "claims")

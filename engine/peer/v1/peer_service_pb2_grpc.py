@@ -106,6 +106,11 @@ class PeerServiceStub:
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.SerializeToString,
                 response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.FromString,
                 _registered_method=True)
+        self.ReadCallers = channel.unary_unary(
+                '/engine.peer.v1.PeerService/ReadCallers',
+                request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadCallersRequest.SerializeToString,
+                response_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadCallersResponse.FromString,
+                _registered_method=True)
         self.ExchangeClocks = channel.unary_unary(
                 '/engine.peer.v1.PeerService/ExchangeClocks',
                 request_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ExchangeClocksRequest.SerializeToString,
@@ -221,6 +226,13 @@ class PeerServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadCallers(self, request, context):
+        """Reads which callers sent stored transfers. Linearizable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ExchangeClocks(self, request, context):
         """Gives a leader the clock reading of another group's leader, and returns its own. A retry is safe.
         """
@@ -300,6 +312,11 @@ def add_PeerServiceServicer_to_server(servicer, server):
                     servicer.SumAccounts,
                     request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.FromString,
                     response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.SerializeToString,
+            ),
+            'ReadCallers': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadCallers,
+                    request_deserializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadCallersRequest.FromString,
+                    response_serializer=engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadCallersResponse.SerializeToString,
             ),
             'ExchangeClocks': grpc.unary_unary_rpc_method_handler(
                     servicer.ExchangeClocks,
@@ -687,6 +704,33 @@ class PeerService:
             '/engine.peer.v1.PeerService/SumAccounts',
             engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsRequest.SerializeToString,
             engine_dot_peer_dot_v1_dot_peer__service__pb2.SumAccountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadCallers(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/engine.peer.v1.PeerService/ReadCallers',
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadCallersRequest.SerializeToString,
+            engine_dot_peer_dot_v1_dot_peer__service__pb2.ReadCallersResponse.FromString,
             options,
             channel_credentials,
             insecure,

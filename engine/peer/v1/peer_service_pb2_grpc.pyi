@@ -26,6 +26,7 @@ class PeerServiceStub:
     ChangeLedgers: grpc.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
+    ReadCallers: grpc.UnaryUnaryMultiCallable[messages.ReadCallersRequest, messages.ReadCallersResponse]
     ExchangeClocks: grpc.UnaryUnaryMultiCallable[messages.ExchangeClocksRequest, messages.ExchangeClocksResponse]
 
 @type_check_only
@@ -44,6 +45,7 @@ class PeerServiceAsyncStub:
     ChangeLedgers: grpc.aio.UnaryUnaryMultiCallable[messages.ChangeLedgersRequest, messages.ChangeLedgersResponse]
     ReadSnapshot: grpc.aio.UnaryUnaryMultiCallable[messages.ReadSnapshotRequest, messages.ReadSnapshotResponse]
     SumAccounts: grpc.aio.UnaryUnaryMultiCallable[messages.SumAccountsRequest, messages.SumAccountsResponse]
+    ReadCallers: grpc.aio.UnaryUnaryMultiCallable[messages.ReadCallersRequest, messages.ReadCallersResponse]
     ExchangeClocks: grpc.aio.UnaryUnaryMultiCallable[messages.ExchangeClocksRequest, messages.ExchangeClocksResponse]
 
 class PeerServiceServicer:
@@ -89,6 +91,9 @@ class PeerServiceServicer:
     def SumAccounts(
         self, request: messages.SumAccountsRequest, context: grpc.aio.ServicerContext[messages.SumAccountsRequest, messages.SumAccountsResponse]
     ) -> Awaitable[messages.SumAccountsResponse]: ...
+    def ReadCallers(
+        self, request: messages.ReadCallersRequest, context: grpc.aio.ServicerContext[messages.ReadCallersRequest, messages.ReadCallersResponse]
+    ) -> Awaitable[messages.ReadCallersResponse]: ...
     def ExchangeClocks(
         self, request: messages.ExchangeClocksRequest, context: grpc.aio.ServicerContext[messages.ExchangeClocksRequest, messages.ExchangeClocksResponse]
     ) -> Awaitable[messages.ExchangeClocksResponse]: ...

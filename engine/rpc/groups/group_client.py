@@ -310,6 +310,8 @@ class GroupClient:
 
     known_placement_epoch = (1 << 64) - 1
     """Descriptions list the pinned accounts of any later placement. Only a router needs them, and lowers this."""
+    known_roles_version = (1 << 63) - 1
+    """Descriptions hold the roles of any later version. Only a router needs them, and lowers this."""
     cluster_id = ""
     """The expected cluster id, if known. No requests are sent to a server that has reported another cluster id."""
     _pending_count, _served_s = 0, 0.0
@@ -699,7 +701,9 @@ class GroupClient:
 
     async def _round_trip(self, address: str, timeout_s: float) -> bytes:
         sent_s = time.monotonic()
-        request = DescribeClusterRequest(known_placement_epoch=self.known_placement_epoch).SerializeToString()
+        request = DescribeClusterRequest(
+            known_placement_epoch=self.known_placement_epoch, known_roles_version=self.known_roles_version
+        ).SerializeToString()
         response = await self.call_replica(address, DESCRIBE_CLUSTER, request, timeout_s)
         self._round_trips[address].record_response(time.monotonic() - sent_s)
         return response

@@ -16,7 +16,7 @@ from engine.core.accounts.metadata import normalize_account_name
 from engine.core.accounts.velocity_limits import DIGITS_MAX, NO_LIMIT, SHORT_DIGITS_MAX, is_encodable_limit, with_limits
 from engine.core.formats.record_objects import NO_ID, RECORD_STRUCT, Event, pack, unpack
 from engine.core.formats.records import COUNTER_MODULUS, AccountFlag, Kind, Words
-from engine.core.formats.tagged_settings import OWNER, REDACT, AccountSettings
+from engine.core.formats.tagged_settings import BY_OWNER, OWNER, REDACT, AccountSettings
 from engine.core.formats.texts import BlockReasons
 from engine.core.roles import check_owner
 from engine.rpc.faults import Fault, Reason
@@ -44,7 +44,7 @@ _SETTING_FIELDS: Final = frozenset(name.partition(".")[0] for name in _SETTINGS_
 _EMPTY_IN_REDACTION: Final = _SETTING_FIELDS | {"description", "metadata", "add_balance_limit", ZONE_FIELD}
 _get_field_name: Final = cache(attrgetter("name"))
 """The cache also keeps each field's descriptor alive, which protobuf would otherwise build again for every command."""
-_LABEL_NAMES: Final = frozenset(setting.name for setting in LABELS)
+_LABEL_NAMES: Final = frozenset((BY_OWNER, *(setting.name for setting in LABELS)))
 REDACTED_SETTINGS: Final = tuple(
     setting.name
     for setting in SETTINGS
@@ -138,6 +138,8 @@ def _read_settings(message: Message, settings: _Settings, prefix: str = "", *, i
                 settings[name] = value
         elif name in _SETTING_FIELDS:
             _read_settings(field_value, settings, f"{name}.", is_creation=is_creation)
+        elif name == BY_OWNER:
+            settings[name] = ""
 
 
 def _parse_value(setting: AccountSetting, field_value: Any) -> str | int:

@@ -1,5 +1,6 @@
 """The checks of AnnotateTransfers requests that routers and replicas share."""
 
+from engine.core.annotations import BOTH_SIDES
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason, invalid
 from postingengine.annotations import CHANGES_MAX, find_change_problem
 from postingengine.ids import IdBytes
@@ -14,6 +15,9 @@ def require_valid_changes(request: AnnotateTransfersRequest) -> None:
     for item, change in enumerate(request.changes):
         if (problem := find_change_problem(change)) is not None:
             raise CallFailed(invalid(problem.reason, problem.message, field=problem.field, item=item))
+        if change.sides > BOTH_SIDES:
+            message = f"sides must be from 0 to {BOTH_SIDES}; got {change.sides}: leave it out"
+            raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="sides", item=item))
 
 
 def build_unknown_transfer_fault(transfer_id: bytes, item: int) -> Fault:

@@ -1,20 +1,23 @@
 """The checks of read requests that routers and replicas share."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
-from engine.core.roles import GRANTS_MAX, check_owner
+from engine.core.roles import check_owner
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid
 from engine.rpc.messages.message_codec import ID_BYTES
 from postingengine.metadata import contains_pairs
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 
+FILTER_OWNERS_MAX: Final = 1000
+
 
 def find_owners_fault(owners: Sequence[str]) -> Fault | None:
     """Return the fault for an invalid filter by owner, or None."""
     problem = next(filter(None, map(check_owner, owners)), None) if owners else None
-    if len(owners) > GRANTS_MAX:
-        problem = f"a search can name at most {GRANTS_MAX} owners; got {len(owners)}: send several searches"
+    if len(owners) > FILTER_OWNERS_MAX:
+        problem = f"a search can name at most {FILTER_OWNERS_MAX} owners; got {len(owners)}: send several searches"
     return None if problem is None else invalid(Reason.VALUE_OUT_OF_RANGE, problem, field="owners")
 
 

@@ -9,11 +9,11 @@ These checks ignore grants for owners, which only an `OwnerScope` honors (`engin
 """
 
 import logging
+import re
 import shlex
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from itertools import count
 from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -35,7 +35,7 @@ from engine.rpc.faults import (
     with_item_index,
 )
 from engine.rpc.security import ledger_filters
-from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys
+from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys, OwnerNumbers
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
@@ -71,6 +71,7 @@ A denial names only a ledger that the request names, because the caller may not 
 """
 FORCE_FLAGS_MASK: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
 """Mask of the transfer flags that bypass limits and therefore require the `force` role."""
+_CLUSTER_URI: Final = re.compile("^spiffe://[0-9a-f]{32}/")
 _NO_LEDGERS: Final[frozenset[int]] = frozenset()
 _NO_GRANTS: Final[Mapping[Role, frozenset[int]]] = {}
 _ROLES_NOT_LOADED: Final = unavailable(
@@ -103,6 +104,12 @@ class OwnerRights:
         """Return whether the role covers an owner's accounts in a ledger."""
         return not self.list_ledgers(owner).isdisjoint((ALL_LEDGERS, ledger))
 
+    def covers_key(self, key: int, *, for_credits: bool = False) -> bool:
+        """Return whether the role covers the account with this key (`owner_directory`)."""
+        ledger = key & (1 << OWNER_SHIFT) - 1
+        granted = (self.credit_keys if for_credits else self.keys).tolist()
+        return self.covers_ledger(ledger) or key in granted or key - ledger in granted
+
     def list_ledgers(self, owner: str | None = None) -> frozenset[int]:
         """Return the ledgers in which the role covers `owner`, or any owner. `ALL_LEDGERS` replaces all others."""
         ledgers = self.ledgers.union(*(self.owners.values() if owner is None else [self.owners.get(owner, ())]))
@@ -133,9 +140,8 @@ class AccessControl:
         self._indexed_roles: Roles | None = None
         self._grants_by_caller: dict[str, dict[Role, frozenset[int]]] = {}
         self._rights_by_caller: dict[str, dict[Role, OwnerRights]] = {}
-        self._next_owner_number, self.build_router_fault = count(1), build_router_fault
-        self.owner_numbers: dict[str, int] = {}
-        """A permanent number for each owner that a grant has named since this process started."""
+        """The callers whose requests only a router can check. Their rights are computed on first use."""
+        self.build_router_fault, self.owner_numbers = build_router_fault, OwnerNumbers()
         self._warned_at_s: dict[tuple[str, Role], float] = {}
         self.ledger_by_account: dict[bytes, int] = {}
         """The ledgers of the accounts that `LedgerScope` has looked up. An account's ledger never changes."""
@@ -200,20 +206,30 @@ class AccessControl:
         return _NO_LEDGERS.union(*(self._get_grants(name).get(role, _NO_LEDGERS) for role in accepted_roles))
 
     def has_owner_grants(self, name: str) -> bool:
-        """Return whether any of the caller's grants is limited to an owner, and roles are checked."""
+        """Return whether the caller has a grant that only a router can check, and roles are checked."""
         self._get_grants(name)
         return name in self._rights_by_caller and self.policy is not Policy.OFF
 
     def find_owner_role(self, name: str, accepted_roles: tuple[Role, ...]) -> Role | None:
-        """Return the first of the roles that the caller has for an owner, unless the caller is unrestricted."""
+        """Return the first of the roles that the caller has for an owner, unless the caller is unrestricted.
+
+        The role `manage` stands in for `accounts`, even if it covers whole ledgers.
+        """
         if not self.has_owner_grants(name) or self.is_unrestricted(name, accepted_roles):
             return None
-        return next((role for role in accepted_roles if role in self._rights_by_caller.get(name, ())), None)
+        rights = self._get_rights(name)
+        if Role.ACCOUNTS in accepted_roles and Role.MANAGE in rights:
+            return Role.MANAGE
+        return next((role for role in accepted_roles if role in rights), None)
 
     def get_owner_rights(self, name: str, role: Role) -> OwnerRights:
-        """Return all grants of a role to the caller."""
+        """Return all grants of a role to the caller. Those of `manage` include those of `accounts`."""
         ledgers = self._get_grants(name).get(role, _NO_LEDGERS)
-        return self._rights_by_caller.get(name, {}).get(role) or OwnerRights(ledgers, (), {})
+        return self._get_rights(name).get(role) or OwnerRights(ledgers, (), {})
+
+    def update_name(self, recorded_name: str) -> str:
+        """Return the present form of a name from the journal, whose cluster id a restore may have replaced."""
+        return _CLUSTER_URI.sub(self._cluster_uri_prefix, recorded_name)
 
     def shorten_name(self, name: str) -> str:
         """Return a caller's name as the command line accepts it, which is without the cluster's id."""
@@ -301,21 +317,27 @@ class AccessControl:
             for grant in () if roles is None else roles.grants:
                 caller_grants = grants.setdefault(grant.name, {})
                 caller_grants[grant.role] = caller_grants.get(grant.role, frozenset()) | {grant.ledger}
-            self._rights_by_caller = {} if roles is None else self._index_owner_grants(roles.owner_grants, grants)
+            managers = (
+                caller
+                for caller, caller_grants in grants.items()
+                for ledger in caller_grants.get(Role.MANAGE, ())
+                if not _has_role_in_ledger(caller_grants, Role.ACCOUNTS, ledger)
+            )
+            limited_callers = {grant.name for grant in (() if roles is None else roles.owner_grants)}.union(managers)
+            self._rights_by_caller = {caller: {} for caller in limited_callers}
             self._grants_by_caller, self._indexed_roles = grants, roles
         return self._grants_by_caller.get(name, _NO_GRANTS)
 
-    def _index_owner_grants(
-        self, owner_grants: Iterable[OwnerGrant], grants: Mapping[str, Mapping[Role, frozenset[int]]]
-    ) -> dict[str, dict[Role, OwnerRights]]:
-        by_role: dict[tuple[str, Role], list[OwnerGrant]] = {}
-        for grant in owner_grants:
-            by_role.setdefault((grant.name, grant.role), []).append(grant)
-            self.owner_numbers.setdefault(grant.owner, next(self._next_owner_number))
-        rights: dict[str, dict[Role, OwnerRights]] = {}
-        for (name, role), role_grants in by_role.items():
-            ledgers = grants.get(name, _NO_GRANTS).get(role, _NO_LEDGERS)
-            rights.setdefault(name, {})[role] = OwnerRights(ledgers, role_grants, self.owner_numbers)
+    def _get_rights(self, name: str) -> Mapping[Role, OwnerRights]:
+        """Return the caller's rights in each role that only a router can check."""
+        grants, rights = self._get_grants(name), self._rights_by_caller.get(name)
+        if rights is None or rights or self._indexed_roles is None:
+            return rights or {}
+        owner_grants = self._indexed_roles.select_callers([name]).owner_grants
+        for role in {grant.role for grant in owner_grants} | (grants.keys() & {Role.MANAGE}):
+            included = (role, Role.ACCOUNTS) if role is Role.MANAGE else (role,)
+            role_grants = [grant for grant in owner_grants if grant.role in included]
+            rights[role] = OwnerRights(self.granted_ledgers(name, included), role_grants, self.owner_numbers)
         return rights
 
     def _record_denial(self, name: str, role: Role, ledger: int) -> Fault | None:

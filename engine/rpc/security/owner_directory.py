@@ -1,12 +1,10 @@
 """Finds the owners of accounts for a router or console, and caches them, because an owner never changes.
 
-An account is described by a 64-bit *key*, which holds the number of its owner above its ledger. Only owners that a
-grant has named have a number, so only their accounts are cached. Any other account is read again for each request,
-because it may get an owner, or its owner may get a grant.
+An account is described by a 64-bit *key*, which holds the number of its owner above its ledger. An account without
+an owner is read again for each request, because it may get an owner.
 """
 
 import secrets
-from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
@@ -29,6 +27,14 @@ SLOTS_MAX: Final = 1 << 22
 _FIRST_OWNED_KEY: Final = np.uint64(1 << OWNER_SHIFT)
 _HALF_WORD: Final = np.uint64(32)
 _STALE: Final = Consistency(stale=Consistency.Stale())
+
+
+class OwnerNumbers(dict[str, int]):
+    """Gives each owner a permanent number from 1 on its first use in this process. No owner has the number 0."""
+
+    def __missing__(self, owner: str) -> int:
+        """Give a new owner the next number."""
+        return self.setdefault(owner, len(self) + 1) if owner else 0
 
 
 class AccountKeys(NamedTuple):
@@ -87,11 +93,11 @@ class KeyTable:
 
 
 class OwnerDirectory:
-    """The keys of the accounts that limited callers have used. Use it from one thread."""
+    """The keys of the accounts that limited callers and filters by owner have used. Use it from one thread."""
 
-    def __init__(self, read: ReadRpc, owner_numbers: Mapping[str, int]) -> None:
-        """`read` must serve the whole cluster. `owner_numbers` may grow, but must never change a number."""
-        self.read, self._owner_numbers, self._table = read, owner_numbers, KeyTable()
+    def __init__(self, read: ReadRpc, owner_numbers: OwnerNumbers) -> None:
+        """`read` must serve the whole cluster."""
+        self.read, self.owner_numbers, self._table = read, owner_numbers, KeyTable()
 
     async def look_up(self, ids: Words, deadline_s: float) -> AccountKeys:
         """Return the keys of accounts, given their nonzero ids, shape (n, 2).
@@ -130,6 +136,6 @@ class OwnerDirectory:
             if result.HasField("state"):
                 account = result.state.account
                 if account.owner or not request.consistency.HasField("stale"):
-                    keys[account_id] = self._owner_numbers.get(account.owner, 0) << OWNER_SHIFT | account.ledger
+                    keys[account_id] = self.owner_numbers[account.owner] << OWNER_SHIFT | account.ledger
             elif (fault := fault_from_status(result.fault)) is not None and fault.code != NOT_FOUND:
                 faults[account_id] = fault._replace(item=None)

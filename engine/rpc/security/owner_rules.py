@@ -9,12 +9,15 @@ from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError, Message
 
+from engine.core.annotations import BOTH_SIDES, CREDIT_SIDE, DEBIT_SIDE
 from engine.core.outcomes import is_conflict, took_effect
-from engine.core.roles import ALL_LEDGERS
+from engine.core.roles import ALL_LEDGERS, Role
 from engine.core.settings_change import NAME_CHARACTERS_MAX
 from engine.rpc.faults import (
     NOT_FOUND,
+    PERMISSION_DENIED,
     CallFailed,
+    Fault,
     Reason,
     fault_from_status,
     fault_to_status,
@@ -25,6 +28,7 @@ from engine.rpc.faults import (
 from engine.rpc.messages.annotations import require_valid_changes
 from engine.rpc.security.access import ADMIN_PREFIX, POSTING_PREFIX
 from engine.rpc.security.ledger_filters import retain
+from engine.rpc.security.managed_accounts import check_managed_creations, check_managed_updates
 from engine.rpc.security.owner_scope import HIDDEN_CONFLICT, OwnerScope
 from postingengine.read_frames import STREAM_READS
 from postingengine.v1 import admin_service_pb2 as admin
@@ -42,6 +46,13 @@ from postingengine.v1.totals_pb2 import GetTotalsRequest
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Consistency
 
+_ID_TAKEN: Final = Fault(
+    PERMISSION_DENIED,
+    Reason.ROLE_MISSING,
+    "this id is taken by an account that is not yours: choose another id, such as one with your own placement key",
+    field="id",
+)
+_ASK_THE_BANK: Final = "ask a caller that has this role for all accounts"
 _SUFFIX_DIGEST_BYTES: Final = 8
 PRIVATE_NAME_CHARACTERS_MAX: Final = NAME_CHARACTERS_MAX - 1 - 2 * _SUFFIX_DIGEST_BYTES
 
@@ -116,19 +127,21 @@ def _require(scope: OwnerScope, conditions: Iterable[object], problem: str = "",
 async def _check_creations(scope: OwnerScope, request: posting.CreateAccountsRequest) -> None:
     is_granted = (scope.rights.covers_owner(account.owner, account.ledger) for account in request.accounts)
     _require(scope, is_granted, "the owner of each new account", "give it an owner that the role covers")
+    if scope.role is Role.MANAGE:
+        check_managed_creations(scope, request.accounts)
 
 
 async def _hide_existing_accounts(
     scope: OwnerScope, request: posting.CreateAccountsRequest, response: posting.CreateAccountsResponse
 ) -> None:
-    """Deny each creation whose id another owner uses, because its conflict would describe that account."""
+    """Report only that the id is taken if another owner uses it, because the conflict would describe that account."""
     items = [item for item, result in enumerate(response.results) if _reports_other_fields(result)]
     items = [item for item in items if not scope.rights.covers_ledger(request.accounts[item].ledger)]
     for item, is_covered in zip(
         items, await _find_covered(scope, [request.accounts[item].id for item in items]), strict=True
     ):
         if not is_covered:
-            response.results[item].CopyFrom(AccountResult(fault=fault_to_status(with_item_index(scope.deny(), item))))
+            response.results[item].CopyFrom(AccountResult(fault=fault_to_status(with_item_index(_ID_TAKEN, item))))
 
 
 def _reports_other_fields(result: AccountResult) -> bool:
@@ -147,6 +160,8 @@ async def _find_covered(scope: OwnerScope, accounts: Sequence[bytes]) -> list[bo
 async def _check_updates(scope: OwnerScope, request: posting.UpdateAccountsRequest) -> None:
     accounts = [update.account for update in request.updates if not scope.rights.covers_ledger(update.ledger)]
     _require(scope, await scope.covers_accounts(accounts))
+    if scope.role is Role.MANAGE:
+        await check_managed_updates(scope, request.updates)
 
 
 async def _hide_update_conflicts(_: OwnerScope, __: Message, response: posting.UpdateAccountsResponse) -> None:
@@ -272,14 +287,22 @@ async def _check_balances(scope: OwnerScope, request: posting.GetTransferBalance
 
 
 async def _check_annotations(scope: OwnerScope, request: AnnotateTransfersRequest) -> None:
-    """Require one account of an annotated transfer, and both of a redacted one, because both owners lose its texts."""
+    """Name the sides for which each change is made. A redaction needs both, because both owners lose the texts."""
     require_valid_changes(request)
     records = await _require_transfers(scope, [change.transfer for change in request.changes])
-    redacted = (same_id for change, same_id in zip(request.changes, records, strict=True) if change.redact)
-    transfers = [stored.transfer for same_id in redacted for stored in same_id]
-    transfers = [transfer for transfer in transfers if not scope.rights.covers_ledger(transfer.ledger)]
-    accounts = [account for transfer in transfers for account in (transfer.debit_account, transfer.credit_account)]
-    _require(scope, await scope.covers_accounts(accounts), "both accounts of a transfer, which a redaction needs")
+    limited = [
+        (change, stored.transfer)
+        for change, same_id in zip(request.changes, records, strict=True)
+        for stored in reversed(same_id)  # The first record is the one that the change applies to.
+        if not scope.rights.covers_ledger(stored.transfer.ledger)
+    ]
+    covers = await scope.covers_accounts(
+        [account for _, transfer in limited for account in (transfer.debit_account, transfer.credit_account)]
+    )
+    for (change, _), covers_debit, covers_credit in zip(limited, covers[::2], covers[1::2], strict=True):
+        change.sides = covers_debit * DEBIT_SIDE | covers_credit * CREDIT_SIDE
+        is_allowed = change.sides == BOTH_SIDES or not change.redact
+        _require(scope, [is_allowed], "both accounts of a transfer, which a redaction needs", _ASK_THE_BANK)
 
 
 async def hide_balances(scope: OwnerScope, request: bytes, response: bytes) -> bytes:

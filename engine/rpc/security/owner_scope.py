@@ -25,6 +25,7 @@ from typing import Final, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
+from google.protobuf.message import Message
 
 from engine.core.formats.records import (
     AMOUNT,
@@ -43,9 +44,10 @@ from engine.core.formats.words import LOW_32_MASK
 from engine.core.outcomes import Outcome
 from engine.core.roles import ALL_LEDGERS, Policy, Role
 from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Logged, fault_from_status, with_item_index
-from engine.rpc.reads.internal_reads import read_when_admitted
+from engine.rpc.reads.internal_reads import Response, read_when_admitted
 from engine.rpc.security.access import FORCE_FLAGS_MASK, AccessControl, OwnerRights
 from engine.rpc.security.owner_directory import OWNER_SHIFT, Keys, Mask, OwnerDirectory
+from engine.rpc.security.reservation_sides import ReadCallers, ReservationSides
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import Transfer
 
@@ -68,6 +70,7 @@ _ID_BYTES: Final = 16
 _PAYER: Final = "the account that the money would leave, or that account does not exist"
 _PAYEE: Final = "the account that the money would reach, or that account does not exist"
 _ORIGINAL: Final = "the original transfer, or no transfer with that id and these accounts exists"
+_RESERVATION: Final = "the account that a reservation credits, which it needs because another side has placed it"
 
 
 class OwnerScope:
@@ -82,9 +85,16 @@ class OwnerScope:
         self.is_enforced = access.policy is Policy.ENFORCED
         self._denial: Fault | None = None
 
-    def deny(self, problem: str = "", remedy: str = "") -> Fault:
-        """Count the call as denied, at most once, and return its fault. `problem` must not describe stored data."""
-        self._denial = self._denial or self._access.record_owner_denial(self.name, self.role, problem, remedy)
+    def with_role(self, role: Role) -> "OwnerScope":
+        """Return the scope of the same call in another role."""
+        return OwnerScope(self._access, self._directory, self.name, role, self._deadline_s)
+
+    def deny(self, problem: str = "", remedy: str = "", role: Role | None = None) -> Fault:
+        """Count the call as denied, at most once, and return its fault. `problem` must not describe stored data.
+
+        `role` is the missing role, if that is not the scope's.
+        """
+        self._denial = self._denial or self._access.record_owner_denial(self.name, role or self.role, problem, remedy)
         return self._denial
 
     @property
@@ -121,13 +131,20 @@ class OwnerScope:
 
     async def look_up_transfers(self, request: GetTransfersRequest) -> Sequence[TransferAnswer]:
         """Read transfers without any check. Raises `CallFailed`."""
-        read = self._directory.read
-        return (
-            await read_when_admitted(read, "GetTransfers", request, GetTransfersResponse, self._deadline_s)
-        ).transfers
+        return (await self.read("GetTransfers", request, GetTransfersResponse)).transfers
+
+    async def read(self, rpc: str, request: Message, response_type: type[Response]) -> Response:
+        """Serve a read without any check. Raises `CallFailed`."""
+        return await read_when_admitted(self._directory.read, rpc, request, response_type, self._deadline_s)
 
     async def find_denied_transfers(
-        self, transfers: Words, invalid: Sequence[Fault], confirm_originals: ConfirmOriginals, *, is_shared: bool
+        self,
+        transfers: Words,
+        invalid: Sequence[Fault],
+        confirm_originals: ConfirmOriginals,
+        read_callers: ReadCallers,
+        *,
+        is_shared: bool,
     ) -> list[Fault]:
         """Return a fault for each transfer that must not be posted, and for the transfers linked to it.
 
@@ -144,6 +161,9 @@ class OwnerScope:
         denied_by_role = {Role.POST: (denied := await check.mask_denied(self.rights, is_valid))}
         is_allowed = is_valid & ~(denied[_PAYER] | denied[_PAYEE])
         denied[_ORIGINAL] = await check.mask_denied_dependents(is_allowed, confirm_originals)
+        denied[_RESERVATION] = await check.mask_foreign_reservations(
+            is_allowed & ~denied[_ORIGINAL], ReservationSides(self._access, self.name, self.read, read_callers)
+        )
         if (is_forced := is_valid & (transfers[:, LAST_WORD] & np.uint64(FORCE_FLAGS_MASK) != 0)).any():
             force_rights = self._access.get_owner_rights(self.name, Role.FORCE)
             denied_by_role[Role.FORCE] = await check.mask_denied(force_rights, is_forced)
@@ -239,6 +259,24 @@ class _BatchCheck:
             else:
                 self._fail(np.array([item]), fault)
         return is_denied & ~self.is_unchecked
+
+    async def mask_foreign_reservations(self, is_allowed: Mask, sides: ReservationSides) -> Mask:
+        """Return the allowed commits, releases and adjustments of reservations that the caller may not end."""
+        transfers, is_denied = self._transfers, np.zeros(len(self._transfers), np.bool_)
+        is_ending = is_allowed & ~self.is_unchecked & (self._kinds > Kind.RESERVE) & (self._kinds != Kind.REVERSE)
+        if not len(items := np.flatnonzero(is_ending & ~_mask_ledgers(self._scope.rights, self._ledgers))):
+            return is_denied
+        keys, faults = await self._directory.look_up(transfers[items, DEBIT:AMOUNT].reshape(-1, 2), self._deadline_s)
+        is_credit_only = ~_mask_owned(self._scope.rights.keys, keys[1::2], self._ledgers[items])
+        if len(items := items[is_credit_only]):
+            try:
+                for fault in faults.values():
+                    raise CallFailed(fault)
+                account_keys = keys.reshape(-1, 2)[is_credit_only]
+                is_denied[items] = await sides.list_denied(transfers[items], account_keys, self._deadline_s)
+            except CallFailed as error:
+                self._fail(items, error.fault)
+        return is_denied
 
     def _fail(self, items: npt.NDArray[np.int64], fault: Fault) -> None:
         self.is_unchecked[items], self.lookup_fault = True, fault._replace(item=None, logged=Logged.NO)

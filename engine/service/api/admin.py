@@ -5,7 +5,8 @@ from math import ceil
 from typing import Final
 
 from engine.config import ReplicaConfig, SecurityConfig, resolve_wildcard, settings_differences
-from engine.core.roles import encode_roles
+from engine.core.roles import Role as CallerRole
+from engine.core.roles import Roles, encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
@@ -172,6 +173,15 @@ The same timeout then applies to learning the new leader's name.
 """
 
 
+def _add_roles(description: DescribeClusterResponse, request: DescribeClusterRequest, roles: Roles) -> None:
+    """Add the roles that a router is missing. A router of 0.3.0 names no version, and cannot decode `manage`."""
+    description.roles_summary = encode_roles(Roles(roles.version, roles.policy))
+    if not request.HasField("known_roles_version"):
+        description.roles = encode_roles(roles.without_role(CallerRole.MANAGE))
+    elif request.known_roles_version < roles.version:
+        description.roles = encode_roles(roles)
+
+
 class AdminServicer:
     """Serves AdminService for one group. A router merges the responses of all groups."""
 
@@ -218,8 +228,7 @@ class AdminServicer:
             has_certificates=isinstance(config.security, SecurityConfig),
         )
         if settings is not None and principal is not None and principal.is_member:
-            description.roles = encode_roles(settings.roles.without_new_features())
-            description.roles_with_owners = encode_roles(settings.roles) if settings.roles.new_feature else b""
+            _add_roles(description, request, settings.roles)
         if settings is not None:
             add_pinned_accounts(description, request, settings, is_trusted=principal is None or principal.is_member)
         return description
@@ -339,9 +348,10 @@ class AdminServicer:
         """Sum the amounts posted to this group's accounts that have a given account code."""
         return await self._entry_sums.read_page(request, deadline_s(context, self._default_timeout_s))
 
-    async def ReadSettings(self, _: ReadSettingsRequest, context: Context) -> ReadSettingsResponse:  # noqa: N802
+    async def ReadSettings(self, request: ReadSettingsRequest, context: Context) -> ReadSettingsResponse:  # noqa: N802
         """Read this group's replicated settings and the history of their changes."""
-        return await read_settings(self._replica, deadline_s(context, self._default_timeout_s))
+        until_s = deadline_s(context, self._default_timeout_s)
+        return await read_settings(self._replica, until_s, with_history=not request.without_history)
 
     def _build_change_context(self, context: Context) -> tuple[str, list[int], SendSettingsRequest]:
         """Return the cluster id, the group numbers, and a function that sends one group a change on the caller's

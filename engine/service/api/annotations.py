@@ -9,16 +9,17 @@ import msgspec
 import numpy as np
 from blake3 import blake3
 
-from engine.core.annotations import CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
+from engine.core.annotations import BANK, CONFLICT, Change, ChangeOutcome, IdBinding, Receipt, Target
 from engine.core.formats.status_columns import OUTCOME
 from engine.core.outcomes import took_effect
 from engine.core.settings import list_slot_owners, owns_all_slots
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
 from engine.rpc.grpc.server import Context
 from engine.rpc.messages.annotations import build_unknown_transfer_fault, require_valid_changes
 from engine.rpc.messages.message_codec import ids_to_words
 from engine.rpc.messages.responses import log_indexes
 from engine.rpc.security.callers import require_annotatable
+from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.annotations.copier import list_copy_groups
 from engine.service.api.callers import build_router_fault, caller_identity, is_forwarded, parse_request_metadata
 from engine.service.reading.accounts import SHORT_IDS_MAX
@@ -27,6 +28,7 @@ from engine.service.reading.transfers import BATCH_IDS_MAX, encode_transfers
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller
 from engine.storage.journal.row_reader import SIDES
+from postingengine.ids import IdBytes
 from postingengine.metadata import encode_pairs
 from postingengine.v1.annotation_pb2 import (
     AnnotateTransfersRequest,
@@ -64,6 +66,8 @@ async def annotate_transfers(
     require_annotatable(context, (plan.transfer for plan in plans))
     conflicts = await _bind_ids(replica, plans, epoch, deadline_s)
     changes = {item: plan.change for item, plan in enumerate(plans) if item not in conflicts}
+    if not replica.gate.allows(LEVEL_11):  # A replica of 0.3.0 would ignore the sides, and reach another outcome.
+        changes = {item: msgspec.structs.replace(change, sides=BANK) for item, change in changes.items()}
     caller = Caller(caller_identity(context), 1, epoch=epoch)
     log_index, receipts = await replica.annotations.log(list(changes.values()), caller, deadline_s)
     results = dict(zip(changes, receipts, strict=True))
@@ -73,6 +77,8 @@ async def annotate_transfers(
         if change.needs_copies and results[item][0].outcome is not ChangeOutcome.ID_CONFLICT
     }
     indexes = {replica.identity.group: log_index} | await _deliver(replica, list(shared_keys), deadline_s)
+    if denied := [item for item, (receipt, _) in results.items() if receipt.outcome is ChangeOutcome.DENIED]:
+        raise CallFailed(_build_denial(request.changes[denied[0]], has_others=len(denied) < len(plans)))
     return AnnotateTransfersResponse(
         results=[_build_result(*results.get(item, (CONFLICT, False))) for item in range(len(plans))],
         log_indexes=log_indexes(tuple(indexes.items())),
@@ -127,7 +133,7 @@ def _build_change(request: AnnotationChange, target: Target, needs_copies: bool)
     removed_keys = tuple(sorted({key.encode() for key in request.remove}))
     contents = pairs, removed_keys, request.expected_version if request.HasField("expected_version") else None
     digest = blake3(msgspec.msgpack.encode((request.transfer, *contents, request.redact))).digest(DIGEST_BYTES)
-    return Change(request.id, digest, target, *contents, request.redact, needs_copies)
+    return Change(request.id, digest, target, *contents, request.redact, needs_copies, request.sides)
 
 
 async def _bind_ids(replica: Replica, plans: Sequence[_PlannedChange], epoch: int, deadline_s: float) -> set[int]:
@@ -162,6 +168,16 @@ async def _deliver(replica: Replica, transfer_keys: list[bytes], deadline_s: flo
         message = f"the change is decided, but {error.fault.message}; retry with the same ids"
         raise CallFailed(outcome_unknown(message)._replace(group=error.fault.group)) from error
     return cast(dict[int, int], results)
+
+
+def _build_denial(change: AnnotationChange, *, has_others: bool) -> Fault:
+    message = (
+        f"the change of transfer {IdBytes(change.transfer)} would replace or remove an annotation that the bank or "
+        "another owner has set: use a key of your own, or ask that side"
+    )
+    if has_others:
+        message += "; the call's other changes may have been applied, so resend them with the same ids"
+    return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, message, Logged.UNKNOWN if has_others else Logged.NO)
 
 
 def _build_result(receipt: Receipt, is_replay: bool) -> AnnotationResult:

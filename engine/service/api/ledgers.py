@@ -9,10 +9,10 @@ import numpy as np
 from engine.core.accounts.limit_zones import LimitZone
 from engine.core.business_days import encode_days
 from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
-from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES
+from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES, TENANT_RULES
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
-from engine.core.roles import encode_roles
+from engine.core.roles import ChangeGrants, encode_roles
 from engine.core.settings import Settings
 from engine.core.settings_change import (
     AwaitCutover,
@@ -26,6 +26,7 @@ from engine.core.settings_change import (
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
+from engine.rpc.upgrade_gate.levels import LEVEL_11
 from engine.service.api.callers import require_epoch, truncate_identity
 from engine.service.limit_days import ensure_day_ends_logged
 from engine.service.reading.atomic_reads import CURRENT_STATE
@@ -62,9 +63,10 @@ async def change_ledgers(
         return ChangeLedgersResponse(as_of=replica.machine.ledger_state.last_timestamp_ns)
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
     if change is not None and apply_settings_change(settings, change) is not None:
-        version = FORMAT_VERSION
-        if isinstance(change, SetRoles) and change.roles.new_feature:
-            version = ROUTE_RULES
+        version = ROUTE_RULES if isinstance(change, SetRoles) else FORMAT_VERSION
+        if isinstance(change, ChangeGrants):
+            replica.gate.require("the role manage, or more than 1000 grants", LEVEL_11)
+            version = TENANT_RULES
         await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
             async with asyncio.timeout_at(deadline_s):
@@ -88,12 +90,13 @@ async def change_ledgers(
     return ChangeLedgersResponse(
         ledgers=ledger_messages(settings.ledgers),
         announced=settings.announced,
-        roles=encode_roles(settings.roles),
+        roles=b"" if request.omits_roles else encode_roles(settings.roles),
         days=encode_days(settings.days),
         begun=first_record_ns,
         has_limits=has_limits,
         supports_limit_exempt=True,
         supports_pinned_accounts=True,
+        supports_grant_changes=replica.gate.allows(LEVEL_11),
     )
 
 

@@ -26,6 +26,8 @@ from engine.peer.v1.peer_service_pb2 import (
     MergeBucketsResponse,
     ReadBucketsRequest,
     ReadBucketsResponse,
+    ReadCallersRequest,
+    ReadCallersResponse,
     ReadFingerprintsRequest,
     ReadFingerprintsResponse,
     ReadReusedIdsRequest,
@@ -49,6 +51,7 @@ from engine.service.cross_group.api.id_claims import log_claims
 from engine.service.cross_group.api.step_requests import StepRequestHandler
 from engine.service.cross_group.reused_ids.worker import find_ids
 from engine.service.reading.account_sums import AccountSumReader
+from engine.service.reading.transfer_callers import read_transfer_callers
 from engine.service.replica import Replica
 from engine.service.resharding.source_snapshot import SnapshotExporter
 from engine.service.split.buckets import BucketIndex, make_buckets, merge_buckets, rank_buckets, read_buckets
@@ -66,6 +69,7 @@ _Request: TypeAlias = (
     | ClaimIdsRequest
     | ChangeLedgersRequest
     | SumAccountsRequest
+    | ReadCallersRequest
     | ExchangeClocksRequest
 )
 
@@ -117,6 +121,11 @@ class PeerServicer:
         """Add up this group's accounts for a router's GetTotals."""
         self._require_same_cluster(request)
         return await self._sums.sum_accounts(request, deadline_s(context, self._default_timeout_s))
+
+    async def ReadCallers(self, request: ReadCallersRequest, context: Context) -> ReadCallersResponse:  # noqa: N802
+        """Read which callers sent stored transfers."""
+        self._require_same_cluster(request)
+        return await read_transfer_callers(self._replica, request, deadline_s(context, self._default_timeout_s))
 
     async def ExchangeClocks(self, request: ExchangeClocksRequest, _: Context) -> ExchangeClocksResponse:  # noqa: N802
         """Record the clock reading of another group's leader, and return this leader's."""

@@ -14,6 +14,7 @@
 | GetBalanceAt | `past_balances` |
 | ListOpen | `open_list` |
 | SumAccounts | `account_sums` |
+| ReadCallers | `transfer_callers` |
 | SumEntries | `entry_sums` |
 | ReportDay | `day_report` |
 """

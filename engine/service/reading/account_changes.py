@@ -15,7 +15,7 @@ from engine.core.accounts.limit_zones import BUSINESS_DAYS, SELECT_BUSINESS_DAYS
 from engine.core.accounts.metadata import FIRST_VERSION, list_labels
 from engine.core.formats.record_objects import Event, unpack
 from engine.core.formats.records import ACCOUNT_DTYPE, AccountFlag
-from engine.core.formats.tagged_settings import NO_SETTINGS, AccountSettings
+from engine.core.formats.tagged_settings import BY_OWNER, NO_SETTINGS, AccountSettings
 from engine.core.formats.texts import ResolvedReference
 from engine.host.threads import TimeSlicer
 from engine.rpc.faults import CallFailed, Reason, unavailable
@@ -52,7 +52,18 @@ _STILL_INDEXING: Final = unavailable(
     Reason.NOT_READY, "the account updates that an earlier release stored are still being indexed: retry shortly"
 )
 _UNLISTED_FIELDS: Final = frozenset(
-    ("id", "account", "ledger", "expected_version", "reference", "code", "overdraft_limit", "frozen", "closed")
+    (
+        "id",
+        "account",
+        "ledger",
+        "expected_version",
+        "reference",
+        "code",
+        "overdraft_limit",
+        "frozen",
+        "closed",
+        BY_OWNER,
+    )
 )
 """The fields of AccountUpdate that change nothing, or that every update has."""
 
@@ -164,6 +175,7 @@ def _read_changes(
             tagged = list_labels(names[version]) if version in names else NO_SETTINGS
         request: Account | AccountUpdate = change.created if version == FIRST_VERSION else change.update
         write_settings(request, decode_command_settings(command, command_texts.block_reasons, tagged))
+        request.by_owner = BY_OWNER in tagged
         if zone := velocity_limits.decode_zone_number(command):
             request.limits_time_zone = BUSINESS_DAYS if zone == SELECT_BUSINESS_DAYS else zones[zone - 1]
         if version == FIRST_VERSION:

@@ -31,23 +31,24 @@ ENTRIES_PER_JOB: Final = 64
 """Number of history entries read per job on the apply thread, because posts wait while a job runs."""
 
 
-async def read_settings(replica: Replica, deadline_s: float) -> ReadSettingsResponse:
+async def read_settings(replica: Replica, deadline_s: float, *, with_history: bool = True) -> ReadSettingsResponse:
     """Return the settings and their history; raises `CallFailed`."""
 
-    def begin() -> tuple[ReadSettingsResponse, Iterator[SettingChange]]:
-        settings, cursors, group = replica.settings(), replica.machine.ledger_state.cursors, replica.identity.group
-        cursor_settings = {
-            f"subscription {cursor.subscription}": f"at position {cursor.position} of group {group}"
-            for cursor in cursors
-        }
-        current_settings = [
-            Setting(name=name, value=value) for name, value in (describe_settings(settings) | cursor_settings).items()
-        ]
-        return ReadSettingsResponse(read_at=replica.read_point(), settings=current_settings), _iterate_history(
-            replica, settings
-        )
-
-    response, history = await replica.read(Consistency(), deadline_s, begin)
+    settings, cursors, read_at = await replica.read(
+        Consistency(),
+        deadline_s,
+        lambda: (replica.settings(), replica.machine.ledger_state.cursors, replica.read_point()),
+    )
+    values = describe_settings(settings) | {
+        f"subscription {cursor.subscription}": f"at position {cursor.position} of group {replica.identity.group}"
+        for cursor in cursors
+    }
+    response = ReadSettingsResponse(
+        read_at=read_at, settings=[Setting(name=name, value=value) for name, value in values.items()]
+    )
+    if not with_history:
+        return response
+    history = _iterate_history(replica, settings)
     newest_changes, stale_read = deque[SettingChange](maxlen=HISTORY_MAX), Consistency(stale=Consistency.Stale())
     while history_chunk := await replica.read(stale_read, deadline_s, lambda: list(islice(history, ENTRIES_PER_JOB))):
         newest_changes.extend(history_chunk)

@@ -78,7 +78,7 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
             return {key: tables.decode_state(value) for key, value in values.items()}
 
     def read_revisions(self, versions: Collection[tuple[bytes, int]]) -> list[Revision]:
-        """Return the change for each transfer key and version. The changes of a redacted transfer have no pairs.
+        """Return the change for each transfer key and version. The changes before a redaction have no pairs.
 
         This group must have decided those changes.
         """
@@ -87,8 +87,10 @@ class AnnotationStore(RecordPayloadStore[bytes | None]):
         with self._translate_decode_errors():
             revisions = [tables.decode_revision(values.get(key, b"")) for key in keys]
         return [
-            msgspec.structs.replace(revision, pairs=(), removed_keys=()) if key in redacted_keys else revision
-            for (key, _), revision in zip(versions, revisions, strict=True)
+            msgspec.structs.replace(revision, pairs=(), removed_keys=())
+            if tables.is_revision_hidden(version, redacted_keys.get(key))
+            else revision
+            for (key, version), revision in zip(versions, revisions, strict=True)
         ]
 
     def read_row_revisions(self, rows: Words) -> tuple[tuple[int, Revision], ...]:

@@ -4,7 +4,7 @@
 key                                value
 =================================  ===================================================================================
 `s` transfer key                   `AnnotationState`
-`r` transfer key                   empty: the transfer is redacted
+`r` transfer key                   the transfer is redacted: empty, or the last hidden version if its owners did it
 `c` change id                      `Receipt`
 `h` transfer key, version          `Revision`, only in the coordinator
 `p` group, digest, time, position  empty: the transfer that this group coordinates now has the pair with this digest
@@ -17,6 +17,7 @@ position, as every search for transfers is. It names the group, because a new gr
 
 import struct
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -35,6 +36,8 @@ from engine.core.annotations import (
     Revision,
     StateCopy,
     decide_change,
+    encode_state,
+    extract_key,
     pack_marker_row,
 )
 from engine.core.formats.records import Words, as_words
@@ -47,6 +50,8 @@ PAIRS: Final = b"p"
 UNDELIVERED: Final = b"u"
 SORT_KEY: Final = struct.Struct(">QQ")
 """The end of a key in the index of pairs: the transfer's booking time and journal position."""
+SETTER_SEARCH_VERSIONS: Final = 32
+"""How many changes are searched for the caller that set a pair. It decides outcomes, so it is fixed."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_payload: Final = msgspec.msgpack.Decoder(AnnotationPayload).decode
@@ -73,6 +78,11 @@ def build_pair_prefix(group: int, pair: bytes) -> bytes:
 def build_history_key(transfer_key: bytes, version: int) -> bytes:
     """Return the key of the change that gave a transfer this version."""
     return HISTORY + transfer_key + version.to_bytes(4, "big")
+
+
+def is_revision_hidden(version: int, redaction: bytes | None) -> bool:
+    """Return whether a redaction hides the pairs of a change, given the transfer's value under `REDACTED`."""
+    return redaction is not None and (not redaction or version <= msgspec.msgpack.decode(redaction))
 
 
 def compute_effects(payload: bytes, time_ns: int, read: Callable[[bytes], bytes | None]) -> RecordEffects:
@@ -120,24 +130,25 @@ class _RecordWriter:
             if receipt.outcome or isinstance(entry, IdBinding):
                 return receipt, True
         receipt = self._decide(entry) if isinstance(entry, Change) else Receipt(entry.digest)
-        self.writes[RECEIPTS + entry.id] = _encode(receipt)
+        if receipt.outcome is not ChangeOutcome.DENIED:
+            self.writes[RECEIPTS + entry.id] = _encode(receipt)
         return receipt, False
 
     def adopt_copy(self, state: AnnotationState) -> None:
         """Store another group's state of a transfer, unless this group has a later one. A redaction is never undone."""
         before = self._read_state(state.target.key) or AnnotationState(state.target)
-        if (state.is_redacted, state.changed_ns) > (before.is_redacted, before.changed_ns):
+        if (state.redaction_rank, state.changed_ns) > (before.redaction_rank, before.changed_ns):
             self._write_state(state)
-            if state.is_redacted:
-                self.rows.append(pack_marker_row(state, self._time_ns))
+            if state.is_redacted and not 0 < state.owner_redaction == before.owner_redaction:
+                self.rows.append(pack_marker_row(state, self._time_ns, redacts=True))
 
     def _decide(self, change: Change) -> Receipt:
         target, time_ns = change.target, self._time_ns
         before = self._read_state(target.key) or AnnotationState(target)
-        outcome, after = decide_change(before, change, time_ns)
+        outcome, after = decide_change(before, change, time_ns, partial(self._has_set_key, before))
         if outcome is ChangeOutcome.APPLIED:
             self._write_state(after)
-            self.rows.append(pack_marker_row(after, time_ns))
+            self.rows.append(pack_marker_row(after, time_ns, redacts=change.redacts))
             self.writes[build_history_key(target.key, after.version)] = _encode(
                 Revision(
                     change.id, after.version, time_ns, self._caller, change.pairs, change.removed_keys, change.redacts
@@ -152,10 +163,18 @@ class _RecordWriter:
                 self.writes[UNDELIVERED + target.key] = _encode(after.version)
         return Receipt(change.digest, outcome, after.version, time_ns)
 
+    def _has_set_key(self, state: AnnotationState, key: bytes) -> bool:
+        """Return whether the record's caller was the last to set a key, within `SETTER_SEARCH_VERSIONS` changes."""
+        for version in range(state.version, 0, -1)[:SETTER_SEARCH_VERSIONS]:
+            revision = decode_revision(self.read(build_history_key(state.target.key, version)) or b"")
+            if key in map(extract_key, revision.pairs):
+                return revision.caller == self._caller
+        return False
+
     def _read_state(self, transfer_key: bytes) -> AnnotationState | None:
         return None if (value := self.read(STATES + transfer_key)) is None else decode_state(value)
 
     def _write_state(self, state: AnnotationState) -> None:
-        self.writes[STATES + state.target.key] = _encode(state)
+        self.writes[STATES + state.target.key] = encode_state(state)
         if state.is_redacted:
-            self.writes[REDACTED + state.target.key] = b""
+            self.writes[REDACTED + state.target.key] = _encode(state.owner_redaction) if state.owner_redaction else b""

@@ -15,9 +15,9 @@ from engine.core.settings_change import (
     BecomeCluster,
     OpenLedger,
     RequireUniqueIds,
-    SetRoles,
     SettingsChange,
     encode_change,
+    plan_role_changes,
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.progress import Advance
@@ -272,8 +272,7 @@ def plan_settings_changes(
         ):
             changes.append(OpenLedger(ledger_number))
     newest_roles = max((settings.roles for settings in all_settings), key=lambda roles: roles.version)
-    if newest_roles.version > group_settings.roles.version:
-        changes.append(SetRoles(newest_roles))
+    changes += plan_role_changes(group_settings.roles, newest_roles)
     calendar = max((candidate.days.calendar for candidate in all_settings), key=lambda candidate: candidate.version)
     if calendar.version > group_settings.days.calendar.version:
         changes.append(SetCalendar(calendar))

@@ -37,6 +37,16 @@ def read_caller_names(journal: Journal, positions: Positions) -> list[str]:
     return names
 
 
+def list_possible_callers(journal: Journal, positions: Positions) -> list[list[str]]:
+    """Return the caller of each row at `positions`, or all callers that may have sent it if the caller is unknown."""
+    name_lists = [list[str]() for _ in positions]
+    for callers, items, rows in _visit_spans(journal, positions):
+        for item, row in zip(items.tolist(), rows.tolist(), strict=True):
+            numbers = callers.entry_numbers[callers.first_entries[row] : callers.last_entries[row] + 1].tolist()
+            name_lists[item] = sorted({callers.names[number - 1] for number in numbers if number})
+    return name_lists
+
+
 def _visit_spans(journal: Journal, positions: Positions) -> Iterator[tuple[SpanCallers, Indexes, Indexes]]:
     """Yield the callers of each span that holds some of `positions`, with those positions' indexes and span rows."""
     order = positions.argsort(kind="stable")

@@ -3,9 +3,12 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from engine.core.business_days import Calendar
 from engine.core.formats.log_record import RecordKind, read_record_kind
 from engine.core.reshard_history import extend_cutover_positions
+from engine.core.roles import ChangeGrants
 from engine.core.settings import Settings, allows_reused_ids, decode_settings
 from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
 from engine.storage.journal.block import Block
@@ -29,14 +32,29 @@ def read_settings_changes(
 
     `before` holds the settings in effect before the first of those blocks.
     """
-    old_values = {} if before is None else describe_settings(before)
     for block, settings in replay_settings(journal, positions, before):
-        new_values = describe_settings(settings)
+        callers = _list_changed_callers(block, before, settings)
+        old_values, new_values = _describe(before, callers), _describe(settings, callers)
         names = (name for name in {**old_values, **new_values} if old_values.get(name) != new_values.get(name))
         yield SettingsChange(
             block, settings, [(name, old_values.get(name, ""), new_values.get(name, "")) for name in names]
         )
-        old_values = new_values
+        before = settings
+
+
+def _list_changed_callers(block: Block, before: Settings | None, after: Settings) -> set[str] | None:
+    """Return the callers whose roles a block has changed, or None if all callers must be compared."""
+    if before is not None and before.roles is after.roles:
+        return set()
+    is_change = before is not None and read_record_kind(block.preamble) == RecordKind.CHANGE
+    return change.callers if is_change and isinstance(change := decode_change(block.extra), ChangeGrants) else None
+
+
+def _describe(settings: Settings | None, callers: set[str] | None) -> dict[str, str]:
+    if settings is None:
+        return {}
+    roles = settings.roles if callers is None else settings.roles.select_callers(callers)
+    return describe_settings(msgspec.structs.replace(settings, roles=roles))
 
 
 def replay_settings(

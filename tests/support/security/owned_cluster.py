@@ -3,13 +3,16 @@
 Every id and text of the other owner contains `SECRET`, and its balance is `HIDDEN_AMOUNT`.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from click.testing import CliRunner
 from msgspec.structs import replace
 
+from cli.main import posting_engine
 from engine.core.roles import PER_OWNER_ROLES
 from engine.rpc.security.certificates import client_name, spiffe_uri
 from operations.common.credentials import OPERATOR
@@ -23,7 +26,7 @@ from tests.support.security.tokens import write_keys
 
 SECRET = "SECRET"
 HIDDEN_AMOUNT = 7_654_321
-CALLERS = ("cards", "mixed", "other")
+CALLERS = ("cards", "mixed", "other", "north", "north-2", "south")
 CARDS = spiffe_uri(CLUSTER_ID, client_name("cards"))
 
 
@@ -77,6 +80,29 @@ async def connect(cluster: Running, caller: str = "cards", address: str = "") ->
         yield Node(address, channel)
 
 
+async def grant_tenant(cluster: Running, caller: str, owner: str) -> None:
+    """Give a caller the roles of a tenant, which may also pay fees."""
+    name = spiffe_uri(CLUSTER_ID, client_name(caller))
+    grants = [OwnerGrant(name=name, role=role, owner=owner) for role in ("read", "post", "manage", "annotate")]
+    fees = OwnerGrant(name=name, role="post", owner="fees", credit_only=True)
+    await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant_for_owners=[*grants, fees]))
+
+
+def open_client(cluster: Running, client_type: Any, caller: str = "cards") -> Any:
+    """Return a Python client with a caller's certificate."""
+    files = shown_by(cluster.config, client_name(caller))
+    return client_type(cluster.node.address, ca=files.ca, cert=files.cert, key=files.key, timeout_s=60)
+
+
+async def run_command(cluster: Running, caller: str, *arguments: object, exit_code: int = 0) -> str:
+    """Run a command with a caller's certificate, and return its output and its error."""
+    files = shown_by(cluster.config, client_name(caller))
+    options = "--server", cluster.node.address, "--ca", files.ca, "--cert", files.cert, "--key", files.key
+    result = await asyncio.to_thread(CliRunner().invoke, posting_engine, [*map(str, (*arguments, *options))])
+    assert result.exit_code == exit_code, (result.output, result.exception)
+    return result.output + str(result.exception or "")
+
+
 def pay(id: bytes, debit: bytes, credit: bytes, amount: int = 1, kind: str = "POST", **fields: Any) -> Any:
     return transfer(0, debit, credit, amount, id=id, kind=f"TRANSFER_KIND_{kind}", **fields)
 
@@ -106,7 +132,7 @@ async def _write_history(cluster: Running) -> None:
 
 def _build_roles() -> ChangeRolesRequest:
     operator_roles = ("admin", "read", "post", "force", "accounts", "annotate", "operate", "audit")
-    mixed, other = (spiffe_uri(CLUSTER_ID, client_name(name)) for name in CALLERS[1:])
+    mixed, other = (spiffe_uri(CLUSTER_ID, client_name(name)) for name in CALLERS[1:3])
     return ChangeRolesRequest(
         policy="enforced",
         grant=[*(RoleGrant(role=role) for role in operator_roles), RoleGrant(name=mixed, role="read", ledger=2)],

@@ -1,8 +1,11 @@
 """Tests that grants for owners are stored and described so that no earlier release can misread them."""
 
+import random
+
 import msgspec
 import pytest
 
+from engine.core import roles
 from engine.core.roles import (
     Grant,
     OwnerGrant,
@@ -14,6 +17,7 @@ from engine.core.roles import (
     describe_grant,
     encode_roles,
     parse_grant,
+    plan_grant_changes,
     rebind_roles_to_cluster,
 )
 
@@ -46,3 +50,18 @@ def test_a_restore_renames_the_callers_of_grants_for_owners():
 def test_an_invalid_grant_for_an_owner_is_rejected(changes):
     assert check_roles(ROLES) is None
     assert check_roles(ROLES.with_owner_grants([msgspec.structs.replace(GRANTS[0], **changes)]))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_group_that_has_missed_changes_reaches_the_newest_roles_in_changes_of_bounded_size(seed, monkeypatch):
+    monkeypatch.setattr(roles, "GRANTS_PER_CHANGE_MAX", 3)
+    rng, grants, newest = random.Random(seed), set(GRANTS), ROLES
+    for version in range(2, rng.randrange(3, 9)):
+        grants ^= {OwnerGrant(rng.choice("abc"), Role.MANAGE, 0, rng.choice("xyz")) for _ in range(rng.randrange(4))}
+        newest = Roles(version, rng.choice(list(Policy)), ROLES.grants).with_owner_grants(grants)
+    current = ROLES
+    for change in plan_grant_changes(ROLES, newest):
+        assert change.added.grant_count + change.removed.grant_count <= 3
+        current, before = change.apply_to(current), current
+        assert current.version > before.version and change.apply_to(current) is current
+    assert current == newest

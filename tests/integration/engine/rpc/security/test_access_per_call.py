@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, SecurityConfig
-from engine.core.roles import PER_LEDGER_ROLES, Role
+from engine.core.roles import PER_LEDGER_ROLES, PER_OWNER_ROLES, Role
 from engine.exit_codes import ExitCode
 from engine.peer.v1 import peer_service_pb2
 from engine.rpc.faults import Reason, fault_from_status
@@ -149,10 +149,14 @@ async def test_each_rpc_requires_its_role_in_the_affected_ledger(cluster: Runnin
     if call in FOR_ANYBODY | IN_PARTS:
         served |= {elsewhere(role) for role in allowed}
     everybody = {NOBODY, *map(str, Role), *map(here, PER_LEDGER_ROLES), *map(elsewhere, PER_LEDGER_ROLES)}
+    managers = {str(Role.MANAGE), here(Role.MANAGE), elsewhere(Role.MANAGE)}
+    if at == "router" and Role.ACCOUNTS in allowed:  # `test_tenant_bounds` has the requests that this role allows.
+        everybody -= managers - {elsewhere(Role.MANAGE)}
     before = await cluster.journal_rows()
     for who in everybody - served:
         # The ledger of a chain or a history is known only from the response, which a node of several groups withholds.
         is_withheld = at == "node" and call in READS_OF_ALL_GROUPS and who in map(elsewhere, allowed)
+        is_withheld |= at == "node" and who in managers and not PER_OWNER_ROLES.isdisjoint(allowed)
         expected = Reason.ROUTER_REQUIRED if is_withheld else Reason.ROLE_MISSING
         assert await reason(config, address, who, call, request) == expected, who
     assert await cluster.journal_rows() == before, "what is denied is not logged"

@@ -2,15 +2,14 @@
 
 import asyncio
 import json
+from functools import partial
 from uuid import UUID
 
 import grpc
 import pytest
 import pytest_asyncio
-from click.testing import CliRunner
 
 import postingengine as client_api
-from cli.main import posting_engine
 from engine.core.outcomes import Outcome
 from engine.core.roles import Policy, Role, decode_roles
 from engine.rpc.faults import fault_from_rpc_error, fault_from_status
@@ -30,7 +29,6 @@ from tests.support.clusters.running_cluster import running, two_groups
 from tests.support.clusters.running_node import Node, channel_to
 from tests.support.security.owned_cluster import (
     CARD,
-    CARDS,
     DOLLARS,
     FEES,
     FOREIGN,
@@ -43,8 +41,10 @@ from tests.support.security.owned_cluster import (
     UNOWNED,
     connect,
     make_id,
+    open_client,
     owned_cluster,
     pay,
+    run_command,
 )
 from tests.support.security.secure_cluster import secured, shown_by
 
@@ -82,11 +82,6 @@ def update(server, name, account, version, **fields):
 
 async def read_account(server, account):
     return (await server.posting.GetAccounts(posting.GetAccountsRequest(ids=[account]))).accounts[0].state
-
-
-def open_client(cluster, client_type):
-    files = shown_by(cluster.config, client_name("cards"))
-    return client_type(cluster.node.address, ca=files.ca, cert=files.cert, key=files.key, timeout_s=60)
 
 
 async def test_money_may_reach_but_never_leave_an_account_that_is_granted_only_for_credits(cards):
@@ -235,12 +230,15 @@ async def test_the_policy_trial_serves_and_counts_what_it_would_deny(cluster, ca
         await cluster.node.admin.ChangeRoles(admin.ChangeRolesRequest(policy="enforced"))
 
 
-async def test_a_router_of_the_previous_release_reads_roles_without_the_grants_for_owners(cluster):
+async def test_a_node_sends_a_router_only_the_roles_that_it_is_missing_and_can_decode(cluster):
     address = cluster.config.groups[0].replicas[0].grpc
     async with channel_to(address, shown_by(cluster.config, router_name(0)).credentials) as channel:
-        description = await Node(address, channel).admin.DescribeCluster(admin.DescribeClusterRequest())
-    assert not any(text in description.roles for text in (b"owner", b"annotate", CARDS.encode()))
-    assert decode_roles(description.roles_with_owners).without_new_features() == decode_roles(description.roles)
+        describe_cluster = Node(address, channel).admin.DescribeCluster
+        old = await describe_cluster(admin.DescribeClusterRequest())
+        roles = decode_roles((await describe_cluster(admin.DescribeClusterRequest(known_roles_version=-1))).roles)
+        current = await describe_cluster(admin.DescribeClusterRequest(known_roles_version=roles.version))
+    assert b"manage" not in old.roles and decode_roles(old.roles) == roles.without_role(Role.MANAGE) != roles
+    assert not current.roles and decode_roles(current.roles_summary).version == roles.version
 
 
 async def test_the_asyncio_client_searches_and_adds_up_only_the_callers_accounts(cluster):
@@ -273,13 +271,7 @@ async def test_both_clients_keep_posting_after_leaders_refuse_their_direct_conne
 
 @pytest.mark.long
 async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_caller(cluster):
-    async def run(caller, *arguments, exit_code=0):
-        files = shown_by(cluster.config, client_name(caller))
-        options = "--server", cluster.node.address, "--ca", files.ca, "--cert", files.cert, "--key", files.key
-        result = await asyncio.to_thread(CliRunner().invoke, posting_engine, [*arguments, *map(str, options)])
-        assert result.exit_code == exit_code, (result.output, result.exception)
-        return result.output + str(result.exception or "")
-
+    run = partial(run_command, cluster)
     card, fees = str(UUID(bytes=CARD)), str(UUID(bytes=FEES))
     await run("operator", "accounts", "create", "name:till", "--ledger", "EUR")
     await run("operator", "accounts", "update", "name:till", "--owner", "cards")
@@ -306,17 +298,17 @@ async def test_commands_set_owners_grant_roles_for_them_and_serve_a_limited_call
 
 
 @pytest.mark.long
-async def test_grants_for_owners_need_the_support_of_every_group_and_survive_a_restart(tmp_path, monkeypatch):
+async def test_the_role_manage_needs_the_support_of_every_group_and_survives_a_restart(tmp_path, monkeypatch):
     config = secured(two_groups(tmp_path), tmp_path)
-    credentials, grant = shown_by(config, client_name("shop")).credentials, admin.OwnerGrant(role="read", owner="a")
+    credentials, grant = shown_by(config, client_name("shop")).credentials, admin.OwnerGrant(role="manage", owner="a")
     change = admin.ChangeRolesRequest(grant=[admin.RoleGrant(role="admin")], grant_for_owners=[grant])
     async with running(config, credentials) as cluster:
         (account,) = cluster.accounts(1)
         with monkeypatch.context() as patches:
-            # A leader of 0.3.0 responds like this while it does not know the release of a replica.
+            # A leader responds like this while it does not know the release of a replica.
             build = ledgers.ChangeLedgersResponse
             patches.setattr(
-                ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_pinned_accounts": False})
+                ledgers, "ChangeLedgersResponse", lambda **fields: build(**fields | {"supports_grant_changes": False})
             )
             assert await describe(cluster.node.admin.ChangeRoles(change)) == "CALL_UNKNOWN"
             assert not (await cluster.node.admin.ChangeRoles(admin.ChangeRolesRequest(grant=change.grant))).owner_grants
@@ -325,4 +317,4 @@ async def test_grants_for_owners_need_the_support_of_every_group_and_survive_a_r
     async with running(config, credentials) as cluster:
         assert (await read_account(cluster.node, account)).account.owner == "a"
         (stored,) = (await cluster.node.admin.ChangeRoles(admin.ChangeRolesRequest())).owner_grants
-        assert (stored.role, stored.owner) == ("read", "a")
+        assert (stored.role, stored.owner) == ("manage", "a")

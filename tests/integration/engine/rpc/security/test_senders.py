@@ -123,6 +123,7 @@ POSTING = "/postingengine.v1.PostingService/"
 PEER_METHODS = (
     *("Step", "MakeBuckets", "ReadBuckets", "MergeBuckets", "FindIds", "ReadReusedIds", "AnnounceIds"),
     *("ReadFingerprints", "ClaimIds", "KeepTexts", "ChangeLedgers", "ReadSnapshot", "SumAccounts", "ExchangeClocks"),
+    "ReadCallers",
     "LogAnnotations",
 )
 GRPC_METHODS = {
@@ -178,7 +179,8 @@ def list_grants() -> dict[str, list[tuple[Role, int]]]:
     grants = {"elsewhere": [(role, ELSEWHERE) for role in PER_LEDGER_ROLES]}
     for roles in [(Role.FORCE,), *(method.roles for method in GRPC_METHODS.values())]:
         grants[name_caller(Sender.WITH_ROLE, roles)] = [(min(roles), 0)]
-        grants[name_caller(Sender.WITHOUT_ROLE, roles)] = [(role, 0) for role in Role if role not in roles]
+        accepted = {*roles, Role.MANAGE} if Role.ACCOUNTS in roles else roles
+        grants[name_caller(Sender.WITHOUT_ROLE, roles)] = [(role, 0) for role in Role if role not in accepted]
     grants["only-force"].append((Role.POST, 0))
     return grants
 
