@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date
 from enum import Enum
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final, NamedTuple
 
 from apps.matching.entries import EntryTable, ReferenceKey, derive_reference_keys, extract_text_keys
@@ -866,8 +866,9 @@ class _Matcher:
         if len(component.lines) == 1 and not component.entries:
             return component
         by_amount: dict[int, Component] = defaultdict(lambda: Component([], []))
-        remainder = Component([], [])
-        for index in self._drop_reversed_repairs(component.entries):
+        remainder, entries = Component([], []), self._drop_reversed_repairs(component.entries)
+        in_transit = self._find_excess_reversals(Component(component.lines, entries))
+        for index in (entry for entry in entries if entry not in in_transit):
             amount, repaired_line = self._entries.amounts[index], self._repairs.get(index)
             if repaired_line is None:
                 by_amount[amount].entries.append(index)
@@ -884,8 +885,64 @@ class _Matcher:
                 self._match(line, entry)
             remainder.lines.extend(same_amount.lines)
             remainder.entries.extend(same_amount.entries)
-        self._cancel_reversed_entries(remainder.entries)
-        return self._settle_if_balanced(remainder)
+        return self._settle_if_balanced(self._settle_reversals(remainder))
+
+    def _settle_reversals(self, remainder: Component) -> Component:
+        """Return a set of lines and entries without the reversals that are reported, in transit or cancelled.
+
+        A reversal cancels its original only if the bank reports neither. Otherwise the bank's line would seem to be
+        missing from the ledger, and its repair would book the payment again.
+        """
+        if not (reversals := self._list_reversals(remainder.entries)) or not remainder.lines:
+            self._cancel_reversed_entries(remainder.entries)
+            return remainder
+        directions = {self._entries.amounts[index] > 0 for index in reversals}
+        refund_lines = [index for index in remainder.lines if (self._lines[index].amount > 0) in directions]
+        if not refund_lines:
+            # A reversal that precedes another payment corrects our own booking, and the bank never reports it.
+            last_payment = max(set(remainder.entries).difference(reversals, self._entries.repairs), default=-1)
+            is_balanced = not self._difference(remainder)
+            in_transit = {index for index in reversals if index > last_payment and not is_balanced}
+            entries = [index for index in remainder.entries if index not in in_transit]
+            self._cancel_reversed_entries(entries)
+            return Component(remainder.lines, entries)
+        in_transit = self._find_excess_reversals(Component(refund_lines, reversals))
+        reported = Component(refund_lines, [index for index in reversals if index not in in_transit])
+        if not self._difference(remainder) or self._settle_if_balanced(reported).lines:
+            return remainder
+        return Component(
+            *(
+                sorted(set(indexes).difference(part))
+                for indexes, part in zip(remainder, (refund_lines, reversals), strict=True)
+            )
+        )
+
+    def _list_reversals(self, entries: Iterable[int]) -> list[int]:
+        """Return those ledger entries that reverse a payment completely or in part, in posting order."""
+        amounts = self._entries.amounts
+        return sorted(
+            index
+            for index in entries
+            if index in self._entries.original_ids
+            and (original := self._original_by_entry.get(index)) is not None
+            and original not in self._repairs
+            and amounts[index] * amounts[original] < 0
+        )
+
+    def _find_excess_reversals(self, linked_set: Component) -> set[int]:
+        """Return the latest run of reversals without which a set's lines and entries have the same total.
+
+        The bank has yet to report these reversals.
+        """
+        reversals = self._list_reversals(linked_set.entries) if linked_set.lines else []
+        if not reversals or not (excess := -self._difference(linked_set)):
+            return set()
+        sums = list(accumulate((self._entries.amounts[index] for index in reversals), initial=0))
+        start_by_sum = {total: start for start, total in enumerate(sums)}
+        for end in range(len(reversals), 0, -1):
+            if (start := start_by_sum.get(sums[end] - excess, end)) < end:
+                return set(reversals[start:end])
+        return set()
 
     def _drop_reversed_repairs(self, entries: Sequence[int]) -> list[int]:
         """Return the ledger entries without any reversed repair transfers and their reversals, so that the statement

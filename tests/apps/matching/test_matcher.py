@@ -461,3 +461,12 @@ def test_ledger_and_bank_totals_agree_after_all_repairs(seed: int) -> None:
         amount for amount, state in zip(entries.amounts, found.entries, strict=True) if state is MatchState.EARLIER
     )
     assert sum(entries.amounts) - earlier == sum(one.amount for one in bank)
+
+
+def test_refund_in_transit_leaves_a_receipt_of_two_legs_settled() -> None:
+    legs = [entry(2, 97, "A"), entry(2, 3, "A")]
+    refund = [entry(3, -leg.amount, followed=leg.transfer_id) for leg in legs]
+    assert states(lines((2, 100, "A")), *legs, *refund) == ([G], [G, G, T, T])
+    assert states(lines((2, 100, "A"), (3, -100, "A")), *legs, *refund) == ([G, G], [G] * 4)
+    found = match_lines(lines((2, 99, "A")), EntryTable([*legs, *refund]))
+    assert [(item.state, item.difference) for item in found.items()] == [(DIFFERS, -1)]
