@@ -4,7 +4,9 @@ The debits and credits of an entry are paired in the order of their lines. For e
 and credits Ann 80 and taxes 20 becomes two linked transfers from wages: 80 to Ann, and 20 to taxes.
 """
 
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Sequence
+from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
 from engine.core.bounds import CHAIN_LEGS_MAX
@@ -112,8 +114,7 @@ class EntryConverter:
             raise ValueError(
                 f"the entry {entry!r} needs {len(legs)} transfers: divide it into parts of {CHAIN_LEGS_MAX}"
             )
-        credited = {leg.credit.account_id for leg in legs}
-        legs.sort(key=lambda leg: leg.debit.account_id in credited)  # An account can then pass on what it receives.
+        legs = _fund_first(legs)
         return [
             (
                 f"{NAME_PREFIX}{entry.removeprefix(NAME_PREFIX)}/{number}" if number > 1 else entry,
@@ -145,7 +146,7 @@ class EntryConverter:
 def _pair_lines(all_lines: Sequence[EntryLine], ledger: Ledger) -> Iterator[Leg]:
     """Yield the transfers for an entry's lines in one ledger.
 
-    No transfer has one account on both sides. Debits and credits of one account that find no other partner cancel out.
+    A debit and a credit of the same account cancel out if they meet, because a transfer needs two accounts.
     """
     lines = [line for line in all_lines if line.ledger is ledger]
     debit_total, credit_total = sum(line.debit for line in lines), sum(line.credit for line in lines)
@@ -154,17 +155,34 @@ def _pair_lines(all_lines: Sequence[EntryLine], ledger: Ledger) -> Iterator[Leg]
             f"the entry {lines[0].entry!r} debits {format_amount(debit_total, ledger.scale)} {ledger.code} but credits "
             f"{format_amount(credit_total, ledger.scale)}: look for a missing line, and keep an entry's lines together"
         )
-    open_credits = {index: line.credit for index, line in enumerate(lines) if line.credit}
-    # An account's own credits must keep enough partners, so the debits of such accounts choose first.
-    credited = {lines[index].account_id for index in open_credits}
-    for line in sorted(lines, key=lambda line: line.account_id not in credited):
+    open_credits = deque((line, line.credit) for line in lines if line.credit)
+    for line in lines:
         remaining = line.debit
         while remaining:
-            others = (index for index in open_credits if lines[index].account_id != line.account_id)
-            index = next(others, next(iter(open_credits)))
-            amount = min(remaining, open_credits[index])
-            remaining, open_credits[index] = remaining - amount, open_credits[index] - amount
-            if not open_credits[index]:
-                del open_credits[index]
-            if lines[index].account_id != line.account_id:
-                yield Leg(line, lines[index], amount)
+            partner, credit = open_credits.popleft()
+            amount = min(remaining, credit)
+            remaining -= amount
+            if credit > amount:
+                open_credits.appendleft((partner, credit - amount))
+            if partner.account_id != line.account_id:
+                yield Leg(line, partner, amount)
+
+
+def _fund_first(legs: list[Leg]) -> list[Leg]:
+    """Order an entry's transfers so that an account can pass on the money that it receives.
+
+    The transfers keep the order of their lines, except that each waits for all credits to its payer. If the money
+    moves in a circle, the first waiting transfer goes ahead.
+    """
+    open_credits = Counter(leg.credit.account_id for leg in legs)
+    ready, waiting, ordered = list[int](), defaultdict[bytes, list[int]](list), dict[int, Leg]()
+    for index, leg in enumerate(legs):
+        (waiting[leg.debit.account_id] if leg.debit.account_id in open_credits else ready).append(index)
+    unordered = (index for index in range(len(legs)) if index not in ordered)
+    while len(ordered) < len(legs):
+        if (index := heappop(ready) if ready else next(unordered)) not in ordered:
+            ordered[index], payee = legs[index], legs[index].credit.account_id
+            open_credits[payee] -= 1
+            for funded in () if open_credits[payee] else waiting[payee]:
+                heappush(ready, funded)
+    return list(ordered.values())

@@ -90,3 +90,25 @@ def test_random_entries_keep_all_balances_and_match_the_reference_model(
         balances="account,balance\n" + "".join(f"{name},{balance}\n" for name, balance in balances.items()),
     )
     assert [verify(replica).open_chains for replica in tmp_path.glob("data/group-*/a")] == [0] * groups
+
+
+@pytest.mark.parametrize(
+    ("payments", "order"),
+    [
+        (["bank 0 10", "bank 1 20", "0 2 5"], [0, 1, 2]),
+        (["bank 0 9", "0 1 9", "1 2 9"], [0, 1, 2]),
+        (["1 2 9", "0 1 9", "bank 0 9"], [2, 1, 0]),
+        (["bank 0 10", "0 1 9", "0 bank 1"], [0, 1, 2]),
+        (["0 0 5", "bank 1 20"], [1]),
+    ],
+)
+def test_lines_are_paired_in_order_and_each_payer_is_funded_first(tmp_path: Path, payments, order) -> None:
+    names = {"bank": "bank"} | {str(number): name for number, name in enumerate(CUSTOMERS)}
+    legs = [(names[payer], names[payee], int(amount)) for payer, payee, amount in map(str.split, payments)]
+    lines = "".join(f"J,2024-01-31,{payer},{amount},,\nJ,,{payee},,{amount},\n" for payer, payee, amount in legs)
+    import_books(tmp_path / "data", accounts=ACCOUNTS, entries=HEADER + lines)
+    name_by_id = {id_of_name(name).bytes: name for name in names.values()}
+    posts = [
+        (name_by_id[post.debit], name_by_id[post.credit], post.amount // 100) for post in read_rows(tmp_path / "data")
+    ]
+    assert posts == [legs[index] for index in order]
