@@ -19,7 +19,7 @@ from operations.common.cluster_file import ClusterShape, parse_ledgers
 from operations.common.output import json_option, print_json, print_line
 from operations.files.amounts import DECIMAL_SEPARATORS
 from operations.files.csv_tables import CsvDialect
-from operations.files.dates import DATE_ORDERS
+from operations.files.dates import DATE_ORDERS, EPOCH
 from operations.local_cluster.kernels import compile_with_progress
 from operations.options.common import (
     groups_option,
@@ -29,7 +29,7 @@ from operations.options.common import (
     routers_option,
     unique_ids_option,
 )
-from operations.options.tables import null_option, quotes_option
+from operations.options.tables import null_option, quotes_option, sheet_option
 
 Command = TypeVar("Command", bound=Callable[..., None])
 COLLECTED_ALLOCATIONS: Final = 20_000
@@ -62,7 +62,7 @@ def _parse_zone(_: click.Context, __: click.Parameter, name: str | None) -> Zone
 
 
 def _check_dates(_: click.Context, __: click.Parameter, text: str | None) -> str | None:
-    if text is None or text in DATE_ORDERS:
+    if text is None or text in (*DATE_ORDERS, EPOCH):
         return text
     try:
         parsed = datetime.strptime(_EXAMPLE_TIME.strftime(text), text)
@@ -71,8 +71,8 @@ def _check_dates(_: click.Context, __: click.Parameter, text: str | None) -> str
     has_wrong_hour = ("%p" in text and "%I" not in text) or ("%I" in text and "%p" not in text)
     if parsed.date() != _EXAMPLE_TIME.date() or has_wrong_hour:
         raise click.BadParameter(
-            f"{text!r} is not a date format: pass dmy, mdy, ymd, or a pattern with a year, month and day such as "
-            "%y%m%d. Hours are %H, or %I with %p"
+            f"{text!r} is not a date format: pass dmy, mdy, ymd, epoch, or a pattern with a year, month and day "
+            "such as %y%m%d. Hours are %H, or %I with %p"
         )
     return text
 
@@ -99,12 +99,15 @@ def _report(message: str) -> None:
     "--zone", callback=_parse_zone, help="Zone of times without an offset.  [default: as in the previous run, or UTC]"
 )
 @click.option(
-    "--dates", callback=_check_dates, help="Format of ambiguous dates: dmy, mdy, ymd, or a pattern such as %y%m%d."
+    "--dates",
+    callback=_check_dates,
+    help="Format of ambiguous dates: dmy, mdy, ymd, epoch (since 1970), or a pattern such as %y%m%d.",
 )
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a file is ambiguous.")
 @click.option("--encoding", help="Encoding of CSV files that are not UTF-8, such as cp1252.")
 @quotes_option
 @null_option
+@sheet_option
 @click.option("--sort", is_flag=True, help="Sort the transfers by time. Rows with equal times keep their --order.")
 @click.option(
     "--order",
@@ -130,11 +133,11 @@ def _report(message: str) -> None:
 @port_option
 @json_option
 def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: Any) -> None:
-    """Build a new cluster from CSV or Parquet history.
+    """Build a new cluster from exported history.
 
-    The cluster keeps the files' order, booking times and opening dates. A further run may book older accounts and holds
-    at the end of the imported history. All files are checked first, and nothing is imported if a row is bad or a
-    balance differs. After an interruption, run the same command again.
+    The files are CSV, .xlsx or Parquet. The cluster keeps their order, booking times and opening dates. A further run
+    may book older accounts and holds at the end of the imported history. All files are checked first, and nothing is
+    imported if a row is bad or a balance differs. After an interruption, run the same command again.
 
     The report accounts for every line. An ambiguous value stops the import, and the error names the deciding option.
 
@@ -159,7 +162,7 @@ def history(folder: Path, sort: bool, dry_run: bool, as_json: bool, **options: A
     )
     if not any(paths.values()):
         raise click.UsageError("there is nothing to import: pass --accounts FILE and --transfers FILE")
-    options["dialect"] = CsvDialect(options["quotes"], options["nulls"])
+    options["dialect"] = CsvDialect(options["quotes"], options["nulls"], options["sheet"])
     formats = FileFormats._make(options[name] for name in FileFormats._fields)
     files = ImportFiles(
         paths,

@@ -80,7 +80,7 @@ def _parse(
     if data.first_chunk[:START_CHARACTERS].lstrip(b"\xef\xbb\xbf \t\r\n").startswith(b"<?xml"):
         detect_format(path.name, "<")
         return _parse_xml(data, account_currency, options.encoding)
-    text = decode_file(data, options.encoding)
+    text = decode_file(data, options.encoding, options.spelling.dialect.sheet)
     file_format = detect_format(path.name, get_first_chunk(text)[:START_CHARACTERS])
     if file_format == CAMT:
         return _parse_xml(data, account_currency, options.encoding)

@@ -56,7 +56,7 @@ from operations.files.csv_tables import (
     quote_toml,
     require_heading_currency,
 )
-from operations.files.dates import detect_date_order, parse_day
+from operations.files.dates import detect_date_order, parse_day, require_no_compact_times
 from operations.files.decoding import FileText
 from operations.files.errors import MatchingError
 from operations.files.input_files import InputFileError, read_input_file, require_short_lines
@@ -885,6 +885,7 @@ def _detect_formats(
     date_title = mapping.column["date"]
     try:
         parser = AmountParser(amounts, account_currency.currency.upper(), account_currency.scale, hints.decimal)
+        require_no_compact_times((row.line_number, row.cell(date_title)) for row in rows if not hints.day_order)
         dates = ((row.line_number, row.cell(date_title)) for row in rows)
         order = hints.day_order or detect_date_order(dates, is_recent=True)
     except ValueError as error:

@@ -20,7 +20,11 @@ _ZERO_CELLS: Final = frozenset({"", "-", "−"})
 """CSV cell values that mean an amount of zero. Accounting formats in spreadsheets show zero as a dash."""
 SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+", re.IGNORECASE)
 """Matches the scientific notation to which a spreadsheet shortens a long number."""
-_EXPONENT: Final = re.compile(r"[0-9][0-9.]*[eE][-+]?[0-9]+")
+_EXPONENT: Final = re.compile(r"(?P<digits>[0-9]+(?:[.,][0-9]+)?)(?P<letter>[eE])(?P<power>[-+]?[0-9]{1,3})")
+_PRINTF_DIGITS: Final = 6
+"""The number of digits to which `%g`, awk and MySQL round a floating-point number."""
+INEXACT_MARK: Final = "≈"
+"""Precedes a workbook's floating-point number that could stand for several decimal numbers."""
 _FORMATTED_COUNTER: Final = re.compile(r"([0-9]{1,3}(?:[., '’][0-9]{3})+|[0-9]+)(?:[.,]0+)?", re.ASCII)
 DECIMAL_SEPARATORS: Final = (".", ",")
 THOUSAND_DIGITS: Final = 3
@@ -72,14 +76,33 @@ def parse_units(text: str, scale: int, decimal: str = ".") -> int:
     """
     plain_text = "" if decimal != "." and "." in text else text.strip().replace(decimal, ".")
     if not _PLAIN.fullmatch(plain_text):
-        if _EXPONENT.fullmatch(text):
-            raise ValueError(f"{text!r} is in scientific notation, which may be rounded: export plain numbers")
+        if match := _EXPONENT.fullmatch(plain_text):
+            return _parse_exponent(match, scale)
+        if text.startswith(INEXACT_MARK):
+            raise ValueError(
+                f"{text[1:]} is a floating-point number that does not identify one amount: round it in the workbook, "
+                "as with ROUND(..., 2), or store it as text"
+            )
         raise ValueError(f"{text!r} is not an amount: expected a number such as 12.50")
     integer_part, _, fraction = plain_text.partition(".")
     # The fast path, taken by nearly all rows.
     if len(fraction) <= scale and len(integer_part) + scale <= _FAST_PATH_DIGITS_MAX:
         return int(integer_part + fraction.ljust(scale, "0") or "0")
     return minor_units(Decimal(plain_text), scale)
+
+
+def _parse_exponent(match: re.Match[str], scale: int) -> int:
+    """Return the minor units of a number such as 1.25E7. Raises `ValueError` if a program may have rounded it.
+
+    Spreadsheets and `%g` round the numbers that they shorten, and both write a plus sign and two digits as the power.
+    Such a number is exact only if its digits reach the minor unit, or if `%g` would have written it in full.
+    """
+    number = Decimal(match[0])
+    _, digits, last_power = number.as_tuple()
+    is_shortened = match["letter"] == "E" or len(digits) <= _PRINTF_DIGITS <= number.adjusted()
+    if number and is_shortened and re.fullmatch(r"\+[0-9]{2,}", match["power"]) and int(last_power) > -scale:
+        raise ValueError(f"{match[0]!r} is in a scientific notation that may be rounded: export plain numbers")
+    return minor_units(number, scale)
 
 
 def parse_signed_units(text: str, scale: int, decimal: str) -> int:
@@ -93,6 +116,8 @@ def parse_signed_units(text: str, scale: int, decimal: str) -> int:
     negative = _NEGATIVE.fullmatch(bare)
     if negative:
         bare = next(capture for capture in negative.groups() if capture is not None)
+    if bare.startswith(INEXACT_MARK):
+        return parse_units(bare, scale)
     thousands = DECIMAL_SEPARATORS[decimal == "."]
     integer_part, _, fraction = bare.removeprefix("+").partition(decimal)
     groups = [integer_part.replace(thousands, "")] if _LAKHS.fullmatch(integer_part) else integer_part.split(thousands)
@@ -155,7 +180,7 @@ class AmountParser:
                 continue
             last_mark = marks[-1]
             digits_after = len(bare) - 1 - bare.rindex(last_mark)
-            if len(set(marks)) > 1:
+            if len(set(marks)) > 1 or _EXPONENT.fullmatch(bare):
                 example_by_separator.setdefault(last_mark, (line_number, text))
             elif len(marks) > 1:
                 example_by_separator.setdefault(DECIMAL_SEPARATORS[last_mark == "."], (line_number, text))

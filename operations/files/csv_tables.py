@@ -63,6 +63,8 @@ class CsvDialect(NamedTuple):
     """One of `QUOTE_MODES`. None is like "csv", but refuses a quoted cell whose lines also make sense as rows."""
     nulls: tuple[str, ...] = ()
     """The texts that mean an empty cell. If there is any, even an empty one, no other text is ambiguous."""
+    sheet: str | None = None
+    """The sheet of a workbook. None means its only visible sheet with contents."""
 
 
 DETECTED_DIALECT: Final = CsvDialect()

@@ -4,10 +4,13 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
 from functools import lru_cache
 from typing import Final
 
 DATE_ORDERS: Final = ("dmy", "mdy", "ymd")
+EPOCH: Final = "epoch"
+"""The value of `--dates` that reads every number as seconds or milliseconds since 1970."""
 DATE_CACHE_SIZE: Final = 1000
 """Size of the cache of parsed dates. Most rows of a file share a few dates."""
 _REST: Final = r"(?P<rest>(?:[ ,T:Z]|[+-][0-9]{2}:).*)?"
@@ -23,6 +26,17 @@ _TIME_OF_DAY: Final = re.compile(
     re.ASCII,
 )
 _SERIAL_NUMBER: Final = re.compile(r"[0-9]{5}(?:[.,][0-9]+)?")
+_EPOCH_TIME: Final = re.compile(r"(?:[0-9]{9,10}|[0-9]{13})(?:[.,][0-9]+)?")
+"""Matches seconds or milliseconds since 1970. Twelve digits are left out, because they also spell a date and a time."""
+_NUMBER: Final = re.compile(r"[0-9]{1,13}(?:[.,][0-9]+)?")
+_MILLISECONDS_MIN: Final = 10**11
+"""The smallest number that counts as milliseconds. It means 1973, and would mean the year 5138 in seconds."""
+_COMPACT_TIME: Final = re.compile(
+    r"(?:[0-9]{2}{day}{hour}[0-5][0-9]|(?:19|20)[0-9]{2}{day}{hour})".replace(
+        "{day}", "(?:0[1-9]|1[0-2])(?:0[1-9]|[12][0-9]|3[01])"
+    ).replace("{hour}", "(?:[01][0-9]|2[0-3])")
+)
+"""Matches the ten digits of yymmddHHMM or yyyymmddHH."""
 _MONTH_NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _FIRST_SHORT_YEAR: Final = 1969
 """The earliest year that two digits can mean, as in POSIX."""
@@ -35,11 +49,13 @@ def parse_day(text: str, order: str = "dmy") -> date:
 
     Raise `ValueError` with a message for the user if it is invalid.
     """
-    return _split_day(text, order)[0]
+    return (_parse_epoch_time(text, order) or datetime.combine(_split_day(text, order)[0], time.min)).date()
 
 
 def parse_time(text: str, order: str) -> datetime:
     """Parse a date with an optional time of day and UTC offset. Raises `ValueError` if any part is not understood."""
+    if epoch_time := _parse_epoch_time(text, order):
+        return epoch_time
     day, rest = _split_day(" ".join(text.split()), order)
     if not rest:
         return datetime.combine(day, time.min)
@@ -54,6 +70,34 @@ def parse_time(text: str, order: str) -> datetime:
         return datetime.combine(day, time.fromisoformat(clock + ("Z" if match["utc"] else match["offset"] or "")))
     except ValueError as error:
         raise ValueError(f"{text!r} is not a time: {error}") from error
+
+
+def _parse_epoch_time(text: str, order: str) -> datetime | None:
+    """Return the UTC time for a number of seconds or milliseconds since 1970, or None for any other text."""
+    if not (_NUMBER if order == EPOCH else _EPOCH_TIME).fullmatch(text):
+        return None
+    number = Decimal(text.replace(",", "."))
+    microseconds = int(number * (1000 if number >= _MILLISECONDS_MIN else 1_000_000))
+    return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(microseconds=microseconds)
+
+
+def is_epoch_time(text: str) -> bool:
+    """Return whether a text has the form of seconds or milliseconds since 1970."""
+    return _EPOCH_TIME.fullmatch(text) is not None
+
+
+def require_no_compact_times(cells: Iterable[tuple[int, str]]) -> None:
+    """Raise `ValueError` if all numbers of a column could be both seconds since 1970 and digits of a date and time."""
+    example = ""
+    for line, text in cells:
+        if text and not _COMPACT_TIME.fullmatch(text):
+            return
+        example = example or (text and f"line {line}: {text!r}")
+    if example:
+        raise ValueError(
+            f"{example} could be seconds since 1970, or the digits of a date and a time: pass --dates {EPOCH} for "
+            "seconds, or write the times as in 2026-12-17 14:30"
+        )
 
 
 def looks_like_date(text: str) -> bool:
@@ -76,6 +120,8 @@ def _split_day(text: str, order: str) -> tuple[date, str]:
     if match := _YEAR_FIRST.fullmatch(bare):
         year, month, day = match[1], int(match[3]), match[4]
     elif match := _NUMERIC.fullmatch(bare):
+        if order == EPOCH:
+            raise ValueError(f"{text!r} is not a time since 1970: correct it, or omit --dates {EPOCH}")
         fields = dict(zip(order, match.group(1, 3, 4), strict=True))
         year, month, day = fields["y"], int(fields["m"]), fields["d"]
     elif match := _DAY_THEN_MONTH_NAME.fullmatch(bare):

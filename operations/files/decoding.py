@@ -9,6 +9,7 @@ from typing import Final
 
 from operations.files.errors import MatchingError
 from operations.files.input_files import CHUNK_BYTES, InputFile
+from operations.files.workbooks import convert_workbook, is_workbook
 
 BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -18,8 +19,8 @@ BOMS: Final = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 BINARY_FORMAT_MESSAGES: Final = {
-    b"PK\x03\x04": "an Excel workbook or a ZIP archive: save it as CSV, or unpack it",
-    b"\xd0\xcf\x11\xe0": "an old Excel workbook: save it as CSV",
+    b"PK\x03\x04": "an Excel workbook of another type than .xlsx, or a ZIP archive: save it as .xlsx, or unpack it",
+    b"\xd0\xcf\x11\xe0": "an old Excel workbook: save it as .xlsx without a password, or as CSV",
     b"%PDF": "a PDF: ask for camt.053, MT940 or CSV",
     b"\x1f\x8b": "compressed with gzip: unpack it",
 }
@@ -108,9 +109,14 @@ class DecodedText:
 FileText = str | DecodedText
 
 
-def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
-    """Decode a file. Raise `MatchingError` if it is empty or binary, or if its code page would have to be guessed."""
+def decode_file(data: InputFile, encoding: str | None = None, sheet: str | None = None) -> DecodedText:
+    """Decode a file, or convert a sheet of a workbook to CSV.
+
+    Raise `MatchingError` if the file is empty or binary, or if its code page would have to be guessed.
+    """
     first_chunk = data.first_chunk
+    if is_workbook(first_chunk):
+        return DecodedText(convert_workbook(data, sheet), "utf-8")
     for start, description in BINARY_FORMAT_MESSAGES.items():
         if first_chunk.startswith(start):
             raise MatchingError(f"the file is {description}")

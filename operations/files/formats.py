@@ -9,6 +9,7 @@ from collections.abc import Collection
 from typing import Final
 
 from operations.files.decoding import BAI2, BINARY_FORMAT_MESSAGES, MT940, MT940_START, detect_encoding
+from operations.files.workbooks import is_workbook
 
 START_BYTES: Final = 1 << 14
 """The number of bytes at the start of a file that are examined to recognize its format."""
@@ -58,9 +59,9 @@ _TEXT: Final = {
 
 
 def detect_format_name(start: bytes) -> str | None:
-    """Return the name of the format of a file that starts with these bytes, or None for CSV and unknown formats."""
+    """Return the name of the format of a file that starts with these bytes, or None for tables and unknown ones."""
     if name := next((name for magic, name in _BINARY.items() if start.startswith(magic)), None):
-        return name
+        return None if is_workbook(start) else name
     text = start[:START_BYTES].decode(detect_encoding(start), "replace").lstrip("\x01\x02 \t\r\n")
     if text.startswith("<"):
         if namespace := _ISO_20022.search(text):

@@ -13,6 +13,12 @@ from operations.files.input_files import CHUNK_BYTES
 from operations.files.table_reader import CHUNK_ROWS
 
 _SPARK_KEY_PREFIX: Final = b"org.apache.spark."
+_READ_OPTIONS: Final = {
+    "page_checksum_verification": True,  # By default, a damaged page is read as other values.
+    "coerce_int96_timestamp_unit": "us",  # In nanoseconds, the years before 1677 and after 2262 wrap around.
+    "buffer_size": CHUNK_BYTES,  # By default, and with `pre_buffer`, a whole row group is held in memory.
+    "pre_buffer": False,
+}
 
 
 def is_parquet(path: Path) -> bool:
@@ -27,7 +33,8 @@ class ParquetReader:
     def __init__(self, path: Path) -> None:
         self._arrow, self._parquet = import_extra("pyarrow", "parquet"), import_extra("pyarrow.parquet", "parquet")
         try:
-            schema, metadata = self._parquet.read_schema(path), self._parquet.read_metadata(path)
+            with self._parquet.ParquetFile(path, **_READ_OPTIONS) as file:
+                schema, metadata = file.schema_arrow, file.metadata
         except (self._arrow.ArrowException, OSError) as error:
             raise MatchingError(f"the file cannot be read as Parquet ({error}): export it again") from error
         self._path, self.names, types = path, list(schema.names), self._arrow.types
@@ -61,14 +68,21 @@ class ParquetReader:
         """Yield the numbers of some consecutive rows, and their cells in these columns."""
         first_row = 1
         try:
-            with self._parquet.ParquetFile(self._path, buffer_size=CHUNK_BYTES, pre_buffer=False) as file:
+            with self._parquet.ParquetFile(self._path, **_READ_OPTIONS) as file:
                 for batch in file.iter_batches(CHUNK_ROWS, columns=names, use_threads=False):
+                    batch.validate(full=True)  # The reader does not check that texts are UTF-8.
                     numbers = range(first_row, first_row + len(batch))
                     yield numbers, [self._format_column(name, batch.column(name), first_row) for name in names]
                     first_row += len(batch)
+                if first_row - 1 != file.metadata.num_rows:
+                    raise MatchingError(
+                        f"the file has {first_row - 1} rows, but its footer says {file.metadata.num_rows}: "
+                        "export it again"
+                    )
         except (self._arrow.ArrowException, OSError) as error:
             raise MatchingError(
-                f"the rows from {first_row} on cannot be read ({error}): export them as text, numbers, times or UUIDs"
+                f"the rows from {first_row} on are damaged or have an unknown type ({error}): export them again as "
+                "text, numbers, times or UUIDs"
             ) from error
 
     def _format_column(self, name: str, column: Any, first_row: int) -> list[str]:

@@ -256,7 +256,7 @@ class Table:
             return len(completed.find_missing(titles)), header.number, -len(completed.sources)
 
         data = _FileOnDisk(self.path)
-        self._text = decode_file(data, encoding)
+        self._text = decode_file(data, encoding, self._dialect.sheet)
         require_short_lines(data, data.line_end)
         candidates = list_header_candidates(self._text, self._dialect)
         self._header = min(candidates, key=rank, default=HeaderRow(",", 0, [], []))

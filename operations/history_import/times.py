@@ -11,7 +11,14 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import numpy.typing as npt
 
-from operations.files.dates import detect_date_order, has_ambiguous_order, parse_time
+from operations.files.dates import (
+    EPOCH,
+    detect_date_order,
+    has_ambiguous_order,
+    is_epoch_time,
+    parse_time,
+    require_no_compact_times,
+)
 from operations.files.errors import MatchingError
 from operations.history_import.mapping import Column
 from operations.history_import.tables import FileFormats, Table
@@ -148,10 +155,15 @@ class TimeColumn:
                     f"{self._field} {text!r} does not fit --dates {self._pattern}: correct either"
                 ) from error
             return parsed.replace(tzinfo=UTC) if not parsed.tzinfo and text.upper().endswith(_UTC_SUFFIXES) else parsed
-        if text.isdecimal() and len(text) not in (_SERIAL_DIGITS, len("yyyymmdd")):
-            raise ValueError(f"{self._field} {text!r} has an unknown format: pass a pattern such as --dates %y%m%d")
-        if self._order is None and has_ambiguous_order(text):
+        is_epoch = self._order == EPOCH or is_epoch_time(text)
+        if text.isdecimal() and not is_epoch and len(text) not in (_SERIAL_DIGITS, len("yyyymmdd")):
+            raise ValueError(
+                f"{self._field} {text!r} has an unknown format: pass a pattern such as --dates %y%m%d, or --dates "
+                f"{EPOCH} for seconds or milliseconds since 1970"
+            )
+        if self._order is None and (is_epoch or has_ambiguous_order(text)):
             try:
+                require_no_compact_times(self._table.read_column(self._field))
                 self._order = detect_date_order(self._table.read_column(self._field))
             except ValueError as error:
                 raise MatchingError(f"{self._field}, {error}") from error

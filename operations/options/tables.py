@@ -1,4 +1,4 @@
-"""The options with which every command that reads CSV files settles their quotes and their markers for null."""
+"""The options with which every command that reads tables settles their quotes, markers for null and sheets."""
 
 import click
 
@@ -15,3 +15,4 @@ null_option = click.option(
     multiple=True,
     help="Text that means an empty cell, such as NULL, or '' if such words are text. May be repeated.",
 )
+sheet_option = click.option("--sheet", help="The sheet to read, if an .xlsx workbook has several with contents.")

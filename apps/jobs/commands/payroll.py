@@ -19,7 +19,7 @@ from operations.common.values import parse_id
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency
 from operations.files.csv_tables import CsvDialect
 from operations.options.common import CODE_MAX, ID, with_router
-from operations.options.tables import null_option, quotes_option
+from operations.options.tables import null_option, quotes_option, sheet_option
 from operations.options.texts import description_option
 
 
@@ -36,6 +36,7 @@ from operations.options.texts import description_option
 @click.option("--encoding", help="Encoding of a file that is not UTF-8, such as cp1252.")
 @quotes_option
 @null_option
+@sheet_option
 @click.option(
     "--repeated",
     is_flag=True,
@@ -82,6 +83,7 @@ def command(
     encoding: str | None,
     quotes: str | None,
     nulls: tuple[str, ...],
+    sheet: str | None,
     repeated: bool,
     unchecked_titles: tuple[str, ...],
     late: bool,
@@ -90,7 +92,7 @@ def command(
     dry_run: bool,
     chosen: JobOptions,
 ) -> None:
-    """Pay the accounts listed in a CSV file.
+    """Pay the accounts listed in a CSV or .xlsx file.
 
     FILE needs the columns account and amount, and may have reference, description and currency. Titles may be in
     another language (Konto, Montant) and may name the currency: Amount (EUR). A last line labelled Total must equal the
@@ -124,6 +126,7 @@ def command(
                 dialect=CsvDialect(quotes, nulls),
                 unchecked_titles=unchecked_titles,
             ),
+            sheet,
         )
     if payroll.refused_ids is None and chosen.unserved and exists(chosen.unserved) and chosen.unserved.samefile(file):
         raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")

@@ -197,14 +197,16 @@ async def _load_replaced_results(client: AsyncClient, job: Job, payer: bytes, li
     return record
 
 
-def read_payroll_file(file: Path, encoding: str | None, read: Callable[[FileText], Payroll]) -> Payroll:
+def read_payroll_file(
+    file: Path, encoding: str | None, read: Callable[[FileText], Payroll], sheet: str | None = None
+) -> Payroll:
     """Decode a payroll file and parse it with `read`. Raise `MatchingError` if the file is unusable."""
     start = b""
     try:
         data = read_input_file(file)
         start = data.first_chunk
         require_short_lines(data, data.line_end)
-        return read(decode_file(data, encoding))
+        return read(decode_file(data, encoding, sheet))
     except (MatchingError, InputFileError) as error:
         reason = explain_wrong_format(start, "CSV with the columns account and amount", str(error)) or error
         raise MatchingError(f"{file}: {reason}; nothing was posted") from error

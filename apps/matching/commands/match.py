@@ -38,9 +38,9 @@ from operations.common.signals import stop_on_sigterm
 from operations.common.values import id_text
 from operations.files.amounts import DECIMAL_SEPARATORS, AccountCurrency, parse_units
 from operations.files.csv_tables import CsvDialect
-from operations.files.dates import DATE_ORDERS
+from operations.files.dates import DATE_ORDERS, EPOCH
 from operations.options.common import ID, Command, with_router
-from operations.options.tables import null_option, quotes_option
+from operations.options.tables import null_option, quotes_option, sheet_option
 from postingengine import Side, as_id
 
 SIDE_BY_OPTION: Final = {"debits": Side.DEBIT, "credits": Side.CREDIT}
@@ -117,11 +117,14 @@ def account_options(command: Command) -> Command:
 )
 @click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a CSV file is ambiguous.")
 @click.option(
-    "--dates", type=click.Choice(DATE_ORDERS), help="Order of day, month and year, if a CSV file is ambiguous."
+    "--dates",
+    type=click.Choice((*DATE_ORDERS, EPOCH)),
+    help="Order of day, month and year, or epoch for times since 1970, if a CSV file is ambiguous.",
 )
 @click.option("--encoding", help="Encoding of a text file that is not UTF-8, such as cp1252.")
 @quotes_option
 @null_option
+@sheet_option
 @click.option("--number", help="The bank account number to import, if a file covers several.")
 @click.option(
     "--forget",
@@ -169,6 +172,7 @@ def files(
     encoding: str | None,
     quotes: str | None,
     nulls: tuple[str, ...],
+    sheet: str | None,
     number: str | None,
     forget: bool,
     change: bool,
@@ -219,7 +223,7 @@ def files(
     with translate_errors(server), server.build_client() as client:
         read_options = ReadOptions(
             encoding,
-            FormatHints(decimal, dates, CsvDialect(quotes, nulls)),
+            FormatHints(decimal, dates, CsvDialect(quotes, nulls, sheet)),
             None if mapping is None else _load_mapping(mapping),
             number,
         )

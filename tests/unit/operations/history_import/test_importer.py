@@ -102,7 +102,7 @@ def test_import_whose_debits_and_credits_differ_fails_and_cannot_start(tmp_path:
         ("2,2200-01-12,bank,customer:1,1", "in the future"),
         ("2,940114,bank,customer:1,1", "--dates"),
         ("2,45296,bank,customer:1,1", "spreadsheet's day number"),
-        ("2,1994-01-14,bank,customer:1,1e+05", "scientific notation"),
+        ("2,1994-01-14,bank,customer:1,1.23457E+11", "scientific notation"),
         ("2,,bank,customer:1,1", "booked_at is empty"),
         ("2,1994-01-14,bank,nobody,1", "'nobody' is in no file"),
         ("2,1994-01-14,bank,late,1", "opens after"),

@@ -275,3 +275,47 @@ def test_allowing_overdrafts_forces_only_the_rows_that_need_it(tmp_path: Path) -
     assert import_books(folder, transfers=HEADER + "".join(lines), holds=holds, allows_overdrafts=True).forced_rows == 3
     rows = read_rows(folder) + read_rows(folder, Kind.RESERVE)
     assert [int.from_bytes(row.id) for row in rows if row.flags & Flag.FORCE] == [3, 5, 7]
+
+
+@pytest.mark.parametrize(
+    ("cell", "dates", "time"),
+    [
+        ("1709548270", None, "2024-03-04T10:31:10Z"),
+        ("1709548270000", None, "2024-03-04T10:31:10Z"),
+        ("1709548270.0", None, "2024-03-04T10:31:10Z"),
+        ("1503141030", "epoch", "2017-08-19T11:10:30Z"),
+        ("946684801000", "epoch", "2000-01-01T00:00:01Z"),
+    ],
+)
+def test_time_since_1970_is_read_unless_it_spells_a_date(tmp_path: Path, cell: str, dates: str, time: str) -> None:
+    files = {"accounts": ACCOUNTS, "transfers": f"{HEADER}1,{cell},bank,ann,1\n"}
+    assert not dates or "--dates epoch" in list_problems(tmp_path / "data", **files)
+    import_books(tmp_path / "data", formats=NEW_YORK._replace(dates=dates), **files)
+    assert read_rows(tmp_path / "data")[0].timestamp == to_ns(time)
+
+
+def test_amount_with_an_exponent_is_read_only_if_it_is_exact(tmp_path: Path) -> None:
+    exact = {"1.25E7": 12_500_000_00, "1E+2": 100_00, "5e-02": 5, "1e+05": 100_000_00, "1.23456E+03": 1234_56}
+    rows = "".join(f"{n},2024-03-04,bank,ann,{cell}\n" for n, cell in enumerate(exact, 1))
+    for cell in ("1.23457E+11", "1.23E+03", "1.23457e+06", "1e-3", "1e999"):
+        problem = list_problems(
+            tmp_path / "data", accounts=ACCOUNTS, transfers=f"{HEADER}{rows}9,2024-03-04,bank,ann,{cell}"
+        )
+        assert re.fullmatch("transfers, line 7: .*", problem)
+    import_books(tmp_path / "data", accounts=ACCOUNTS, transfers=HEADER + rows)
+    assert [post.amount for post in read_rows(tmp_path / "data")] == list(exact.values())
+
+
+def test_parquet_page_must_match_its_checksum(tmp_path: Path) -> None:
+    options = {"write_page_checksum": True, "write_statistics": False, "use_dictionary": False, "compression": "none"}
+    data = write_parquet(PAYMENT | {"amount": [1250]}, **options).replace(b"\xe2\x04\0\0", b"\xe2\x04\1\0")
+    assert "checksum" in list_problems(tmp_path / "data", accounts=ACCOUNTS, transfers=data)
+
+
+def test_early_int96_time_does_not_wrap_around(tmp_path: Path) -> None:
+    data = write_parquet(
+        PAYMENT | {"booked_at": [datetime(1430, 1, 1)]}, use_deprecated_int96_timestamps=True, store_schema=False
+    )
+    assert "'1430-01-01 00:00:00.000000' is not within" in list_problems(
+        tmp_path / "data", accounts=ACCOUNTS, transfers=data
+    )
