@@ -27,6 +27,8 @@ def minor_units(amount: Amount, scale: int) -> int:
     Raises `InvalidItem`, which is also a ValueError, if the amount is negative, too large, has too many decimal places,
     or is not an int or `Decimal`.
     """
+    if type(amount) is int and 0 <= amount <= AMOUNT_MAX:
+        return amount
     original_amount = amount
     if isinstance(amount, Decimal):
         amount = _scale_exactly(amount, scale)

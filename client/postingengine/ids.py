@@ -125,13 +125,16 @@ class NameId(uuid.UUID):
 
     def __init__(self, identity: bytes, name: str) -> None:
         # The constructor of `UUID` would take longer than hashing the name.
-        object.__setattr__(self, "int", int.from_bytes(identity))
-        object.__setattr__(self, "is_safe", _SAFETY_UNKNOWN)
-        object.__setattr__(self, "name", name)
+        _set_int(self, int.from_bytes(identity))
+        _set_safety(self, _SAFETY_UNKNOWN)
+        _set_name(self, name)
 
     def __reduce__(self) -> tuple[type["NameId"], tuple[bytes, str]]:
         """Support copying and pickling with the name preserved."""
         return NameId, (self.bytes, self.name)
+
+
+_set_int, _set_safety, _set_name = (getattr(NameId, slot).__set__ for slot in ("int", "is_safe", "name"))
 
 
 def id_of_name(name: str, *, key: str | None = None) -> uuid.UUID:
@@ -145,10 +148,10 @@ def id_of_name(name: str, *, key: str | None = None) -> uuid.UUID:
     Accounts whose ids have the same placement `key`, such as a customer's number, are in the same group. The key is
     part of the id, which the command line writes as key:KEY~NAME. It must be a valid name without "~".
     """
-    if not name.strip():
+    if not (stripped_name := name.strip()):
         raise ValueError("an id cannot be made from an empty name: pass a name such as alice")
-    if name != name.strip():
-        raise ValueError(f"the name {name!r} begins or ends with whitespace: write {name.strip()!r}")
+    if name != stripped_name:
+        raise ValueError(f"the name {name!r} begins or ends with whitespace: write {stripped_name!r}")
     if name.startswith(NAME_PREFIX):
         raise ValueError(
             f"the name {name!r} has the command line's prefix `name:`, which the client does not take: write "

@@ -30,6 +30,7 @@ from postingengine.transfers import (
     chain_records,
     follower,
     pack,
+    pack_transfer,
     require_chain_end,
 )
 
@@ -195,8 +196,18 @@ class Posting(ABC):
 
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` is safe, because it carries its id.
         """
-        (result,) = await self.post_chain([transfer], balances=balances, timeout_s=timeout_s)
-        return result
+        deadline_s = self._admit_post(timeout_s)
+        try:
+            resolved = self._resolve_at_once(transfer.amount, transfer.ledger, deadline_s)
+            minor, ledger = resolved or await self._resolve_amount(transfer.amount, transfer.ledger, deadline_s)
+            record = pack_transfer(transfer, minor, ledger)
+        except InvalidItem as fault:
+            fault.of_item(0)
+            raise
+        require_chain_end(record, 0)
+        result = await self._post_single(record, deadline_s)
+        await self._complete((record,), (result,), deadline_s, with_balances=balances)
+        return as_reserved(result) if transfer.kind == Kind.RESERVE and result.posted else result
 
     async def reserve(
         self,
@@ -428,35 +439,33 @@ class Posting(ABC):
         self, records: Sequence[bytes], results: Sequence[Result], deadline_s: float, *, with_balances: bool
     ) -> None:
         """Fill in the amounts that a chain's response left out, and the balances if they were requested."""
-        reported = [result.moved for result in results]
-        if UNREPORTED in reported:
-            reported = await self._fetch_amounts(records, reported, deadline_s)
-        for record, result, moved in zip(records, results, reported, strict=True):
-            if moved is None or moved == UNREPORTED:
-                result.moved = stated_amount(record) if result.posted else 0
-            else:
-                result.moved = moved
+        for result in results:
+            if result.moved == UNREPORTED:
+                await self._fetch_amounts(records, results, deadline_s)
+                break
+        for index, result in enumerate(results):
+            if result.moved is None or result.moved == UNREPORTED:
+                result.moved = stated_amount(records[index]) if result.posted else 0
         if with_balances:
             await self._add_balances(results, deadline_s)
 
-    async def _fetch_amounts(
-        self, records: Sequence[bytes], amounts: list[int | None], deadline_s: float
-    ) -> list[int | None]:
-        """Repeat a chain that has its outcome until every amount is reported, or until the deadline.
+    async def _fetch_amounts(self, records: Sequence[bytes], results: Sequence[Result], deadline_s: float) -> None:
+        """Repeat a chain that has its outcome until every result has its amount, or until the deadline.
 
         An overloaded group rejects the lookup of an amount at once, and may reject the next lookup too.
         """
         pause_s = BACKOFF_FIRST_S
         while True:
             try:
-                results = await self._post_records(records, deadline_s)
+                replays = await self._post_records(records, deadline_s)
             except Fault as fault:
                 if not fault.retryable:
-                    return amounts
+                    return
             else:
-                amounts = [new.moved if old == UNREPORTED else old for old, new in zip(amounts, results, strict=True)]
-            if UNREPORTED not in amounts or not await self._pause(pause_s, deadline_s):
-                return amounts
+                for result, replay in zip(results, replays, strict=True):
+                    result.moved = replay.moved if result.moved == UNREPORTED else result.moved
+            if all(result.moved != UNREPORTED for result in results) or not await self._pause(pause_s, deadline_s):
+                return
             pause_s = min(2 * pause_s, BACKOFF_S_MAX)
 
     async def _resolve_transfers(

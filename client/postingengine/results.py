@@ -144,7 +144,7 @@ def result_of(id: bytes, position: int, timestamp: int, outcome: int, flags: int
 
 def as_reserved(result: Result) -> Reserved:
     """Return the result of a successful reservation as `Reserved`."""
-    reserved = Reserved(*result)
+    reserved = tuple.__new__(Reserved, result)
     reserved.__dict__.update(result.__dict__)
     return reserved
 

@@ -76,7 +76,8 @@ class Batch:
             self.texts[_reference_field(record)] = record.texts
         self.waiters.append(waiter)
         self.deadlines_s.append(deadline_s)
-        self.first_deadline_s = min(self.first_deadline_s, deadline_s)
+        if deadline_s < self.first_deadline_s:  # noqa: PLR1730 - `min` would cost a call per transfer
+            self.first_deadline_s = deadline_s
 
     def extend(self, other: "Batch", rows: Iterable[int]) -> None:
         """Append the transfers at the indexes `rows` of another batch, and merge that batch's attempt count, last

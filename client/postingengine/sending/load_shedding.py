@@ -161,7 +161,8 @@ class LoadShedder:
         self._backlog.pop(number, None)
         if error is None:
             self._last_success_s = now_s
-            self._newest_success_number = max(self._newest_success_number, number)
+            if number > self._newest_success_number:  # noqa: PLR1730 - `max` would cost a call per request
+                self._newest_success_number = number
             if len(self._backlog) >= BACKLOG_CALLS_MIN:
                 self._last_caller, self._rejections_left = asyncio.current_task(self._loop), 0
             self._success_count += 1

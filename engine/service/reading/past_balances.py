@@ -114,9 +114,15 @@ def _compute_slow_totals(
     return result, progress, reserved
 
 
-async def compute_short_totals(statements: StatementReader, points: BalancePoints, known: KnownTotals) -> PastTotals:
-    """Compute the totals that need only short jobs, after the views have caught up. Raises `CallFailed`."""
-    result = await statements.run_short(lambda views: views.compute_past_totals(points, known, is_short=True))
+async def compute_short_totals(
+    statements: StatementReader, points: BalancePoints, known: KnownTotals, *, gives_way: bool = True
+) -> PastTotals:
+    """Compute the totals that need only short jobs, after the views have caught up. Raises `CallFailed`.
+
+    Without `gives_way`, the first job runs before any waiting payments.
+    """
+    compute = partial(Views.compute_past_totals, points=points, known=known, is_short=True)
+    result = await statements.run_short(compute, gives_way=gives_way)
     if result is None:
         return PastTotals.allocate(len(known.rows))
     for depth in (FIRST_DEPTH_MAX, DEPTH_MAX):

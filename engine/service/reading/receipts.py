@@ -100,7 +100,8 @@ async def _supply_balances(
     if accounts.waiting or not await statements.cover(accounts, attempt):
         return
     points = BalancePoints(accounts.ids, accounts.times_ns, ids_to_words([point[2] or NO_ID for _, point in wanted]))
-    totals, has_entry, is_computed = await compute_short_totals(statements, points, accounts.known)
+    # A receipt ends a payment. If it gave way to the turn's record, its caller would be idle while the log syncs.
+    totals, has_entry, is_computed = await compute_short_totals(statements, points, accounts.known, gives_way=False)
     if replica.placement_epoch != epoch:  # A cutover during the read may have hidden entries.
         return
     balances, is_known = subtract_amounts(totals[:, 2:], totals[:, :2]), is_computed & ~accounts.mask_split()
