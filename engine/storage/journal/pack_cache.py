@@ -1,4 +1,4 @@
-"""Caches recently read packs and medium blocks by position, so that a read of their rows needs no access to LMDB."""
+"""Caches recently read packs by position, so that a read of their rows needs no access to LMDB."""
 
 import threading
 from bisect import bisect_left, bisect_right

@@ -65,6 +65,10 @@ class PageChecksums:
         """
         self._cache.clear()
 
+    def was_checked(self, key: bytes) -> bool:
+        """Return whether a recent read has checked pages of a block."""
+        return key in self._cache
+
     def needs_hash_check(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
         """Return whether a block must be verified by its hash, because the checksums of `pages` fail or are missing.
 

@@ -61,9 +61,10 @@ from engine.storage.journal.pack_cache import PackCache
 from engine.storage.journal.pack_writer import PackWriter
 from engine.storage.journal.packs import SMALL_BLOCK_BYTES_MAX, check_pack, expand_pack, is_pack, read_pack
 from engine.storage.journal.page_checksums import HASHED_BYTES_MAX, PAGE_BYTES, PageChecksums
-from engine.storage.journal.row_reader import RowBuffers, RowReader
+from engine.storage.journal.row_reader import RowBuffers, RowReader, copy_located_rows
 from engine.storage.journal.rows import CachedBlocks, PackedBlock
-from engine.storage.read_ahead import ValuePrefetcher, find_buffer_address, read_ahead
+from engine.storage.journal.verified_blocks import VerifiedBlocks
+from engine.storage.read_ahead import ValuePrefetcher, find_buffer_address, load_pages, read_ahead
 
 if TYPE_CHECKING:
     from lmdb import _Database
@@ -124,6 +125,9 @@ class SavedBlocks:
         self.prefetcher = ValuePrefetcher(environment)
         self.page_checksums = PageChecksums(environment)
         self.pack_writer, self._pack_cache = PackWriter(), PackCache()
+        self._verified_blocks = VerifiedBlocks()
+        self._movable_bytes_max = max(SMALL_BLOCK_BYTES_MAX, environment.stat()["psize"] // 2)
+        """A block up to this size may join a pack later, or move within LMDB's tree."""
         self._block_views: dict[bytes, memoryview] = {}
         self._mapped_values: dict[bytes, MappedValue] = {}
         """The large values that were located without reading all their pages, by key."""
@@ -358,7 +362,7 @@ class SavedBlocks:
     def reset_verified_pages(self) -> None:
         """Forget the verified pages and copies, so that later reads notice new damage. Any thread may call this."""
         self.page_checksums.reset_verified_pages()
-        self._pack_cache = PackCache()
+        self._pack_cache, self._verified_blocks = PackCache(), VerifiedBlocks()
 
     # Reads of single rows.
 
@@ -375,6 +379,15 @@ class SavedBlocks:
     def _read_verified(
         self, cursor: lmdb.Cursor, positions: Indexes, targets: Indexes, output: RowBuffers, *, are_sources: bool
     ) -> None:
+        if self._verified_blocks and cursor.first():
+            table, order, count = self._verified_blocks.locate(positions, KEY.unpack(cursor.key())[0])
+            if count:
+                if count < len(positions):
+                    positions, targets = positions[order], targets[order]
+                failed = copy_located_rows(table, COPIED_BYTES_MAX, positions, targets, output, are_sources)
+                if failed is not None:
+                    raise self.build_missing_row_error(failed)
+                positions, targets = positions[count:], targets[count:]
         start, position_view, find_pack = 0, positions.data, self._pack_cache.find
         while start < len(positions):
             runs, values, value_indexes, end = list[BlockRun](), list[_LocatedValue](), list[slice](), start
@@ -414,7 +427,7 @@ class SavedBlocks:
             raise self.build_missing_row_error(failed_position)
 
     def _locate(self, cursor: lmdb.Cursor, position: int) -> BlockRun | _LocatedValue:
-        """Return the verified pack, small block or cold block that holds `position`, or else its unverified value."""
+        """Return the verified pack, medium block or cold block that holds `position`, or else its unverified value."""
         has_next = cursor.set_range(KEY.pack(position + 1, 0))
         end_position = KEY.unpack(cursor.key())[0] if has_next else POSITION_INFINITY
         if not (cursor.prev() if has_next else cursor.last()):
@@ -425,15 +438,16 @@ class SavedBlocks:
         value = self._map_value(cursor)
         if is_pack(value.data):
             return self._unpack(value)
-        # A smaller block may join a pack later, and its cached copy would then be mistaken for that whole pack.
-        if not SMALL_BLOCK_BYTES_MAX < len(value.data) <= HASHED_BYTES_MAX or is_compact(value.data):
+        if not self._movable_bytes_max < len(value.data) <= COPIED_BYTES_MAX or is_compact(value.data):
             return _LocatedValue(value, end_position)
-        # Keep a verified copy, because a block without page checksums would be hashed again for every row.
-        data = memoryview(bytes(value.data))
-        self.verify_hash(data)
-        layout = read_block_layout(data)
-        self._pack_cache.add(run := BlockRun(data, layout.first_position, layout.end_position))
-        return run
+        # A first read checks only its own pages, because most blocks of a large store are not read again soon.
+        if len(value.data) > HASHED_BYTES_MAX and not self.page_checksums.was_checked(value.key):
+            return _LocatedValue(value, end_position)
+        load_pages(find_buffer_address(value.data), len(value.data))
+        self.verify_hash(value.data)
+        layout = read_block_layout(value.data)
+        self._verified_blocks.add(value.data, layout.first_position, layout.end_position)
+        return BlockRun(value.data, layout.first_position, layout.end_position)
 
     def _load_pack(self, value: MappedValue) -> BlockRun:
         """Return the content of a pack, from the cache if possible."""

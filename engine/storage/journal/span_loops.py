@@ -154,3 +154,57 @@ def locate_rows(buffers: Indexes, positions: Indexes, table: Indexes) -> tuple[i
                 listed[0], listed[1], listed[2], listed[3] = block, size, 0, located_count
             block += size
     return block_count, located_count
+
+
+# An entry of `engine.storage.journal.verified_blocks` has a block's first position, end position, address and length.
+
+
+@helper
+def _count_ended_blocks(entries: Indexes, count: int, position: int) -> int:
+    """Return how many of the first `count` entries end at or before `position`."""
+    low, high = 0, count
+    while low < high:
+        middle = (low + high) // 2
+        low, high = (middle + 1, high) if entries[middle, 1] <= position else (low, middle)
+    return low
+
+
+@entry("i8(i8[:, ::1], i8, i8, i8, i8, i8)")
+def insert_block(entries: Indexes, count: int, first_position: int, end_position: int, address: int, size: int) -> int:
+    """Insert a block among `count` entries unless it is listed, and return the new count. There must be room."""
+    index = _count_ended_blocks(entries, count, first_position)
+    if index < count and entries[index, 0] == first_position:
+        return count
+    words = entries.reshape(-1)
+    for word in range(4 * count - 1, 4 * index - 1, -1):
+        words[word + 4] = words[word]
+    inserted = entries[index]
+    inserted[0], inserted[1], inserted[2], inserted[3] = first_position, end_position, address, size
+    return count + 1
+
+
+@entry("UniTuple(i8, 2)(i8[:, ::1], i8, i8[::1], i8[:, ::1], i8[::1])")
+def find_blocks(
+    entries: Indexes, stored_position: int, positions: Indexes, table: Indexes, order: Indexes
+) -> tuple[int, int]:
+    """Fill the arrays of `verified_blocks.LocatedRows`, and return the numbers of blocks and of located positions.
+
+    Blocks that start before `stored_position` are ignored.
+    """
+    block_count = located_count = missing_count = 0
+    for index in range(len(positions)):
+        found = _count_ended_blocks(entries, len(entries), positions[index])
+        if found == len(entries) or not stored_position <= entries[found, 0] <= positions[index]:
+            missing_count += 1
+            order[len(order) - missing_count] = index
+            continue
+        order[located_count] = index
+        located_count += 1
+        if not block_count or table[block_count - 1, 0] != entries[found, 2]:
+            block_count += 1
+        listed = table[block_count - 1]
+        listed[0], listed[1], listed[2], listed[3] = entries[found, 2], entries[found, 3], 0, located_count
+    for offset in range(missing_count // 2):
+        left, right = located_count + offset, len(order) - 1 - offset
+        order[left], order[right] = order[right], order[left]
+    return block_count, located_count
