@@ -3,21 +3,23 @@ active yet.
 """
 
 import asyncio
+from typing import Final
 
 import numpy as np
 
-from engine.core.accounts.limit_zones import LimitZone
-from engine.core.business_days import encode_days
-from engine.core.cross_group.suspended_deadlines import SuspendDeadlines
+from engine.core.business_days import CloseDay, CloseDays, SetCalendar, encode_days
 from engine.core.formats.log_record import FORMAT_VERSION, ROUTE_RULES, TENANT_RULES
 from engine.core.formats.records import LEDGER, Words
 from engine.core.formats.words import LOW_32_MASK
 from engine.core.roles import ChangeGrants, encode_roles
 from engine.core.settings import Settings
 from engine.core.settings_change import (
+    AdvanceChainRouting,
+    AnnounceLedger,
     AwaitCutover,
-    BecomeCluster,
     MoveSlots,
+    OpenLedger,
+    RenameLedger,
     SetRoles,
     SettingsChange,
     apply_settings_change,
@@ -35,6 +37,12 @@ from engine.service.resharding.cutover_participant import end_attempt, log_cutov
 from engine.service.resharding.transit_check import build_transit_report
 from engine.settings.ledgers import ledger_messages
 from postingengine.v1.types_pb2 import Consistency
+
+_REQUESTED_CHANGES: Final = (
+    *(AnnounceLedger, OpenLedger, RenameLedger, SetRoles, ChangeGrants, CloseDay, CloseDays, SetCalendar),
+    *(AwaitCutover, MoveSlots, AdvanceChainRouting),
+)
+"""The changes that a router, a command or another group may send."""
 
 
 async def change_ledgers(
@@ -166,14 +174,11 @@ def _parse_change(change: bytes) -> SettingsChange | None:
         decoded_change = decode_change(change) if change else None
     except EngineStopped as error:
         raise CallFailed(invalid(Reason.REQUEST_INVALID, str(error), field="change")) from error
-    if isinstance(decoded_change, LimitZone):
-        message = "a time zone cannot be added directly: name the zone in an account's limits_time_zone"
-        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
-    if isinstance(decoded_change, SuspendDeadlines):
-        message = "the deadline of a reservation cannot be suspended directly: adjust the reservation's timeout"
-        raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
-    if isinstance(decoded_change, BecomeCluster):
-        message = "the id of a running cluster cannot be changed: only a restore or a promotion assigns a new id"
+    if decoded_change is not None and not isinstance(decoded_change, _REQUESTED_CHANGES):
+        message = (
+            f"the change {type(decoded_change).__name__} cannot be requested, because only a leader or a recovery "
+            "logs it: use the command or RPC that causes it"
+        )
         raise CallFailed(invalid(Reason.REQUEST_INVALID, message, field="change"))
     return decoded_change
 
