@@ -33,7 +33,6 @@ from postingengine.finding import (
 )
 from postingengine.history import TransferHistory, history_of
 from postingengine.ids import Id, as_id
-from postingengine.lazy_pages import build_lazy_page
 from postingengine.messages import (
     decode_balance,
     decode_read_points,
@@ -317,7 +316,7 @@ class Queries(ABC):
                 raise option_ignored("annotations")
             if wanted_pairs:  # An engine without metadata ignores that filter.
                 matches = [item for item in matches if contains_pairs(item.transfer.metadata, wanted_pairs)]
-            transfers = build_lazy_page(matches, decode_read_points(page.read_at))
+            transfers = TransferPage(map(stored_transfer, matches), decode_read_points(page.read_at))
             transfers.is_unordered = any(point.is_unordered for point in page.read_at)
             if page.is_audit_search:
                 for transfer, match in zip(transfers, matches, strict=True):

@@ -85,6 +85,7 @@ def test_transfers_are_found_by_account_and_reference(client: Client, shop: uuid
 def test_each_search_page_reports_the_log_index_it_was_read_at(client: Client, shop: uuid.UUID) -> None:
     before = client.balance(shop).read_at.log_index
     pages = list(client.transfer_pages(account=shop, page_transfers=4))
+    assert {type(item).__name__ for item in list.copy(pages[0])} == {"StoredTransfer"}  # As C code reads a list.
     assert [len(page) for page in pages] == [4, 4, 2]
     assert all(one.log_index >= before and one.as_of > 0 for page in pages for one in page.read_at)
     (read,) = (told := client.transfers([pages[0][0].transfer.id], consistency=Consistency.STALE)).read_at
