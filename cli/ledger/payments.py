@@ -3,12 +3,13 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from decimal import Decimal, InvalidOperation
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final, NamedTuple
 
 import click
 import grpc
 
+from cli.ledger.new_ids import BuildLegs, generate_chain_id
 from cli.ledger.submit import (
     accounts_ledger_option,
     balances_option,
@@ -49,7 +50,7 @@ from postingengine import (
     split_by_percentages,
     split_by_shares,
 )
-from postingengine.ids import new_id_bytes
+from postingengine.ids import has_placement_key, new_id_without_placement
 from postingengine.messages import stored_transfer
 from postingengine.shared import run_without_loop
 from postingengine.v1.posting_service_pb2 import GetChainRequest
@@ -86,8 +87,8 @@ class _Submission(NamedTuple):
     """The options that all commands of this module share."""
 
     server: Server
-    id: bytes
-    is_new_id: bool
+    given_id: bytes | None
+    """The value of `--id`. Without it, the command is no retry."""
     fields: dict[str, Any]
     """The `Transfer` fields that the options set on every leg."""
     has_keyed_legs: bool
@@ -100,19 +101,33 @@ class _Submission(NamedTuple):
         async def read_chain(id: Id) -> list[StoredTransfer]:
             if id == hold:
                 return _read_chain(self.server, hold)
-            return _fetch_chain(self.server, self.id, is_required=False)
+            return _fetch_chain(self.server, as_id(id), is_required=False)
 
-        return run_without_loop(read_hold(read_chain, hold, None if self.is_new_id else self.id))
+        return run_without_loop(read_hold(read_chain, hold, self.given_id))
 
-    def post(self, transfers: Sequence[Transfer]) -> None:
-        """Post the transfers as one chain and print their results. Raises `EngineStopped` unless it took effect."""
-        legs = [replace(transfer, **self.fields) for transfer in transfers]
+    def post(self, payer: Id, build_legs: BuildLegs) -> None:
+        """Post the legs as one chain and print their results. Raises `EngineStopped` unless it took effect.
+
+        A generated id belongs to the group of `payer`.
+        """
+        chain_id = self.given_id or self._generate_id(as_id(payer), build_legs)
+        legs = [replace(transfer, **self.fields) for transfer in build_legs(chain_id)]
         legs = key_legs(legs) if self.has_keyed_legs else legs
-        if self.is_new_id and not (self.as_json and as_id(legs[0].id) == self.id):
-            click.echo(f"id {id_text(self.id)}", err=True)
-        results = post_legs(self.server, legs, self.id, with_balances=self.with_balances)
+        if self.given_id is None and not (self.as_json and as_id(legs[0].id) == chain_id):
+            click.echo(f"id {id_text(chain_id)}", err=True)
+        results = post_legs(self.server, legs, chain_id, with_balances=self.with_balances)
         print_chain_results(self.server, legs, results, as_json=self.as_json)
         require_posted(self.server, legs, results)
+
+    def _generate_id(self, payer: bytes, build_legs: BuildLegs) -> bytes:
+        if not self.has_keyed_legs:
+            return generate_chain_id(self.server, payer, build_legs)
+        if not has_placement_key(payer):
+            raise click.UsageError(
+                f"--keyed-legs needs a placement key, but the payer {format_typed_id(payer)} has none: omit the "
+                "option, or pass an --id such as key:alice~order-17"
+            )
+        return new_id_without_placement(payer)
 
 
 def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
@@ -139,14 +154,8 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
             "metadata": metadata,
         }
         given_fields = {name: value for name, value in fields.items() if value}
-        if keyed_legs and transfer_id is None:
-            raise click.UsageError("--keyed-legs requires an --id with a placement key, such as key:alice~order-17")
-        chain_id = transfer_id or new_id_bytes()
         try:
-            command(
-                _Submission(server, chain_id, transfer_id is None, given_fields, keyed_legs, balances, as_json),
-                **arguments,
-            )
+            command(_Submission(server, transfer_id, given_fields, keyed_legs, balances, as_json), **arguments)
         except InvalidItem as fault:  # Only the builders of the legs raise it, before anything is sent.
             raise click.UsageError(fault.message) from fault
 
@@ -154,8 +163,8 @@ def _with_submission(command: Callable[..., None]) -> Callable[..., None]:
     keyed_legs_option = click.option(
         "--keyed-legs",
         is_flag=True,
-        help="Give every leg the placement key of --id, so that the payer's group can check all ids. Repeat it in a "
-        "retry.",
+        help="Give every leg the placement key of --id, or else of the payer, so that the payer's group can check all "
+        "ids. Repeat it in a retry.",
     )
     options = (
         id_option,
@@ -224,14 +233,18 @@ def pay(
     total = parse_amount_argument(amount, ledger.scale)
     parts = _split(total, recipients)
     kind = Kind.RESERVE if reserve else Kind.POST
-    payment = Transfer(
-        sources[0], via or recipients[0].account, total, ledger.number, kind, submission.id, expires_after_s=timeout
-    )
-    legs = legs_from_sources(sources, payment) if via is not None or len(recipients) == 1 else []
-    for index, part in parts.items() if via is not None or len(recipients) > 1 else ():
-        own_id = leg_id(submission.id, f"share:{index}") if legs else submission.id
-        legs.append(Transfer(via or sources[0], recipients[index].account, part, ledger.number, id=own_id))
-    submission.post(legs)
+
+    def build_legs(id: bytes) -> list[Transfer]:
+        payment = Transfer(
+            sources[0], via or recipients[0].account, total, ledger.number, kind, id, expires_after_s=timeout
+        )
+        legs = legs_from_sources(sources, payment) if via is not None or len(recipients) == 1 else []
+        for index, part in parts.items() if via is not None or len(recipients) > 1 else ():
+            own_id = leg_id(id, f"share:{index}") if legs else id
+            legs.append(Transfer(via or sources[0], recipients[index].account, part, ledger.number, id=own_id))
+        return legs
+
+    submission.post(sources[0], build_legs)
 
 
 def _split(total: int, recipients: Sequence[_Recipient]) -> dict[int, int]:
@@ -261,7 +274,7 @@ def commit(submission: _Submission, hold: bytes, amount: str | None) -> None:
     """
     legs, earlier_attempt = submission.prepare_ending(hold)
     units = AMOUNT_ALL if amount is None else parse_amount_argument(amount, _read_scale(submission.server, legs))
-    submission.post(commit_legs(legs, units, id=submission.id, earlier_attempt=earlier_attempt))
+    submission.post(legs[0].transfer.debit, lambda id: commit_legs(legs, units, id=id, earlier_attempt=earlier_attempt))
 
 
 @click.command()
@@ -273,7 +286,7 @@ def release(submission: _Submission, hold: bytes) -> None:
     HOLD is the id of a reservation, or of a `pay --reserve` from several accounts.
     """
     legs, earlier_attempt = submission.prepare_ending(hold)
-    submission.post(release_legs(legs, id=submission.id, earlier_attempt=earlier_attempt))
+    submission.post(legs[0].transfer.debit, lambda id: release_legs(legs, id=id, earlier_attempt=earlier_attempt))
 
 
 @click.command()
@@ -300,13 +313,23 @@ def refund(submission: _Submission, amount: str, originals: tuple[bytes, ...], r
     is_first = refunded_before is None or refunded_before.strip("0.") == ""
     before = 0 if is_first else parse_amount_argument(refunded_before or "", scale, "--refunded-before")
     units = parse_amount_argument(amount, scale)
-    may_be_retry = not submission.is_new_id and any(leg.reversed for leg in legs)
-    earlier_attempt = _fetch_chain(submission.server, submission.id, is_required=False) if may_be_retry else []
-    submission.post(
-        refund_in_proportion(
-            legs, units, id=submission.id, refunded_before=before, scale=scale, earlier_attempt=earlier_attempt
-        )
-    )
+    build_refund = partial(refund_in_proportion, amount=units, refunded_before=before, scale=scale)
+    earlier_attempt = list[StoredTransfer]()
+    # The lookup of an unused id needs every group, so it runs only if an earlier attempt could have other legs.
+    if submission.given_id is not None:
+        reversals = build_refund([leg._replace(reversed=0) for leg in legs], id=submission.given_id)
+        if _exceeds_remaining(reversals, legs):
+            earlier_attempt = _fetch_chain(submission.server, submission.given_id, is_required=False)
+    submission.post(legs[0].transfer.debit, lambda id: build_refund(legs, id=id, earlier_attempt=earlier_attempt))
+
+
+def _exceeds_remaining(reversals: Sequence[Transfer], legs: Sequence[StoredTransfer]) -> bool:
+    """Return whether earlier reversals have left any leg too little for its new reversal.
+
+    Remaining amounts only shrink. If the original proportions fit now, every earlier attempt has therefore used them.
+    """
+    remaining = {as_id(leg.transfer.id): leg.moved - (leg.reversed or 0) for leg in legs}
+    return any(reversal.amount > remaining[as_id(reversal.followed)] for reversal in reversals)
 
 
 def _fetch_chain(server: Server, transfer_id: bytes, *, is_required: bool = True) -> list[StoredTransfer]:

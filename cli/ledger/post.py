@@ -5,6 +5,7 @@ from typing import Final
 
 import click
 
+from cli.ledger.new_ids import generate_transfer_id
 from cli.ledger.submit import (
     accounts_ledger_option,
     balances_option,
@@ -27,7 +28,7 @@ from operations.common.values import id_text
 from operations.options.common import ID, TIME, with_server
 from operations.options.texts import description_option, metadata_option, reference_option
 from postingengine import AMOUNT_ALL, Flag, Kind, Transfer
-from postingengine.ids import NO_ID, new_id_without_placement
+from postingengine.ids import NO_ID
 
 DEPENDENT_KINDS: Final = {
     "commit": Kind.COMMIT,
@@ -133,7 +134,7 @@ def post(
     """
     ledger = resolve_ledger(server, debit, code_or_number)
     kind, original_id = _select_kind(reserve, followed)
-    id = transfer_id or new_id_without_placement(debit)
+    id = transfer_id or generate_transfer_id(server, debit)
     transfer = Transfer(
         id=id,
         debit=debit,

@@ -202,4 +202,8 @@ def test_keyed_legs_and_default_ids_have_the_placement_key(shell: Shell) -> None
     payer = id_of_name("wallet", key=shell.prefix)
     shell.client.create_account(Account(payer, 1))
     assert UUID(shell.json(f"post {payer} @ann 1")["id"]).bytes[4:9] == payer.bytes[4:9]
-    assert shell.balances() == {"cash": 4800, "ann": 1300}
+    payment = f"pay 2 --from {payer} --to @ann=1 --to @ben=1 --keyed-legs"
+    first, second = (UUID(leg["id"]) for leg in shell.json(payment))
+    assert (first.bytes[4:9], second) == (payer.bytes[4:9], id_for(first, "1"))
+    assert [leg["replayed"] for leg in shell.json(f"{payment} --id {first}")] == [True, True]
+    assert shell.balances() == {"cash": 4800, "ann": 1400, "ben": 100}
