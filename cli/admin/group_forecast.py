@@ -1,7 +1,7 @@
 """Predicts from recent payments what a new group would change, for `groups add --check`.
 
 A payment is a transfer or a whole chain. It runs in one group if its unsplit accounts share that group. The forecast
-counts work in units of one such payment, and a crossing payment costs each of its groups more than that.
+divides each payment among its groups, and takes the cost of a payment from the measured curve in `scaling_curve`.
 """
 
 from collections import Counter, defaultdict
@@ -9,17 +9,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from fractions import Fraction
 from typing import Final, NamedTuple
 
+from cli.admin.scaling_curve import estimate_cost
 from operations.common.values import id_text
 from postingengine import AccountFlag, AccountState, Event
 
-CROSSING_COST: Final = 1.5
-"""The work of a crossing payment in each of its groups at best, which is in large batches."""
 COUNTERPARTIES_MIN: Final = 20
 """An account with this many counterparties in the sample is a merchant or a fee account rather than a customer's."""
 PAYMENTS_MIN: Final = 100
 """A smaller sample gives no verdict."""
-RELIEF_SHARE_MIN: Final = 0.6
-"""A new group helps if it saves this part of the work that it would save if no payment crossed."""
+RELIEF_SHARE_MIN: Final = 0.4
+"""A new group helps if it saves this part of the work that it would save with perfect scaling."""
 
 Payment = tuple[bytes, ...]
 """The distinct accounts of a transfer or chain, starting with the first payer."""
@@ -31,8 +30,9 @@ class Traffic(NamedTuple):
 
     crossing: int
     """The number of payments that cross groups."""
-    work: dict[int, float]
-    """The work of each group."""
+    load: dict[int, float]
+    """The payments of each group. A crossing payment is divided equally among its groups."""
+    group_count: int
 
 
 class Forecast(NamedTuple):
@@ -49,14 +49,22 @@ class Forecast(NamedTuple):
     """The accounts to split with their numbers of payments, busiest first."""
 
     def estimate_gain(self, traffic: Traffic) -> float:
-        """Return how many times more payments the source group and the new group could serve at best."""
-        work = max(traffic.work.get(group, 0.0) for group in (self.source, self.new_group))
-        return round(self.now.work.get(self.source, 0.0) / work, 2) if work else 1.0
+        """Return how many times more payments the source group and the new group could serve."""
+        work = self._estimate_work(traffic)
+        return round(self._estimate_work(self.now) / work, 2) if work else 1.0
+
+    def _estimate_work(self, traffic: Traffic) -> float:
+        """Return the work of the source group or the new group, whichever is busier."""
+        if not (load := max(traffic.load.get(group, 0.0) for group in (self.source, self.new_group))):
+            return 0.0
+        # A group with a quarter of the payments gets batches as small as those of four equal groups.
+        group_count = max(traffic.group_count, self.payments / load)
+        return load * estimate_cost(group_count, traffic.crossing / self.payments)
 
     @property
     def verdict(self) -> str:
         """Whether the new group is likely to help: `yes`, `after_splits`, `no` or `unknown`."""
-        if self.now.work.get(self.source, 0.0) < PAYMENTS_MIN:
+        if self.now.load.get(self.source, 0.0) < PAYMENTS_MIN:
             return "unknown"
         gain_min = 1 / (1 - RELIEF_SHARE_MIN * min(self.share, 1 - self.share))
         if self.estimate_gain(self.added) >= gain_min:
@@ -84,8 +92,8 @@ class Forecast(NamedTuple):
             "yes": f"the new group is likely to help, if group {self.source} is at its limit",
             "after_splits": "the new group is likely to help only after these accounts are split: split them after "
             "adding the group, or set hot_accounts.policy to automatic",
-            "no": "the new group is unlikely to help payments, and may slow them, because too many would cross groups "
-            "or stay in one group; only reads of one account would gain",
+            "no": "the new group is unlikely to help payments, and may slow them, because the cost of working "
+            "across groups outweighs the load that it would take over; only reads of one account would gain",
         }[self.verdict]
 
 
@@ -127,18 +135,19 @@ def forecast(
 ) -> Forecast:
     """Compare the placements before and after a change, which is a source group, a new group and a share.
 
+    Groups are numbered from zero, so the new group's number is also the number of groups before the change.
     `split` holds the accounts that are split already. Those `candidates` whose payments would cross are proposed.
     """
-    group_now, group_after = placements
+    (group_now, group_after), (_, group_count, _) = placements, change
     crossing = (payment for payment in payments if len(set(_locate(payment, split, group_after))) > 1)
     proposed = {account for payment in crossing for account in payment if account in candidates}
     counts = Counter(account for payment in payments for account in payment if account in proposed)
     return Forecast(
         len(payments),
         *change,
-        _route(payments, split, group_now),
-        _route(payments, split, group_after),
-        _route(payments, split | proposed, group_after),
+        _route(payments, split, group_now, group_count),
+        _route(payments, split, group_after, group_count + 1),
+        _route(payments, split | proposed, group_after, group_count + 1),
         counts.most_common(),
     )
 
@@ -147,11 +156,11 @@ def _locate(payment: Payment, split: Set[bytes], group_of: GroupOf) -> Iterator[
     return map(group_of, [account for account in payment if account not in split] or payment[:1])
 
 
-def _route(payments: Iterable[Payment], split: Set[bytes], group_of: GroupOf) -> Traffic:
-    crossing, work = 0, defaultdict[int, float](float)
+def _route(payments: Iterable[Payment], split: Set[bytes], group_of: GroupOf, group_count: int) -> Traffic:
+    crossing, load = 0, defaultdict[int, float](float)
     for payment in payments:
         groups = set(_locate(payment, split, group_of))
         crossing += len(groups) > 1
         for group in groups:
-            work[group] += CROSSING_COST if len(groups) > 1 else 1
-    return Traffic(crossing, dict(work))
+            load[group] += 1 / len(groups)
+    return Traffic(crossing, dict(load), group_count)

@@ -2,16 +2,15 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from fractions import Fraction
 from functools import cache
-from itertools import islice
 from typing import Final, NamedTuple
 
 import click
 
 from cli.admin.describe import require_no_balance_error
+from cli.admin.event_sample import EventSample, sample_events
 from cli.admin.group_forecast import Forecast, can_split, collect_payments, forecast, list_shared_accounts
 from cli.cluster.up import reload_cluster
 from cli.security.certs import certify_new_groups
@@ -21,7 +20,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from operations.common.cluster_file import FILE_NAME, REPLICA_NAMES, load_folder_config
 from operations.common.cluster_reader import ClusterReader, build_cluster_reader, cluster_reader
 from operations.common.connection import Server, require_complete
-from operations.common.event_stream import events_until_now, translate_stream_faults
+from operations.common.event_stream import translate_stream_faults
 from operations.common.group_sections import add_group
 from operations.common.output import (
     PROGRESS_LINE_INTERVAL_S,
@@ -37,13 +36,11 @@ from operations.common.values import NS_PER_S, format_timestamp, id_text
 from operations.local_cluster.kernels import compile_with_progress
 from operations.local_cluster.up_state import LOGS_FOLDER, find_supervisor_pid
 from operations.options.common import TIME, server_options, unique_ids_option, with_cluster, with_server
-from postingengine import AccountFlag, AccountState, Client, Event, EventKind, Unavailable
-from postingengine.following import Wanted
+from postingengine import AccountFlag, AccountState, Client, EventKind, Unavailable
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterRequest,
     GroupDescription,
     ReadSettingsRequest,
-    UnreachableGroup,
 )
 
 # Analysis of which accounts cause cross-group transfers.
@@ -122,8 +119,15 @@ def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
 
 HOUR_NS: Final = 3600 * NS_PER_S
 ACCOUNTS_MAX: Final = 10
-TRANSFERS_DEFAULT: Final = 100_000
-PAYMENT_KINDS: Final = (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE)
+SAMPLE_ROWS: Final = 100_000
+PAYMENT_KINDS: Final = (
+    EventKind.POST,
+    EventKind.RESERVE,
+    EventKind.COMMIT,
+    EventKind.RELEASE,
+    EventKind.REVERSE,
+    EventKind.ADJUST,
+)
 IDS_MAX: Final = 8190
 POLL_INTERVAL_S: Final = 0.5
 STALL_S_MAX: Final = 3600
@@ -200,7 +204,7 @@ def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     "--from",
     "begin",
     type=TIME,
-    help=f"With --check, analyze up to {TRANSFERS_DEFAULT:,} transfers since this time.  [default: an hour ago]",
+    help="With --check, sample the payments from this time until now.  [default: an hour ago]",
 )
 @unique_ids_option
 @json_option
@@ -238,7 +242,7 @@ def add(
         if misses_keys:
             print_note("this forecast ignores placement keys: run `posting-engine route-chains` to use them")
         with target.connect() as server:
-            _print_forecast(_forecast_group(server, begin, (source, len(config.groups), share)), as_json=as_json)
+            _print_forecast(*_forecast_group(server, begin, (source, len(config.groups), share)), as_json=as_json)
         return
     if misses_keys and wait:
         problem = "this cluster would never use placement keys, so no group was added"
@@ -263,25 +267,27 @@ def add(
     print_line(f"`posting-engine groups list --folder {target.folder}` shows the progress and the time left")
 
 
-def _forecast_group(server: Server, begin: int | None, change: tuple[int, int, Fraction]) -> Forecast:
+def _forecast_group(
+    server: Server, begin: int | None, change: tuple[int, int, Fraction]
+) -> tuple[Forecast, EventSample]:
     """Forecast a change, which is a source group, a new group and a share. Raises `EngineStopped`."""
-    begin, unreachable_groups = time.time_ns() - HOUR_NS if begin is None else begin, list[UnreachableGroup]()
     with translate_stream_faults(server), server.build_client() as client:
-        events = _read_events(server, client, (begin, TRANSFERS_DEFAULT), PAYMENT_KINDS, unreachable_groups)
-        payments = collect_payments(events)
-        require_complete(unreachable_groups)
+        sample = _sample_period(server, client, begin, PAYMENT_KINDS, SAMPLE_ROWS)
+        require_complete(sample.unavailable)
+        payments = collect_payments(sample.events)
         busiest = Counter(account for payment in payments for account in payment).most_common(IDS_MAX)
         states = _read_accounts(client, [account for account, _ in busiest])
     split_ids = {bytes(state.id) for state in states if AccountFlag.BUCKET in state.flags}
     candidates = {bytes(state.id) for state in states if can_split(state)}.intersection(list_shared_accounts(payments))
     placements = _build_group_lookup(server), _build_group_lookup(server, change)
-    return forecast(payments, split_ids, candidates, placements, change)
+    return forecast(payments, split_ids, candidates, placements, change), sample
 
 
-def _print_forecast(result: Forecast, *, as_json: bool) -> None:
+def _print_forecast(result: Forecast, sample: EventSample, *, as_json: bool) -> None:
     if as_json:
-        print_json(result.to_json())
+        print_json({**result.to_json(), "sample": sample.to_json()})
         return
+    print_line(sample.describe())
     stages = {"now": result.now, "with the new group": result.added}
     if result.to_split:
         stages[f"and {len(result.to_split)} more split accounts"] = result.added_and_split
@@ -289,7 +295,7 @@ def _print_forecast(result: Forecast, *, as_json: bool) -> None:
         (name, f"{traffic.crossing / max(1, result.payments):.0%}", f"{result.estimate_gain(traffic):.2f}")
         for name, traffic in stages.items()
     ]
-    columns = [f"of {result.payments} payments", "cross groups", f"best gain for group {result.source}"]
+    columns = [f"of {result.payments} payments", "cross groups", f"estimated gain for group {result.source}"]
     print_table(columns, rows, numbers=columns[1:])
     if result.to_split:
         rows_to_split = [(id_text(account), str(count)) for account, count in result.to_split[:ACCOUNTS_MAX]]
@@ -342,14 +348,16 @@ def _describe_copies(descriptions: Iterable[GroupDescription]) -> list[str]:
 
 
 @groups.command()
-@click.option("--from", "begin", type=TIME, help="Analyze transfers since this time.  [default: an hour ago]")
+@click.option(
+    "--from", "begin", type=TIME, help="Sample the transfers from this time until now.  [default: an hour ago]"
+)
 @click.option(
     "--transfers",
     "most",
     type=click.IntRange(1),
-    default=TRANSFERS_DEFAULT,
+    default=SAMPLE_ROWS,
     show_default=True,
-    help="Maximum number of transfers to analyze.",
+    help="Size of the sample, in journal rows. A transfer within one group is one row.",
 )
 @json_option
 @with_server
@@ -360,35 +368,30 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     accounts share a group if their ids have the same placement key. An account with many counterparties should be
     split instead.
     """
-    begin = time.time_ns() - HOUR_NS if begin is None else begin
-    kinds, unreachable_groups = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
     with translate_stream_faults(server), server.build_client() as client:
-        events = _read_events(server, client, (begin, most), kinds, unreachable_groups)
-        pairs = [(bytes(event.debit), bytes(event.credit)) for event in events]
+        sample = _sample_period(server, client, begin, (EventKind.POST, EventKind.RESERVE), most)
+        pairs = [(bytes(event.debit), bytes(event.credit)) for event in sample.events]
         summary = _count_unsplit_crossings(client, pairs, _build_group_lookup(server))
     if as_json:
-        print_json({**summary._asdict(), "accounts": [_crossing_to_json(stats) for stats in summary.accounts]})
+        accounts = [_crossing_to_json(stats) for stats in summary.accounts]
+        print_json({**summary._asdict(), "accounts": accounts, "sample": sample.to_json()})
     else:
+        print_line(sample.describe())
         rows = [(id_text(stats.account), *map(str, stats[1:]), _format_advice(stats)) for stats in summary.accounts]
         print_table(["account", "transfers", "crossing", "with accounts", "advice"], rows, numbers=NUMERIC_COLUMNS)
         print_line(
-            f"of {summary.transfers} transfers since {format_timestamp(begin)}, {summary.crossing} "
+            f"of {summary.transfers} transfers since {format_timestamp(sample.begin_ns)}, {summary.crossing} "
             "were between accounts that live in different groups now"
         )
-    require_complete(unreachable_groups)
+    require_complete(sample.unavailable)
 
 
-def _read_events(
-    server: Server,
-    client: Client,
-    sample: tuple[int, int],
-    kinds: Sequence[EventKind],
-    unreachable_groups: list[UnreachableGroup],
-) -> Iterator[Event]:
-    """Yield a sample of events, which is given as its start time in nanoseconds and its largest size."""
-    (begin, most), cluster = sample, build_cluster_reader(server).wait_for_slow_groups()
-    with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), unreachable_groups)) as events:
-        yield from islice(events, most)
+def _sample_period(
+    server: Server, client: Client, begin_ns: int | None, kinds: Sequence[EventKind], rows_max: int
+) -> EventSample:
+    """Sample the events since `begin_ns`, which defaults to an hour ago."""
+    begin_ns = time.time_ns() - HOUR_NS if begin_ns is None else begin_ns
+    return sample_events(client, build_cluster_reader(server).wait_for_slow_groups(), begin_ns, kinds, rows_max)
 
 
 def _read_accounts(client: Client, ids: Sequence[bytes]) -> list[AccountState]:

@@ -196,6 +196,22 @@ def translate_stream_faults(server: Server) -> Iterator[None]:
         ) from fault
 
 
+def find_cursors(client: Client, cluster: ClusterReader, time_ns: int | None, filters: Wanted) -> dict[int, Place]:
+    """Return each group's cursor at a time, or at the end of its journal. An unavailable group's has `was_away`."""
+
+    def read(*groups: int) -> dict[int, Place]:
+        # The caller may be allowed to read only these ledgers and accounts.
+        ledgers, accounts = filters.get("ledgers", ()), filters.get("accounts", ())
+        with closing(client.event_batches(time_ns, groups=groups, ledgers=ledgers, accounts=accounts)) as batches:
+            return dict(next(batches).places)
+
+    cursors, undescribed = read(), {group.group for group in cluster.undescribed_groups}
+    for group in [group for group, cursor in cursors.items() if cursor.was_away and group not in undescribed]:
+        with suppress(Fault):  # The group is only slow, so wait for it alone.
+            cursors |= read(group)
+    return cursors
+
+
 def events_until_now(
     client: Client, cluster: ClusterReader, begin: Begin, filters: Wanted, unavailable: list[UnreachableGroup]
 ) -> Generator[Event, None, None]:
@@ -204,20 +220,7 @@ def events_until_now(
     Unavailable groups are appended to `unavailable` before the first event is yielded. Raises `EngineStopped` if a
     group then stops responding for the length of the cluster's deadline.
     """
-
-    def ends(*groups: int) -> dict[int, Place]:
-        # The caller may be allowed to read only these ledgers and accounts.
-        ledgers, accounts = filters.get("ledgers", ()), filters.get("accounts", ())
-        with closing(client.event_batches(groups=groups, ledgers=ledgers, accounts=accounts)) as batches:
-            return dict(next(batches).places)
-
-    cursors, timeout_s = ends(), cluster.deadline_s
-    for group in [group for group, cursor in cursors.items() if cursor.was_away]:
-        if all(
-            missing_group.group != group for missing_group in cluster.undescribed_groups
-        ):  # The group is only slow, so wait for it alone.
-            with suppress(Fault):
-                cursors |= ends(group)
+    cursors, timeout_s = find_cursors(client, cluster, None, filters), cluster.deadline_s
     unavailable += [UnreachableGroup(group=group) for group, cursor in cursors.items() if cursor.was_away]
     end = {group: cursor.position for group, cursor in cursors.items()}
     for group, place in places_of(begin).items() if isinstance(begin, str) else ():

@@ -1,13 +1,14 @@
 """Tests how `groups advise` and `groups add --check` find the accounts that cause cross-group transfers."""
 
 import json
+import time
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from cli.admin.groups import PARTNERS_MAX, AccountCrossingStats, count_crossings
-from operations.common.values import id_text
+from operations.common.values import format_timestamp, id_text
 from postingengine.v1.transfer_pb2 import TRANSFER_FLAG_LINKED
 from tests.support.clusters.running_cluster import running, two_groups
 
@@ -66,5 +67,23 @@ async def test_groups_add_with_check_forecasts_the_cutover_and_changes_nothing(t
         assert 45 < result["added"]["crossing"] < 105
         assert result["now"]["crossing"] == result["added_and_split"]["crossing"] == 0
         assert result["split"] == [{"account": id_text(shop), "payments": 150}]
+        assert (result["sample"]["transfers"], result["sample"]["read_rows"]) == (300, result["sample"]["period_rows"])
         assert "only after these accounts are split" in await cluster.command(*arguments)
     assert path.read_bytes() == text
+
+
+@pytest.mark.long
+async def test_sample_covers_the_whole_period_and_is_reported(tmp_path: Path) -> None:
+    async with running(two_groups(tmp_path)) as cluster:
+        (shop, fees), (customer,) = cluster.accounts(0, 2), cluster.accounts(1, 1)
+        await cluster.node.make_accounts(shop, fees, customer)
+        await cluster.post(*(cluster.pay(shop, fees) for _ in range(2000)))
+        middle = format_timestamp(time.time_ns())
+        await cluster.post(*(cluster.pay(customer, shop) for _ in range(2000)))
+        advice = json.loads(await cluster.command("groups", "advise", "--transfers", "1000", "--json"))
+        assert 0.4 < advice["crossing"] / advice["transfers"] < 0.6
+        assert advice["transfers"] <= advice["sample"]["read_rows"] <= 1000 < advice["sample"]["period_rows"]
+        assert advice["sample"]["first"] < middle < advice["sample"]["last"]
+        text = await cluster.command("groups", "advise", "--from", middle)
+        assert text.startswith("read all ")
+        assert ": 2000 transfers, booked from " in text

@@ -3,10 +3,18 @@
 from fractions import Fraction
 from types import SimpleNamespace
 
+import pytest
+
 from cli.admin.group_forecast import collect_payments, forecast, list_shared_accounts
 
 SHOP, FEES = b"\0shop", b"\0fees"
 CUSTOMERS = [bytes([number]) for number in range(200)]
+
+
+@pytest.fixture(autouse=True)
+def fixed_curve(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replace the measured curve, so that a new measurement does not change these tests."""
+    monkeypatch.setattr("cli.admin.scaling_curve.CURVE", {2: ((0, 1.8), (0.5, 0.6)), 4: ((0, 3), (0.6, 0.6))})
 
 
 def predict(payments, split=frozenset()):
@@ -20,7 +28,7 @@ def test_purchases_gain_from_a_new_group_only_after_their_shared_accounts_are_sp
     result = predict(purchases)
     assert (result.now.crossing, result.added.crossing, result.added_and_split.crossing) == (0, 100, 0)
     assert (result.verdict, result.to_split) == ("after_splits", [(SHOP, 201), (FEES, 200)])
-    assert (result.estimate_gain(result.added), result.estimate_gain(result.added_and_split)) == (0.8, 1.99)
+    assert (result.estimate_gain(result.added), result.estimate_gain(result.added_and_split)) == (0.4, 1.79)
     already_split = predict(purchases, {SHOP, FEES})
     assert (already_split.verdict, already_split.to_split) == ("yes", [])
 
@@ -28,6 +36,13 @@ def test_purchases_gain_from_a_new_group_only_after_their_shared_accounts_are_sp
 def test_payments_between_random_customers_do_not_gain_and_propose_no_split() -> None:
     result = predict([(CUSTOMERS[number], CUSTOMERS[number - step]) for number in range(200) for step in (1, 2)])
     assert (result.verdict, result.added.crossing, result.to_split) == ("no", 200, [])
+
+
+def test_third_group_does_not_help_payments_that_four_groups_serve_no_faster_than_two() -> None:
+    payments = [(payer, payee) for payer in CUSTOMERS[:40] for payee in CUSTOMERS[40:80]]
+    placements = (lambda account: account[0] % 2, lambda account: (0, 1, 2, 1)[account[0] % 4])
+    result = forecast(payments, set(), set(), placements, (0, 2, Fraction(1, 2)))
+    assert (result.estimate_gain(result.added), result.verdict) == (1.0, "no")
 
 
 def test_small_sample_gives_no_verdict() -> None:

@@ -1,0 +1,31 @@
+"""The measured scaling curve, from which `groups add --check` estimates the gain of a new group."""
+
+from typing import Final
+
+import numpy as np
+
+CURVE: Final[dict[int, tuple[tuple[float, float], ...]]] = {
+    # groups: (crossing share, throughput ratio) of the partitioned, the tuned and the untuned layout
+    2: ((0.0, 0.98), (0.06, 0.50), (0.65, 0.42)),
+    4: ((0.0, 1.79), (0.10, 0.53), (0.85, 0.42)),
+}
+"""The wallet mix's throughput relative to one group of the same build, by the share of transfers that cross groups.
+
+Each group has one replica, and shares one emulated core with its router. The values are from a single round. The shares
+of a row must ascend. After a change to the cost of cross-group payments, copy the columns `cross-group` and `measured
+scale-out` of this command into the table:
+
+    posting-engine bench scale-out --shapes 2x1,4x1 --layout partitioned,tuned,untuned --rounds 3
+"""
+
+
+def estimate_cost(groups: float, crossing_share: float) -> float:
+    """Return the work per payment on a cluster, relative to a cluster of one group.
+
+    The cost is linear between the measured points, and equals that of the nearest point outside them.
+    """
+    costs = {1: 1.0}
+    for count, points in sorted(CURVE.items()):
+        shares, ratios = np.transpose(points)
+        costs[count] = float(np.interp(crossing_share, shares, count / ratios))
+    return float(np.interp(groups, list(costs), list(costs.values())))
